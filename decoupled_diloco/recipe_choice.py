@@ -40,9 +40,12 @@ def describe_defaults(recipe: str = FAST) -> dict[str, str]:
     """Describes the defaults that depend on the recipe, for a command that begins with this one."""
     texts = {"recipe": recipe}
     for setting in settings_of(RunSettings):
-        fast = RECIPES[FAST].get(setting.name, setting.default)
-        if fast != setting.default:
-            texts[setting.name] = f"{fast} with recipe {FAST}, {setting.default} with {CLASSIC}"
+        recipes: dict[object, list[str]] = {}
+        for name, values in RECIPES.items():
+            recipes.setdefault(values.get(setting.name, setting.default), []).append(name)
+        if len(recipes) > 1:
+            text = ", ".join(f"{x} with {' or '.join(names)}" for x, names in recipes.items())
+            texts[setting.name] = text.replace(" with ", " with recipe ", 1)
     return texts
 
 
@@ -56,6 +59,9 @@ def explain_recipe(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> st
     run, given = loaded.value, given_in(loaded)
     if stored.get("recipe") == run.recipe:
         why = "as stored"
+    elif given >= {"recipe", *DECIDING} - LONG_INTERVAL.keys():
+        # A launcher spells out every value, whether or not its user has named the recipe.
+        return f"recipe {run.recipe}"
     elif "recipe" in given:
         why = "as given"
     elif run.recipe == FAST:
@@ -73,11 +79,14 @@ def is_interval_open(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> 
 
 
 def describe_recipe(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> str:
-    """Returns one line with `explain_recipe` and the run's values for what a recipe sets."""
-    run, is_open = loaded.value, is_interval_open(loaded, stored)
-    unless = " (both 24 if the model or the hub needs it)" if is_open else ""
+    """Returns one line with `explain_recipe` and those of the run's values that are settled.
+
+    P depends on the model, and so may H. They are announced at the first join.
+    """
+    run = loaded.value
+    interval = "" if is_interval_open(loaded, stored) else f", H = {run.sync_interval}"
     return (
         f"{explain_recipe(loaded, stored)}: {run.outer_optimizer} at rate "
         f"{run.outer_learning_rate:g} and momentum {run.outer_momentum:g}, {run.codec_up} up and "
-        f"{run.codec_down} down, H = {run.sync_interval}, P = {run.num_fragments}{unless}"
+        f"{run.codec_down} down{interval}"
     )

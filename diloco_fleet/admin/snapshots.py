@@ -21,7 +21,8 @@ def wait_for_snapshot(
     client: OperatorClient, name: str, timeout_s: float | None, show: Callable[[str], None]
 ) -> admin_pb2.SnapshotStatus:
     """Waits until a snapshot completes or fails; returns the latest snapshot's status."""
-    first = f"snapshot {name} has begun; waiting until it is complete"
+    step = SnapshotName.parse(name).global_step
+    first = f"saving a snapshot of global step {step}, under the name {name}"
     waiting = CommandWait(client, timeout_s, show, first, subject="snapshot ")
     num_copied = 0
     shown_at = time.monotonic()

@@ -238,9 +238,9 @@ class Conductor:
         seen = self._seen
         missing = [x for x in self.names if is_learner(x) and not seen.contributions.get(x)]
         if missing:
-            return f"{', '.join(sorted(missing))} did not contribute"
+            return f"waiting for the first contribution of {', '.join(sorted(missing))}"
         if not seen.merges:
-            return "nothing was merged"
+            return "waiting for the first merge"
         return "" if seen.sample.in_sync or not self._has_standby else "no standby is in sync"
 
     @property

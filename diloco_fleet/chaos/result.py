@@ -18,6 +18,17 @@ from diloco_fleet.report.markdown import escaped
 RESULT_NAME: Final = "chaos"
 """Base name of the result files."""
 
+_TITLES: Final = {
+    "window_s": "seconds observed",
+    "measured_h": "measured H",
+    "strikes": "faults injected",
+    "expired": "healthy learners taken for dead",
+    "silent_s": "longest silence of a healthy learner",
+    "without_merging_s": "longest time without merging",
+    "crashes": "unplanned crashes",
+}
+"""Words for the keys of ``chaos.json`` that do not explain themselves."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
@@ -135,8 +146,10 @@ def markdown(result: Result) -> str:
     lines += [_cells(name, value) for name, value in figure_rows(result.figures)]
     lines += ["", "| check | bound | found | |", "| --- | --- | --- | --- |"]
     lines += [
-        _cells(check.name, check.wanted, escaped(check.found), "yes" if check.holds else "**no**")
-        for check in result.checks
+        _cells(
+            escaped(title), check.wanted, escaped(check.found), "yes" if check.holds else "**no**"
+        )
+        for title, check in _title_checks(result)
     ]
     lines += ["", "| fault | target | planned | injected | healed | merging | recovered | |"]
     lines += ["| --- | --- | --- | --- | --- | --- | --- | --- |"]
@@ -150,8 +163,25 @@ def markdown(result: Result) -> str:
     return "\n".join(lines) + "\n"
 
 
+def _title(name: str) -> str:
+    return _TITLES.get(name, name.replace("_", " "))
+
+
+def _title_checks(result: Result) -> list[tuple[str, Check]]:
+    """Returns each check with its title. That of an injection names its target and its time."""
+    injections = {}
+    for x in result.records:
+        at_s = x.injection.at_s if x.began_s is None else x.began_s
+        fault = f"{x.fault.fault} {_name_targets(x)}".strip()
+        injections[f"{x.fault.fault} {x.injection.number}"] = f"{fault} at {at_s:.0f} s"
+    return [(injections.get(x.name) or _title(x.name), x) for x in result.checks]
+
+
+def _name_targets(record: Record) -> str:
+    return " from ".join(", ".join(group) for group in record.targets) or record.target_text
+
+
 def _row(record: Record) -> str:
-    target_text = " from ".join(", ".join(group) for group in record.targets) or record.target_text
     times = (
         record.injection.at_s,
         record.began_s,
@@ -161,7 +191,7 @@ def _row(record: Record) -> str:
     )
     shown = ["" if moment is None else f"{moment:.1f}" for moment in times]
     note = escaped(record.problem or record.held)
-    return _cells(str(record.fault.fault), escaped(target_text), *shown, note)
+    return _cells(str(record.fault.fault), escaped(_name_targets(record)), *shown, note)
 
 
 def _cells(*texts: str) -> str:
@@ -174,17 +204,17 @@ def figure_rows(figures: Figures) -> list[tuple[str, str]]:
     rows = []
     for name, value in asdict(figures).items():
         shown = "unknown" if value is None else f"{value:.4g}"
-        rows.append((name, str(value) if isinstance(value, int) else shown))
+        rows.append((_title(name), str(value) if isinstance(value, int) else shown))
     return rows
 
 
 def summary_lines(result: Result) -> list[str]:
     """Returns the summary for the terminal."""
     rows = [("recipe", result.recipe or "unknown"), *figure_rows(result.figures)]
-    lines = [f"{name:<16}{value}" for name, value in rows]
+    lines = [f"{name:<18}{value}" for name, value in rows]
     lines += [
-        f"{'holds ' if check.holds else 'BROKEN'}  {check.name}: {check.found} ({check.wanted})"
-        for check in result.checks
+        f"{'holds ' if check.holds else 'BROKEN'}  {title}: {check.found} ({check.wanted})"
+        for title, check in _title_checks(result)
     ]
     lines += [f"loss spike {what}" for what in result.spikes]
     lines += [f"not healed: {what}" for what in result.unhealed]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import signal
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from datetime import datetime
@@ -418,6 +419,10 @@ def _supervise(
     lines = [f"run directory {files.root}", pages_line(plan.pages), *resolved.describe()]
     if resolved.command:
         lines += describe_command(files, os.environ)
+    if sys.platform != "linux":
+        lines.append(
+            "note: only Linux is tested; here, a killed process leaves its children running"
+        )
     for line in lines:
         screen.show(line)
     journal.record("start", address=plan.address, pid=os.getpid())
@@ -511,12 +516,12 @@ def finish(files: RunFiles, screen: Screen, outcome: str) -> None:
         with _stop_signals(_interrupt, _interrupt):
             report = make_report(files)
     except DilocoError as error:
-        screen.show(f"no report: {error.message}")
+        screen.show(f"{_describe_unfinished(files)}: {error.message}")
         return
     except KeyboardInterrupt:
         screen.show(
-            f"no report: interrupted; the run is {outcome} anyway, and `diloco report "
-            f"{files.root}` writes the report"
+            f"{_describe_unfinished(files)}: interrupted; the run is {outcome} anyway, and "
+            f"`diloco report {files.root}` writes the report"
         )
         return
     for line in summary_lines(report):
@@ -525,6 +530,12 @@ def finish(files: RunFiles, screen: Screen, outcome: str) -> None:
     screen.show(f"{results}: {files.root}")
     if outcome == "drained":
         screen.show(f"to continue: diloco run --resume --run-dir {files.root}")
+
+
+def _describe_unfinished(files: RunFiles) -> str:
+    return (
+        "the report may be old or lack its plots" if os.path.isfile(files.report) else "no report"
+    )
 
 
 def _interrupt() -> None:

@@ -43,13 +43,15 @@ def first_layout(
         settings.sync_interval * finer.num_fragments != longer.sync_interval * layout.num_fragments
     ):
         why = (
-            f"the model gives only {finer.num_fragments} fragments, so a lower H would shorten "
-            "total_global_steps; give the length as total_tokens to keep the lower H"
+            "with so few fragments the lower H would shorten total_global_steps to fewer inner "
+            "steps; give the length as total_tokens to keep the lower H"
         )
     elif not has_room(layout, settings):
         why, level = "the hub has too little memory for the larger fragments", logging.WARNING
     else:
+        text = "the run has %d fragments and takes H = %d"
+        logger.info(text, layout.num_fragments, settings.sync_interval)
         return layout, settings
-    text = "the run takes H = P = %d instead of %d, because %s"
-    logger.log(level, text, longer.sync_interval, settings.sync_interval, why)
+    text = "the run has %d fragments and takes H = %d instead of %d, because %s"
+    logger.log(level, text, finer.num_fragments, longer.sync_interval, settings.sync_interval, why)
     return finer, longer

@@ -43,6 +43,9 @@ _KEPT_IN_LISTINGS: Final = frozenset(ALWAYS_KEPT) - {
     "overlap", "outer_optimizer", "outer_learning_rate", "outer_momentum",
 }  # fmt: skip
 
+_OPEN_DEFAULTS: Final = ("strategy", "data_length")
+"""The default of these keeps what the run already has, so it is no change."""
+
 
 class SettingsAdopted(Exception):  # noqa: N818 - it is no error
     """Ends a standby's server, so that the process starts it again with its leader's settings."""
@@ -167,6 +170,8 @@ def _notes(
     kept, defaults = [], _DEFAULTS | RunSettings.defaults_of(run.recipe)
     for name, before in stored.items():
         now = getattr(run, name)
+        if name in _OPEN_DEFAULTS and now == _DEFAULTS[name]:
+            continue
         if now != before and name in dropped and name not in given:
             why = f"it is left out, and {dropped[name]}"
             yield logging.WARNING, f"{_change(name, before, now)}: {why}"

@@ -29,7 +29,7 @@ def test_unsteady_fleet_aborts_with_a_reason_and_no_faults() -> None:
     fleet = FakeFleet(away={"learner-2": 1e9})
     conductor = conducted(fleet, kill())
     assert play(conductor, fleet, over(conductor)) == []
-    assert "learner-2 did not contribute" in conductor.stopped
+    assert "the first contribution of learner-2" in conductor.stopped
 
 
 def test_restart_before_the_steady_state_is_not_a_crash() -> None:

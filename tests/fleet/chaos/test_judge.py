@@ -310,3 +310,10 @@ def test_skewed_timestamps_are_corrected() -> None:
     ]
     assert with_true_times(metrics, [skew]) == metrics
     assert with_true_times(wrong, [Skew("learner-1", 3600.0, BEGIN, BEGIN + 60)]) == wrong
+
+
+def test_the_summary_spells_out_the_names_of_checks() -> None:
+    checks = [Check(name=x, wanted="", found="", holds=True) for x in ("strikes", "kill 0")]
+    text = "\n".join(summary_lines(result(checks=tuple(checks))))
+    assert "holds   faults injected: " in text
+    assert "holds   kill learner-1 at " in text

@@ -82,7 +82,7 @@ def test_a_partition_lasts_from_the_time_that_it_takes_effect(injector, monkeypa
 def test_current_wait_is_logged_periodically(injector: FakeInjector) -> None:
     injector.fleet.away["learner-2"] = injector.fleet.now_s + 25.0
     _, said = run(injector, KILL)
-    assert said.count("         learner-2 did not contribute") == 2
+    assert said.count("         waiting for the first contribution of learner-2") == 2
     assert not [line for line in said if "waiting for recovery from" in line], (
         "that took no ten seconds"
     )

@@ -288,7 +288,7 @@ def test_help_lists_the_everyday_commands_first() -> None:
 def test_help_shows_the_recipe_that_the_command_takes(words: str, recipe: str) -> None:
     text = " ".join(diloco(*words.split()).output.split())
     assert f"[one of fast, finetune, classic] [default: {recipe}]" in text
-    assert "must exceed overlap [default: 12 with recipe fast, 24 with classic]" in text
+    assert "must exceed overlap [default: 12 with recipe fast or finetune, 24 with classic]" in text
 
 
 def test_run_help_all_shows_every_flag_once() -> None:

@@ -138,3 +138,11 @@ def test_a_run_in_tokens_is_complete_once_its_leader_says_so(somewhere: Path) ->
     assert not run_module.has_ended(files, RunSettings(total_tokens=2000))
     write_metrics(files, "synchronizer", complete, merged | {"time": merged["time"] + 1})
     assert not run_module.has_ended(files, run), "a snapshot was restored"
+
+
+def test_an_interrupt_does_not_deny_a_report_that_exists(somewhere, monkeypatch) -> None:
+    said: list[str] = []
+    RunFiles(somewhere).report.touch()
+    monkeypatch.setattr(run_module, "make_report", lambda _: signal.raise_signal(signal.SIGINT))
+    run_module.finish(RunFiles(somewhere), LineScreen(said.append), "complete")
+    assert "the report may be old or lack its plots: interrupted" in said[-1]

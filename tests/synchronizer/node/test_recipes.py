@@ -241,3 +241,11 @@ def test_the_chart_keeps_a_stored_flattening_unless_it_names_finetune(
     stored = of_recipe(RunSettings.from_recipe(outer_optimizer="isoloco-wide"))
     monkeypatch.setattr("synchronizer_server.node.run_settings.stored_settings", lambda *_: stored)
     assert choose(tmp_path, listing(tmp_path, **given)).run.outer_optimizer == optimizer
+
+
+def test_a_launched_synchronizer_claims_no_given_recipe_and_no_unsettled_interval(tmp_path):
+    launched = resolve({}, {}, None, default_run_id="run")
+    flags = {k: x for k, x in of_recipe(launched.run.value).items() if k not in launched.left_open}
+    line = choose(tmp_path, **flags).notes[0][1]
+    assert line.startswith("recipe fast: ")
+    assert "H = " not in line + launched.recipe

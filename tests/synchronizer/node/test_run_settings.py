@@ -162,3 +162,9 @@ def test_a_new_standby_follows_a_leader_that_kept_its_settings(store, tmp_path):
         status = partial(stub.GetStatus, admin_pb2.GetStatusRequest())
         standby.wait_until(lambda: status().role == "leading", "the failover")
         assert status().total_tokens == run.total_tokens
+
+
+def test_a_default_that_keeps_the_runs_value_is_no_change(store):
+    remember(store, strategy="sub-tensor", data_mode="leases", data_length=500)
+    notes = choose(store, strategy="auto", data_length=0).notes
+    assert not [text for _, text in notes if "changes" in text]
