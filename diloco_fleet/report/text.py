@@ -192,8 +192,13 @@ def _losses(report: Report) -> list[tuple[str, str]]:
 def _data(report: Report) -> list[tuple[str, str]]:
     if report.sources:
         merged = sum(x.merged for x in report.sources)
-        return [("data", f"{merged:,} samples merged; sources: {len(report.sources):,}")]
+        counted = "trained" if _has_fixed_shards(report) else "merged"
+        return [("data", f"{merged:,} samples {counted}; sources: {len(report.sources):,}")]
     return [] if report.data is None else [("data", _ledger(report.data))]
+
+
+def _has_fixed_shards(report: Report) -> bool:
+    return bool(report.settings.get("run", {}).get("data_mode") == "shards")
 
 
 def _ledger(data: DataLedger) -> str:
@@ -313,7 +318,8 @@ def _sources(report: Report) -> str:
         )
         for x in report.sources
     ]
-    names = ("source", "share", "epochs", "merged or skipped", "given back")
+    counted = "trained" if _has_fixed_shards(report) else "merged or skipped"
+    names = ("source", "share", "epochs", counted, "given back")
     return _section("Data sources", markdown_table(names, rows)) if rows else ""
 
 

@@ -13,6 +13,8 @@ from diloco_fleet.view.learner_table import literal, shown_state
 _HARMLESS_STATES: Final = ("live", "joined", "left", "drained")
 _BLOCKING_WAITS: Final = ("quorum", "replica", "lease", "persist", "store_lost", "shards")
 _PATIENCE_S: Final = 10.0
+_PATIENCE_STEPS: Final = 4
+"""A round normally waits for the end of a step, which may take longer than `_PATIENCE_S`."""
 
 
 def render_health(status: admin_pb2.GetStatusResponse, *, has_standby: bool) -> Text:
@@ -20,7 +22,8 @@ def render_health(status: admin_pb2.GetStatusResponse, *, has_standby: bool) -> 
     states = Counter(map(shown_state, status.learners))
     live = f"{states['live']} of {states.total()} learners live"
     faults = [f"{count} {x}" for x, count in states.items() if x not in _HARMLESS_STATES]
-    waits = {x.reason for x in status.waits if x.seconds > _PATIENCE_S}
+    patience_s = max(_PATIENCE_S, _PATIENCE_STEPS * status.pace.step_seconds)
+    waits = {x.reason for x in status.waits if x.seconds > patience_s}
     faults += [f"merging waits for {x}" for x in _BLOCKING_WAITS if x in waits]
     is_running = status.state == "running"
     if is_running and has_standby and not any(x.in_sync for x in status.replication.replicas):

@@ -70,10 +70,12 @@ function redis({ redis }) {
 // Wait reasons that block merging, unlike the normal wait for the next step.
 const HOLDS = ["quorum", "replica", "lease", "persist", "store_lost", "shards"];
 const PATIENCE_S = 10;
+const PATIENCE_STEPS = 4; // a round normally waits for the end of a step, however long
 
 function held(status) {
+  const patience = Math.max(PATIENCE_S, PATIENCE_STEPS * (status.pace?.step_seconds ?? 0));
   const found = status.waits.filter(
-    (wait) => HOLDS.includes(wait.reason) && wait.seconds > PATIENCE_S,
+    (wait) => HOLDS.includes(wait.reason) && wait.seconds > patience,
   );
   if (!found.length || !isActive(status)) return null;
   return ["merging", `waits for ${found[0].reason}`, "bad"];

@@ -7,16 +7,16 @@ const MOST_SOURCES = 30;
 
 const nameOf = (source) => source.name || "(unnamed)";
 
-const columns = [
+const columnsFor = (counted) => [
   { name: "source", text: nameOf },
   {
     name: "share",
-    what: "of all samples that are merged or skipped",
+    what: `of all samples that are ${counted}`,
     number: true,
     text: (source) => percent(source.share),
   },
   { name: "epochs", number: true, text: (source) => (source.length ? source.epochs.toFixed(2) : "-") },
-  { name: "merged or skipped", number: true, text: (source) => count(source.num_merged) },
+  { name: counted, number: true, text: (source) => count(source.num_merged) },
   { name: "length", number: true, text: (source) => (source.length ? count(source.length) : "endless") },
 ];
 
@@ -32,6 +32,7 @@ export function showSources(_, status) {
   byId("source-section").hidden = !sources.length;
   const areMany = sources.length > MOST_SOURCES;
   const shown = areMany ? [...sources].sort((a, b) => b.share - a.share).slice(0, MOST_SOURCES) : sources;
+  const columns = columnsFor(status.data?.mode === "leases" ? "merged or skipped" : "trained");
   table(byId("source-head"), byId("sources"), columns, shown.map((source) => [source.name, source]));
   setText(byId("sources-note"), areMany ? describeRest(sources) : "");
 }

@@ -296,7 +296,7 @@ def test_the_third_line_says_whether_the_run_is_healthy() -> None:
     )
     seen.warnings[0].resolved = True
     seen.learners[1].state = "live"
-    seen.waits[0].seconds = 1.0
+    seen.pace.step_seconds = 20.0  # The wait of 12 s is then normal.
     assert drawn(scene(status=seen)).splitlines()[2].startswith("healthy: 3 of 3 ")
     assert "healthy" not in drawn(scene(status=seen, away_s=5.0))
 

@@ -153,7 +153,6 @@ async def test_many_metrics_leave_the_first_screen_to_the_health_of_the_run(
             box = f"document.querySelector({part!r}).getBoundingClientRect()"
             assert 0 < await tab.ask(f"{box}.bottom") <= 900, part
         await unfold(tab, min(num_metrics - 1, 60))
-        keep("many-metrics", await tab.picture())
         ticks = "[...document.querySelectorAll('#folded .loss-tick')]"
         for name, highest in (("rate", 3e-7), ("flops", 1.003e12)):
             await unfold(tab, 1, name)
