@@ -33,7 +33,7 @@ from learner_client.island.rpc.calls import Call, Calls
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.boxes import Box, whole_box
 from learner_client.model.buffer_pool import host_vector
-from learner_client.model.copying import carried_over, copy_all, pack
+from learner_client.model.copying import carry_over, copy_all, pack
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.placed import PlacedModel
 from learner_client.model.regions import Regions
@@ -172,13 +172,12 @@ class FragmentExchange:
                 self._write_on_host(fragment, staged, blocks)
 
     def _write_on_host(self, fragment: int, staged: _OnHost, blocks: Sequence[Tensor]) -> None:
-        pairs = []
-        for key, held in zip(keys_of(self._plans[fragment].routing.writes), blocks, strict=True):
-            values = staged.published[key]
-            if staged.pushed is not None:
-                values = carried_over(_on_host(held), staged.pushed[key], values)
-            pairs.append((held, values))
-        copy_all(pairs)
+        keys = list(keys_of(self._plans[fragment].routing.writes))
+        published = [staged.published[key] for key in keys]
+        if staged.pushed is None:
+            copy_all(zip(blocks, published, strict=True))
+        else:
+            carry_over(blocks, [staged.pushed[key] for key in keys], published)
 
     # -- in jobs ---------------------------------------------------------------------------
 
@@ -304,13 +303,6 @@ class FragmentExchange:
 
     def _regions_of(self, blocks: Blocks) -> Regions:
         return Regions([(x.name, x.region) for x in all_of(blocks)], self.named)
-
-
-def _on_host(tensor: Tensor) -> Tensor:
-    """Returns a copy in fp32 on the CPU."""
-    values = host_vector(tensor.numel()).view(tensor.shape)
-    values.copy_(tensor)
-    return values
 
 
 def _box_of(piece: Piece) -> Box:
