@@ -55,6 +55,7 @@ def assert_complete(clone: Path, name: str = "*") -> None:
     "name",
     [
         *("getting-started", "launching", "models", "outer-optimizers", "sites", "tapes"),
+        pytest.param("protocol", marks=pytest.mark.release),
         pytest.param("redis", marks=pytest.mark.redis),
     ],
 )

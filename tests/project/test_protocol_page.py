@@ -1,0 +1,123 @@
+"""docs/protocol.md names all that the schemas offer, and describes the bytes that the code uses."""
+
+from __future__ import annotations
+
+import hashlib
+import importlib
+import re
+from pathlib import Path
+
+import numpy as np
+import pytest
+import zstandard
+
+from decoupled_diloco.codecs import codec_names, get_codec
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.layout import Role, Strategy, TensorSpec, build_layout
+from tests.support.documents import blocks, page
+
+PAGE = page("protocol")
+SCHEMAS = [
+    importlib.import_module(f"decoupled_diloco.v1.{path.stem}_pb2").DESCRIPTOR
+    for path in (Path(__file__).parents[2] / "protos/decoupled_diloco/v1").glob("*.proto")
+]
+MESSAGES = {name: x for schema in SCHEMAS for name, x in schema.message_types_by_name.items()}
+HANDSHAKES = re.compile(
+    r"Join\w+|(Report|Recover|Relay|Replicate)Hello|ReplicateRun|WatchRequest|ShardInfo"
+)
+NO_CAPABILITIES = {
+    "JoinRequest": {"relays_claim"},
+    "JoinResponse": {"seed"},
+    "WatchRequest": {"fetches", "asks_for_stripes", "asks_for_seed", "ends_cut"},
+    "RecoverHello": {"donor", "pending"},
+    "OfferBuffersResponse": {"needs_payload"},
+    "ShardInfo": {"has_rounds", "has_c_kernels"},
+}
+"""Flags that select an operation, report a state, or are no longer read."""
+
+
+def names_in(text):
+    return set(re.findall(r"`(\w+)`", text))
+
+
+def table_under(heading):
+    """Returns the names in the second column, by the name in the first column or above it."""
+    section = PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    table = {}
+    for first, second in re.findall(r"^\| (?:`(\w+)` )?\|([^|]*)", section, re.MULTILINE):
+        table.setdefault(first or list(table)[-1], set()).update(names_in(second))
+    return table
+
+
+def test_the_page_lists_exactly_the_calls_of_each_service():
+    services = [x for schema in SCHEMAS for x in schema.services_by_name.values()]
+    assert table_under("Calls") == {x.name: set(x.methods_by_name) for x in services}
+
+
+def test_the_page_lists_exactly_the_capabilities():
+    table = table_under("Capabilities")
+    for name in {*table, *filter(HANDSHAKES.fullmatch, MESSAGES)}:
+        fields = MESSAGES[name].fields
+        flags = {x.name for x in fields if x.type == x.TYPE_BOOL or x.name.startswith("max_")}
+        assert table.get(name, set()) == flags - NO_CAPABILITIES.get(name, set()), name
+
+
+@pytest.mark.parametrize("name", ["ReportResponse", "WatchResponse"])
+def test_the_page_names_every_message_that_a_learner_receives(name):
+    assert {x.message_type.name for x in MESSAGES[name].fields} - {"Chunk"} <= names_in(PAGE)
+
+
+def test_the_fields_and_codes_on_the_page_exist():
+    known = {*Reason, "RESOURCE_EXHAUSTED", "whole_tensors"}
+    known.update(*(x.fields_by_name for x in MESSAGES.values()))
+    known.update(*(x.values_by_name for y in SCHEMAS for x in y.enum_types_by_name.values()))
+    assert {name for name in names_in(PAGE) if "_" in name} <= known
+
+
+def test_the_example_of_a_fingerprint_is_right():
+    table = TensorSpec(
+        name="table", shape=(8, 4), dtype="float32", role=Role.EMBEDDING, aliases=("head.weight",)
+    )
+    bias = TensorSpec(name="head.bias", shape=(8,), dtype="float32")
+    layout = build_layout([table, bias], strategy=Strategy.BALANCED, num_fragments=12, overlap=1)
+    [text] = blocks(PAGE, "json")
+    assert hashlib.sha256(text.strip().encode()).hexdigest() == layout.fingerprint
+
+
+def from_bf16(data):
+    return (np.frombuffer(data, "<u2").astype(np.uint32) << 16).view(np.float32)
+
+
+def unpack(flag, data):
+    return zstandard.decompress(data) if flag else data
+
+
+def decode_as_described(name, payload, size):
+    kind, block, is_packed = re.fullmatch(r"(\w+)/?(\d*)(\+zstd)?", name).groups()
+    if kind in {"fp32", "bf16"}:
+        if is_packed:
+            highest = 1 + size * (3 if kind == "fp32" else 1)
+            planes = payload[1:highest] + unpack(payload[0], payload[highest:])
+            payload = np.frombuffer(planes, np.uint8).reshape(-1, size).T.tobytes()
+        return np.frombuffer(payload, "<f4") if kind == "fp32" else from_bf16(payload)
+    num_blocks = -(-size // int(block or 128))
+    codes = payload[2 * num_blocks :]
+    if is_packed or kind == "int2":
+        codes = unpack(codes[0], codes[1:])
+    levels = np.frombuffer(codes, np.int8).reshape(num_blocks, -1)
+    if kind != "int8":
+        levels = np.hstack([levels & 15, levels >> 4 & 15]) - 8
+    if kind == "e3m0":
+        levels = np.sign(levels) * 2.0 ** (abs(levels) - 1)
+    return (levels * from_bf16(payload[: 2 * num_blocks])[:, None]).ravel()[:size]
+
+
+@pytest.mark.parametrize("name", [*codec_names(), "int4/32"])
+def test_a_codec_has_the_described_bytes(name):
+    assert f"`{name.removesuffix('+zstd')}`" in PAGE
+    vector = np.random.default_rng(0).standard_normal(5001, np.float32)
+    codec = get_codec(name)
+    for compress in (False, True):
+        payload = bytes(codec.encode(vector, compress=compress))
+        decoded = decode_as_described(name, payload, len(vector))
+        assert np.array_equal(decoded, codec.decode(payload, len(vector)))
