@@ -45,15 +45,17 @@ def memory(parameters: float, num_learners: float) -> float:
     return PROCESS + 17 * parameters + staged
 
 
-def test_the_formulas_follow_from_the_unit_costs() -> None:
-    run = RunSettings(codec_up="bf16", codec_down="bf16")
-    process_gb, memory_bytes = figures("**Memory:** # GB, plus # N bytes")
-    assert process_gb * 1e9 == costs.PROCESS_BYTES
-    assert memory_bytes == pytest.approx(costs.memory_bytes(run), abs=1)
-    store, snapshot = figures("**Store:** # N bytes, plus # N")
-    assert store == math.ceil(costs.store_bytes(run))
-    assert snapshot == math.ceil(costs.snapshot_bytes(run))
-    assert figures("**Link:** # N bytes each way") == [costs.wire_bytes("bf16")]
+@pytest.mark.parametrize(("column", "recipe"), [(0, "fast"), (1, "classic")])
+def test_the_formulas_follow_from_the_unit_costs(column: int, recipe: str) -> None:
+    def stated(row: str) -> float:
+        return figures(f"{row} | # N | # N |")[column]
+
+    run = RunSettings.from_recipe(recipe)
+    assert figures("Add # GB of memory") == [costs.PROCESS_BYTES / 1e9]
+    assert stated("Memory") == pytest.approx(costs.memory_bytes(run), abs=1)
+    assert stated("Store") == math.ceil(costs.store_bytes(run))
+    assert stated("Each snapshot") == math.ceil(costs.snapshot_bytes(run))
+    assert stated("per learner and sync") == round(costs.wire_bytes(run.codec_up), 2)
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
