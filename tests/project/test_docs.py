@@ -5,7 +5,7 @@ No test here depends on the wording, the headings or the order of a page.
 
 from __future__ import annotations
 
-import pkgutil
+import ast
 import re
 import tomllib
 from pathlib import Path
@@ -67,8 +67,11 @@ def test_a_name_that_links_to_a_module_is_defined_there():
     links = re.findall(r"\[`([\w.]+)`\]\(\.\./([\w/]+)\.py\)", MANUAL)
     assert links
     for name, path in links:
-        module = path.replace("/", ".")
-        assert pkgutil.resolve_name(f"{module}:{name}").__module__ == module, name
+        # The source is only parsed, because a module may need a library that is not installed.
+        scope = ast.parse((ROOT / f"{path}.py").read_text(encoding="utf-8"))
+        for word in name.split("."):
+            scope = next((x for x in scope.body if getattr(x, "name", None) == word), None)
+            assert scope is not None, name
 
 
 def test_test_files_named_in_the_documents_exist():
