@@ -94,6 +94,16 @@ class StagesAhead(Protocol):
 
 
 @runtime_checkable
+class KeepsSteps(Protocol):
+    """An optional method of ``Parameters``, for keeping delayed steps without reading the model."""
+
+    def write_keeping_steps(
+        self, fragment: Fragment, published: torch.Tensor, pushed: torch.Tensor
+    ) -> None:
+        """Sets a fragment to ``(now - pushed) + published``, computed in fp32 in this order."""
+
+
+@runtime_checkable
 class KnowsModel(Protocol):
     """Optional methods of ``Parameters`` that need the model itself."""
 

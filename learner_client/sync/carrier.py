@@ -23,6 +23,7 @@ from learner_client.model.forked_workers import keep_buffers_in_workers
 from learner_client.model.handles import Published, Residual
 from learner_client.model.parameters import (
     CapturesAhead,
+    KeepsSteps,
     ModuleParameters,
     Parameters,
     StagesAhead,
@@ -165,6 +166,7 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         self._parameters = parameters
         self._capturing = parameters if isinstance(parameters, CapturesAhead) else None
         self._staging = parameters if isinstance(parameters, StagesAhead) else None
+        self._keeping = parameters if isinstance(parameters, KeepsSteps) else None
         if type(parameters) is not ModuleParameters:
             keep_buffers_in_workers()
 
@@ -194,6 +196,8 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
             parameters.write_fragment(fragment, published)
         elif _keeps_steps_in_place(parameters):
             parameters.keep_steps_in_place(fragment, published, pushed.vector)
+        elif self._keeping is not None:
+            self._keeping.write_keeping_steps(fragment, published, pushed.vector)
         else:
             write_keeping_steps(parameters, fragment, published, pushed.vector)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from types import SimpleNamespace
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -25,6 +26,7 @@ from learner_client.integrations.jax.state import TreeState
 from learner_client.integrations.jax.trees import Tree
 from learner_client.model.parameters import write_keeping_steps
 from learner_client.model.recipes import evaluate
+from learner_client.sync.carrier import ProcessCarrier
 from tests.support.learner.served_synchronizer import served
 from tests.support.run_settings import run_settings
 
@@ -129,7 +131,8 @@ def test_fragments_have_the_bits_of_a_pytorch_twin(place, dtype, num_fragments):
         assert torch.equal(*(x.local_view_of(fragment, first) for x in (ours, theirs)))
         ours.write_fragment(fragment, first)
         theirs.write_fragment(fragment, first)
-        ours.write_keeping_steps(fragment, second, pushed)
+        with mock.patch.object(ours, "read_fragment", side_effect=AssertionError("it would wait")):
+            ProcessCarrier(ours).write(fragment, second, SimpleNamespace(vector=pushed))
         write_keeping_steps(theirs, fragment, second, pushed)
     for form in forms:
         exported = evaluate(form.recipe, lambda name: twin[name].detach())
