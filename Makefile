@@ -180,7 +180,8 @@ test-trainers: trainer-environments
 	@$(PYTEST_ENV) .make/trainers-ray/bin/python $(PYTEST) -n 0 \
 		tests/trainers/test_ray.py tests/trainers/test_scheduler_manifests.py $(ARGS)
 
-# Four host devices stand in for accelerators.
+# Four host devices stand in for accelerators. The cache saves each learner most of its start.
+test-jax: export JAX_COMPILATION_CACHE_DIR := $(CURDIR)/.make/trainers-jax/compiled
 test-jax: jax-environment
 	@JAX_PLATFORMS=cpu JAX_NUM_CPU_DEVICES=4 $(PYTEST_ENV) .make/trainers-jax/bin/python $(PYTEST) -n 0 \
 		$(addprefix tests/trainers/test_,jax.py jax_fleets.py) $(ARGS)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from pathlib import Path
 
 import jax
@@ -29,6 +30,14 @@ import flax_transformer as example
 
 NAME = os.environ["DILOCO_LEARNER_ID"]
 WIDTH = example.WIDTH
+READY = Path(f"{NAME}.ready")
+
+
+def schedule_patiently(progress, schedule=example.schedule):
+    """Slows down while the peer starts, so that XLA's compilation does not shape the run."""
+    if len(list(Path().glob("*.ready"))) < 2:
+        time.sleep(1)
+    return schedule(progress)
 
 
 def rename(name):
@@ -69,6 +78,7 @@ def compute_twin_loss(model, sequences):
 def train_twin():
     model = nn.ParameterDict(convert(example.create_params()))
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=1e-4)
+    READY.touch()
     with Learner(
         model,
         optimizer,
@@ -95,6 +105,7 @@ class ObservedLearner(JaxLearner):
         super().__init__(*trees, rename=rename, **options)
 
     def __enter__(self):
+        READY.touch()
         super().__enter__()
         print(f"Adam's count {optax.tree.get(self.opt_state, 'count')}", flush=True)
         jax.monitoring.register_event_duration_secs_listener(self._on_event)
@@ -109,6 +120,7 @@ class ObservedLearner(JaxLearner):
         save_file(convert(self.params), f"{NAME}.safetensors")
 
 
+example.schedule = schedule_patiently
 if sys.argv[1 + int(NAME[-1])] == "torch":
     train_twin()
 else:
