@@ -18,7 +18,7 @@ from jax.sharding import PartitionSpec as P
 
 from decoupled_diloco.layout import Strategy, build_layout
 from decoupled_diloco.outer.matrices import lookup_tables, matrices_in
-from learner_client import ModuleParameters, UsageError
+from learner_client import ModuleParameters, UsageError, load_training_state
 from learner_client.integrations.jax import JaxEvaluator, JaxLearner, shards
 from learner_client.integrations.jax.axes import describe_leaves
 from learner_client.integrations.jax.parameters import TreeParameters
@@ -240,6 +240,23 @@ def test_a_checkpoint_continues_exactly_under_another_sharding(tmp_path):
         assert second.local_step == 6
         jax.tree.map(np.testing.assert_array_equal, [*second.state], [*first.state])
         assert describe_places([*second.state]) == describe_places([params, OPTIMIZER.init(params)])
+
+
+def test_a_snapshot_holds_the_trees_before_the_updates_beyond_its_cut(tmp_path):
+    params = {name: jnp.ones(4) for name in "abc"}
+    with (
+        served() as hub,
+        create_learner(params, axes=None, address=hub.address, snapshots=tmp_path) as learner,
+    ):
+        hub.service.snapshot = 1
+        hub.do(lambda: hub.service.publish(0, 1, torch.ones(4)))
+        hub.do(lambda: hub.service.publish(1, 2, torch.ones(4)))
+        hub.wait(lambda: learner.status.num_updates == 3 + 2)
+        train(learner, create_step(), 2)
+        hub.wait(lambda: list(tmp_path.rglob("*.safetensors")))
+    [saved] = map(load_training_state, tmp_path.rglob("*.safetensors"))
+    assert [saved.model[f"params.{name}"].mean().round() for name in "abc"] == [2, 1, 1]
+    assert saved.inner["opt_state.0.count"] == 1
 
 
 def test_donated_arrays_leave_the_last_checkpoint_alone(tmp_path, caplog):
