@@ -223,21 +223,32 @@ class LeaseQueue:
 
         A lease lasts for a step, a fixed part of a sync, and two round trips. The leader's records
         then stay small, and leases arrive faster than they are used. The shorter of the last round
-        trips counts, so that one stall of the leader changes nothing. Among many sources, a lease
-        lasts for several syncs, as far as the rest of its epoch allows.
+        trips counts, so that one stall of the leader changes nothing.
         """
-        num_steps = max(settings.sync_interval * min(num_sources / _LEASES_PER_SYNC, 1), 1)
+        num_steps = max(settings.sync_interval / _LEASES_PER_SYNC, 1)
         # The setting only serves the reserve. Without this bound, a slow learner would hold the end
         # of an epoch for many syncs, while the others already repeat the source.
         most = self._find_reserve(ignores_epochs) / _FEWEST_IN_RESERVE
         for_reserve = min(settings.data_lease_length * self.share, most)
         length = max(self.per_step * num_steps, _ENOUGH * min(self._round_trips), for_reserve, 1)
-        if num_sources > _LEASES_PER_SYNC and self._used and self.length:
-            # The factor keeps the leases of all sources from ending in the same round.
-            factor = 0.5 + zlib.crc32(self.name.encode()) / 2**32
-            lasting = self.per_step * num_steps * num_sources / _LEASES_PER_SYNC
-            length = max(length, min(factor * lasting, self._find_part_of_epoch() / _ENOUGH))
+        if num_sources > 1 and self._used:
+            per_sync = self.per_step * settings.sync_interval
+            length = max(length, self._choose_among(num_sources, per_sync, ignores_epochs))
         return min(math.ceil(length), MAX_LEASE_SAMPLES)
+
+    def _choose_among(self, num_sources: int, per_sync: float, ignores_epochs: bool) -> float:
+        """Returns the length at which all sources together need as few leases as a single one.
+
+        The rest of the epoch bounds it. The bound is tighter beyond one sync, because this
+        learner's share of the fleet may fall while such a lease lasts.
+        """
+        # The factor keeps the leases of all sources from ending in the same round.
+        factor = 0.5 + zlib.crc32(self.name.encode()) / 2**32
+        wanted = factor * per_sync * num_sources / _LEASES_PER_SYNC
+        if ignores_epochs or not self.length:
+            return wanted
+        part = self._find_part_of_epoch()
+        return min(wanted, part / _ENOUGH, max(per_sync, part / _FEWEST_IN_RESERVE))
 
     def on_requested(self) -> None:
         """Begins to measure a round trip."""
