@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.counts import MOST_STEPS
@@ -201,6 +201,11 @@ class LearnerCore:
         report = self._report
         self._report = None
         return report
+
+    def forget_places(self) -> None:
+        """Removes lost leases from the unsent report. After a restore, new ones reuse their ids."""
+        if self._report is not None:
+            self._report = replace(self._report, data_places=None)
 
     def give_back(self, report: StepReport) -> None:
         """Puts back a report that could not be sent. It is merged with the next one."""

@@ -483,6 +483,9 @@ class Exchange:
     def on_leases_lost(self) -> None:
         """Voids the unmerged progress, because its samples were reassigned to other learners."""
         self.data.lost()
+        with self._lock:
+            if self._core is not None:  # A snapshot's leases may be lost before the first join.
+                self._core.forget_places()
         self.void_progress()
 
     def void_progress(self) -> None:

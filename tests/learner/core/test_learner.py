@@ -327,6 +327,15 @@ def test_a_report_that_could_not_be_sent_goes_with_the_next_one():
     assert core.take_report() == both
 
 
+def test_an_unsent_report_keeps_its_steps_but_not_its_places_in_lost_leases():
+    core = make_core()
+    core.count(3)
+    core.report(num_tokens=3, loss=1.0, step_s=0.1, overhead_s=0.0, data_places={"web": (9, 5)})
+    core.forget_places()
+    taken = core.take_report()
+    assert (taken.num_tokens, taken.data_places) == (3, None)
+
+
 def test_versions_lost_in_a_failover_do_not_hide_due_fragments():
     """Round 2 was published in term 1 and is lost: term 2 begins at round 1 and asks for it."""
     core = make_core()
