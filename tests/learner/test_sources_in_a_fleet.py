@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 from torch.utils.data import ConcatDataset, DataLoader
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import UsageError
 from diloco_fleet.view.data_view import data_lines
 from learner_client.data.order import SampleOrder
@@ -14,6 +15,7 @@ from synchronizer_server.leader.status import status_message
 from synchronizer_server.node.branch import branch_stores
 from tests.learner.checkpoint.test_restarts_in_a_fleet import Script
 from tests.learner.test_changing_sites import LEASES, LENGTH, Site, hub_in
+from tests.support.learner.learner_kit import descend
 
 pytestmark = pytest.mark.asyncio
 
@@ -102,3 +104,13 @@ async def test_a_batch_far_larger_than_unnamed_data_does_not_end_the_site(tmp_pa
         await draw(site, 5)
         assert sorted(await draw(site, 5, 5000)) == sorted([*range(5)] * 1000)
     assert "pass over the 5 samples" in caplog.text
+
+
+async def test_the_status_lists_the_sources_of_fixed_shards(tmp_path):
+    settings = replace(LEASES, data_mode="shards")
+    async with hub_in(tmp_path, settings) as hub, Site(hub, tmp_path) as site:
+        batches = site.learner.batches(FleetBatchSampler(site.learner, {"web": 400}, 100))
+        next(batches)
+        descend(site.model, site.optimizer)
+        await until(lambda: status_message(hub.engine, {}).data.sources)
+        assert data_lines(status_message(hub.engine, {}))[0] == "sources: web 100.0% (0.25 epochs)"
