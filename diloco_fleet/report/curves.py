@@ -51,14 +51,18 @@ def named(curves: Curves) -> dict[str, Curve]:
     return ({"training loss": curves.losses} if curves.losses else {}) | titled
 
 
+def describe_ends(curve: Curve) -> str:
+    """Returns a curve's first and newest value in words."""
+    return (
+        f"{curve[0].value:.5g} at global step {curve[0].global_step:,}, {curve[-1].value:.5g} "
+        f"at {curve[-1].global_step:,}"
+    )
+
+
 def curve_figures(curves: Mapping[str, Curve]) -> list[tuple[str, str]]:
-    """Returns the title of each curve, and its first and its newest value in words."""
+    """Returns the title of each curve, and its ends with the tokens trained by then."""
     return [
-        (
-            title,
-            f"{curve[0].value:.5g} at global step {curve[0].global_step:,}, {curve[-1].value:.5g} "
-            f"at {curve[-1].global_step:,} after {curve[-1].num_tokens:,} tokens",
-        )
+        (title, f"{describe_ends(curve)} after {curve[-1].num_tokens:,} tokens")
         for title, curve in curves.items()
     ]
 

@@ -12,7 +12,7 @@ from decoupled_diloco.storage.files import write_file
 from decoupled_diloco.telemetry.stepping import GAP_FACTOR
 from decoupled_diloco.telemetry.summary import MAX_GAPS
 from decoupled_diloco.text import printable
-from diloco_fleet.report.curves import PLOT, curve_figures
+from diloco_fleet.report.curves import PLOT, curve_figures, describe_ends
 from diloco_fleet.report.data_ledger import DataLedger, count_samples
 from diloco_fleet.report.figures import Report
 from diloco_fleet.report.markdown import code_span, escaped
@@ -277,7 +277,8 @@ def _tokens(report: Report) -> list[tuple[str, str]]:
 
 
 def _first_evaluations(report: Report) -> list[tuple[str, str]]:
-    rows = curve_figures(report.evaluations)
+    # A copy's token count is older than the run's totals, and would seem to contradict them.
+    rows = [(title, describe_ends(curve)) for title, curve in report.evaluations.items()]
     if num_more := len(rows[_MAX_EVALUATIONS:]):
         return [*rows[:_MAX_EVALUATIONS], ("more evaluations", f"{num_more} in report.md")]
     return rows

@@ -273,6 +273,8 @@ def _progress(status: admin_pb2.GetStatusResponse, eta_s: float | None) -> Rende
     if not total:
         return Text(f"{counts}   {remaining}".rstrip())
     row = Table.grid(padding=(0, 1))
+    for is_text in (True, False, True, True):  # Only the bar shrinks on a narrow terminal.
+        row.add_column(no_wrap=is_text)
     row.add_row(
         counts, ProgressBar(total=total, completed=min(done, total), width=30),
         f"{done / total:.0%}", remaining,

@@ -27,7 +27,7 @@ function unitOf(low, high, wanted) {
 function ticks(low, high, wanted) {
   const unit = unitOf(low, high, wanted);
   const found = [];
-  const first = Math.ceil(low / unit - 1e-9);
+  const first = Math.ceil(low / unit - 1e-9) || 0; // not -0, which would keep its sign
   for (let i = first; i * unit <= high + unit * 1e-9; i += 1) found.push(i * unit);
   return found;
 }
@@ -113,7 +113,7 @@ function axes({ x, y, width, left, labels, firstStep, lastStep }) {
       node("text", { x: left - LABEL.gap, y: at, class: "loss-tick" }, label),
     );
   }
-  for (const value of ticks(firstStep, lastStep, width < 480 ? 3 : 6)) {
+  for (const value of ticks(firstStep, lastStep, width < 340 ? 3 : 5)) {
     if (!Number.isInteger(value) || value < 0) continue;
     parts.push(
       node("text", { x: x(value).toFixed(1), y: HEIGHT - 7, class: "step-tick" }, count(value)),

@@ -276,6 +276,11 @@ def test_the_progress_of_a_large_run_fits_on_one_line() -> None:
     line = progress_line(scene(status=large))
     assert line.endswith("live 1000/1000 | warnings 1 | loss 3e-07")
     assert len(f"00:00:00 {line}") <= 100
+    console = Console(width=80, file=io.StringIO(), record=True)
+    console.print(render(scene(status=large)))
+    row = console.export_text().splitlines()[1]
+    assert row.startswith("global step 1234567   tokens 1.25T / 15T ")
+    assert row.endswith("8% about 1:35 to go")
 
 
 def test_a_fleet_without_learners_is_starting() -> None:

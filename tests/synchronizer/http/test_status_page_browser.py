@@ -136,6 +136,9 @@ async def test_many_metrics_leave_the_first_screen_to_the_health_of_the_run(
 ) -> None:
     async with shown(tmp_path, **fleet_of(2)) as (fleet, viewer):
         learners = await fleet.seeded("a", "b")
+        await fleet.admin.RecordEvaluation(
+            admin_pb2.RecordEvaluationRequest(term=1, values={"loss": 5.0})
+        )
         for step in (1, 2, 3):
             await round_of(fleet, *learners)
             await fleet.committed_is(step)
@@ -149,6 +152,7 @@ async def test_many_metrics_leave_the_first_screen_to_the_health_of_the_run(
         await tab.set_screen(1280, 900)
         await tab.open(viewer.page.url)
         await tab.until(shows("#evaluations", "Evaluation: loss"))
+        assert await tab.text("#evaluations .step-tick") == "0"
         for part in ("#progress", "#warning-list", "#loss", "#evaluations svg", "#learners"):
             box = f"document.querySelector({part!r}).getBoundingClientRect()"
             assert 0 < await tab.ask(f"{box}.bottom") <= 900, part
