@@ -78,7 +78,6 @@ def compute_twin_loss(model, sequences):
 def train_twin():
     model = nn.ParameterDict(convert(example.create_params()))
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=1e-4)
-    READY.touch()
     with Learner(
         model,
         optimizer,
@@ -86,6 +85,7 @@ def train_twin():
         embedding_names=["embed_embedding", "positions_embedding"],
         automatic="declared",
     ) as learner:
+        READY.touch()
         sampler = FleetBatchSampler(learner, len(example.TRAINING), example.BATCH)
         for indices in learner.batches(sampler):
             optimizer.param_groups[0]["lr"] = example.schedule(learner.progress)
@@ -105,15 +105,15 @@ class ObservedLearner(JaxLearner):
         super().__init__(*trees, rename=rename, **options)
 
     def __enter__(self):
-        READY.touch()
         super().__enter__()
+        READY.touch()
         print(f"Adam's count {optax.tree.get(self.opt_state, 'count')}", flush=True)
         jax.monitoring.register_event_duration_secs_listener(self._on_event)
         return self
 
     def _on_event(self, event, _seconds, **_):
         if event.endswith("backend_compile_duration") and not self.finished:
-            print(f"compiled at progress {self.progress:.3f}", flush=True)
+            print(f"compiled after step {self.local_step}", flush=True)
 
     def adopt_published(self):
         super().adopt_published()

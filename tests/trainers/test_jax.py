@@ -195,10 +195,10 @@ def test_steps_compile_nothing_again(place, compilations):
     params = create_params(place, "bfloat16")
     mesh = jax.set_mesh(create_mesh(place)) if place == "Explicit" else contextlib.nullcontext()
     with mesh, create_learner(params) as learner:
-        train(learner, step, 8)
+        train(learner, step, 2)  # The first moves optax's count onto the mesh.
         assert compilations
         compilations.clear()
-        train(learner, step, 12)
+        train(learner, step, 18)
         assert learner.global_step > 12
         assert not compilations
 

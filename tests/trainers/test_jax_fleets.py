@@ -67,13 +67,13 @@ def test_the_export_is_the_model_that_sharded_learners_and_the_evaluator_end_wit
 @pytest.mark.timeout(600)
 def test_flax_learners_survive_a_kill_and_match_their_pytorch_twins(tmp_path):
     fleet = launch(tmp_path / "jax")
-    loss = train_through_a_kill(fleet, ["jax", "jax"], 400_000)
+    loss = train_through_a_kill(fleet, ["jax", "jax"], 600_000)
     assert "FRESH_STATE" not in fleet.warnings()
     assert fleet.lines("learner-1", "recovered")[-1]["source"] == "peer"
     assert read_figures(fleet, "learner-1", "Adam's count")[-1] > 50
-    assert max(read_figures(fleet, "learner-0", "compiled at progress")) < 0.2
+    assert set(read_figures(fleet, "learner-0", "compiled after step")) == {0}
     twins = launch(tmp_path / "torch")
-    twin_loss = train_through_a_kill(twins, ["torch", "torch"], 400_000)
+    twin_loss = train_through_a_kill(twins, ["torch", "torch"], 600_000)
     print(f"held-out loss: Flax {loss:.4f}, PyTorch {twin_loss:.4f}")  # noqa: T201
     assert loss == pytest.approx(twin_loss, rel=0.02)
 

@@ -154,6 +154,17 @@ class JaxLearner(Learner):
         )
         return self.state
 
+    def _begin(self, entered_at: float) -> None:
+        layout = self._root.exchange.layout
+        assert layout is not None, "joined"
+        try:
+            # Steps that compile would miss their rounds, and their work would be discarded.
+            self._parameters.compile_copies(layout.fragments)
+        except BaseException:
+            self.close("gave up joining")
+            raise
+        super()._begin(entered_at)
+
     def _create_registry(self, *_: object) -> Registry:
         return TreeRegistry(self._params, self._inner, self._options.stateful, self._position)
 

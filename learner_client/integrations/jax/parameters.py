@@ -59,6 +59,22 @@ class TreeParameters:
                     tensor=name,
                 )
 
+    def compile_copies(self, fragments: Sequence[Fragment]) -> None:
+        """Runs each distinct read and write once, and drops the results."""
+        seen = set()
+        for fragment in fragments:
+            scratch = torch.empty(fragment.num_elements, dtype=torch.float32, device="cpu")
+            for form, box, [view] in self._split(fragment, scratch):
+                leaf = self._tree.leaves[form.name]
+                kind = (leaf.shape, leaf.dtype, leaf.sharding, leaf.committed, box, form.order)
+                if kind in seen:
+                    continue
+                seen.add(kind)
+                view.fill(0)
+                list(start_reading(leaf, box, form.order, view))
+                write_box(leaf, box, form.order, view).block_until_ready()
+                write_box(leaf, box, form.order, view, view).block_until_ready()
+
     def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
         """See ``Parameters``."""
         self._start_reading(fragment, out)()
