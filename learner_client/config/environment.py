@@ -19,7 +19,7 @@ class ScriptSettings(ClientSettings):
     recover: str = same_as(ClientSettings, "recover", default="params")
     frozen_weights: str = choice("", "auto, shared, fixed or local: see Learner")
     tokens_per_sample: str = setting(
-        "", "for Lightning: a number, or the key of the tensor in a batch that holds its tokens"
+        "", "for a trainer: a number, or the keys of the tensors in a batch that hold its tokens"
     )
 
     def frozen_mode(self, learner_id: str | None) -> str | None:

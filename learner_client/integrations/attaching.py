@@ -10,26 +10,46 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import importlib
 import inspect
+import logging
 import os
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.integrations.unchanged import around, own_folder, splits_data, writable_folder
+from learner_client.integrations.unchanged import (
+    around,
+    own_folder,
+    splits_data,
+    wrapped,
+    writable_folder,
+)
 from learner_client.private_names import has_names
 
 if TYPE_CHECKING:
     from learner_client.services.ending import Ending
+
+_LOG: Final = logging.getLogger(__name__)
+
+_FABRIC_ADVICE: Final = (
+    "the integration `lightning` joins only a Trainer, so this Fabric loop would train alone; put "
+    "the loop inside `with Learner(model, optimizer, ...)`, or give the script's Trainer a "
+    "DilocoCallback, and drop the option `integration`. See docs/integrations.md#fabric-and-litgpt"
+)
 
 _trained: Final[list[weakref.ref[object]]] = []
 """The model that this process has trained in the run, once there is one."""
 
 _endings: Final[weakref.WeakKeyDictionary[object, Ending]] = weakref.WeakKeyDictionary()
 """The ending of each Hugging Face Trainer that has left the run."""
+
+_locked_folders: Final[set[str]] = set()
+"""The folders whose lock this process holds."""
 
 
 def attach_training_arguments(module: ModuleType) -> None:
@@ -65,20 +85,30 @@ def attach_hugging_face(module: ModuleType) -> None:
         return
 
     @around(module.Trainer, "_save")
-    def _(
-        save: Callable[..., None],
-        trainer: Any,
-        output_dir: str | None = None,
-        *args: Any,
-        **kwargs: Any,
-    ) -> None:
-        # All learners write to a folder that the script names itself, and at the same moment.
-        is_writer = trainer.args.should_save
-        output_dir = output_dir and writable_folder(os.fspath(output_dir))
-        with _locked(output_dir) if output_dir and is_writer else contextlib.nullcontext():
-            save(trainer, output_dir, *args, **kwargs)
-            if trainer in _endings:
-                _endings[trainer].claim(output_dir or trainer.args.output_dir)
+    def _(save: Callable[..., None], trainer: Any, *args: Any, **kwargs: Any) -> None:
+        _save_in_turn(functools.partial(save, trainer), trainer, *args, **kwargs)
+
+    @around(module.Trainer, "save_model")
+    def _(save_model: Callable[..., None], trainer: Any, *args: Any, **kwargs: Any) -> None:
+        # A subclass, such as that of sentence-transformers, may replace `_save` altogether.
+        with wrapped(trainer, "_save", _save_in_turn, trainer):
+            save_model(trainer, *args, **kwargs)
+
+
+def _save_in_turn(
+    save: Callable[..., None],
+    trainer: Any,
+    output_dir: str | None = None,
+    *args: Any,
+    **kwargs: Any,
+) -> None:
+    """Saves under a lock, because all learners write to a folder that the script names itself."""
+    is_writer = trainer.args.should_save
+    output_dir = output_dir and writable_folder(os.fspath(output_dir))
+    with _locked(output_dir) if output_dir and is_writer else contextlib.nullcontext():
+        save(output_dir, *args, **kwargs)
+        if trainer in _endings:
+            _endings[trainer].claim(output_dir or trainer.args.output_dir)
 
 
 def attach_lightning(package: ModuleType) -> None:
@@ -106,6 +136,34 @@ def attach_lightning(package: ModuleType) -> None:
             return fit(trainer, model, *args, **kwargs)
         finally:
             trainer.callbacks = [x for x in trainer.callbacks if x is not diloco]
+
+
+def attach_fabric(package: ModuleType) -> None:
+    """Tells a Fabric loop how to join when it sets up an optimizer, and refuses its first step.
+
+    Until that step, the script may still create a learner of its own.
+    """
+
+    def advise(setup: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        from torch.optim import Optimizer
+
+        if not _may_join() and any(isinstance(x, Optimizer) for x in args):
+            _LOG.warning(_FABRIC_ADVICE)
+        return setup(*args, **kwargs)
+
+    around(package.Fabric, "setup")(advise)
+    around(package.Fabric, "setup_optimizers")(advise)
+
+    @around(package.strategies.Strategy, "optimizer_step")
+    def _(step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not _may_join():
+            raise UsageError(Reason.CONFIG_CONFLICT, _FABRIC_ADVICE)
+        return step(*args, **kwargs)
+
+
+def _may_join() -> bool:
+    """Whether the script or a Trainer's ``fit`` has imported a learner, an island or a callback."""
+    return "learner_client.participant" in sys.modules
 
 
 def attach_torchtitan(module: ModuleType) -> None:
@@ -148,12 +206,17 @@ def _check_one_model(model: object) -> None:
 
 @contextlib.contextmanager
 def _locked(folder: str) -> Iterator[None]:
-    """Lets the learners of one machine write to a folder in turn."""
+    """Lets the learners of one machine write to a folder in turn. Blocks may nest."""
+    if (folder := os.path.realpath(folder)) in _locked_folders:
+        yield
+        return
     os.makedirs(folder, exist_ok=True)
     descriptor = os.open(folder, os.O_RDONLY)
+    _locked_folders.add(folder)
     try:
         with contextlib.suppress(OSError):  # Some file systems have no locks.
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
     finally:
+        _locked_folders.discard(folder)
         os.close(descriptor)

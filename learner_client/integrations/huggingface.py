@@ -14,21 +14,21 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from accelerate.utils import parse_flag_from_env
-from torch import Tensor
 from torch.distributed.fsdp import FullyShardedDataParallel
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client import Island
 from learner_client.checkpoint.schedulers import plain_scheduler
 from learner_client.core.trainer_count import Count
 from learner_client.data.loaders import follows_local_step, length_of, swapped
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.huggingface_loop import TrainerLoop
+from learner_client.integrations.huggingface_step import StepMeter
 from learner_client.integrations.leasing import LeasedEpochs
 from learner_client.integrations.loading import ShardedStream
 from learner_client.integrations.schedule import Span, can_follow
 from learner_client.integrations.splitting import share_of
+from learner_client.integrations.tokens import CountTokens
 from learner_client.integrations.unchanged import wrapped
 from learner_client.model.deepspeed import inner_optimizer, is_engine
 from learner_client.private_names import has_names
@@ -37,7 +37,7 @@ _LOG = logging.getLogger(__name__)
 
 
 class DilocoCallback(LearnerCallback, TrainerCallback):
-    """Makes each optimizer step of a ``Trainer`` an inner step. Arguments: `LearnerCallback`.
+    """Makes each optimizer step of a ``Trainer`` an inner step.
 
     ::
 
@@ -46,10 +46,20 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
 
     Use the ``with`` block, because the Trainer does not notify callbacks of exceptions. Token
     counts exclude padding. With ``include_num_input_tokens_seen``, they are those of the Trainer.
+    A batch without the model's main input counts its samples, unless ``DILOCO_TOKENS_PER_SAMPLE``
+    is set. Each step reports its loss, whatever ``logging_steps`` is.
+
+    Args:
+        count_tokens: returns the tokens in a batch, in place of all these counts.
+        **options: see `LearnerCallback`.
     """
 
     splits_batches = True
     _loader_of: Callable[[int, int], Any] | None = None
+
+    def __init__(self, *, count_tokens: CountTokens | None = None, **options: Any) -> None:
+        super().__init__(**options)
+        self._given_count = count_tokens
 
     def on_init_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -99,8 +109,6 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         if is_resumed and is_stream and not args.ignore_data_skip:
             raise _conflict("a ShardedStream skips what was trained; set ignore_data_skip=True")
         self.tokenizer = kwargs.get("processing_class")
-        self._loss: float | None = None
-        self._has_counted = False
         self._join_with(kwargs["model"], kwargs["optimizer"], is_resumed=is_resumed)
         loader = kwargs["train_dataloader"]
         self._leased: LeasedEpochs | None = None
@@ -115,7 +123,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             # A fractional warm-up stretches with the schedule.
             span = dataclasses.replace(span, warmup=0)
         control.should_training_stop |= self._continue(loader, scheduler, span).is_complete
-        self._tokens_seen = int(state.num_input_tokens_seen)
+        self._measure_steps()
         if can_follow(scheduler):
             self._drive(scheduler, span)
 
@@ -136,12 +144,13 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Ends the inner step. Stops training if the run is complete or the learner is draining."""
-        num_tokens = self._tokens_of_step(args, state)
+        num_tokens = self._meter.take_tokens()
+        loss = self._meter.take_loss()
         if self._leased is not None:
             self._leased.on_batch_trained()
         elif self._epoch_steps:
             self.learner.record_epochs((self.learner.local_step + 1) / self._epoch_steps)
-        if self.end_step(num_tokens, self._loss, is_last=state.global_step >= state.max_steps):
+        if self.end_step(num_tokens, loss, is_last=state.global_step >= state.max_steps):
             # Do what the Trainer does at max_steps.
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"
@@ -153,10 +162,9 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
     def on_log(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Records the loss for the next reports and adds `Figures` to the Trainer's log."""
+        """Adds `Figures` to the Trainer's log."""
         logs = kwargs["logs"]
         if "loss" in logs:
-            self._loss = logs["loss"]
             figures = self.figures.read()
             logs.update(figures)
             state.log_history[-1].update(figures)
@@ -173,23 +181,11 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 self._adopt_last()
         self.saved_to(args.output_dir)
 
-    def _tokens_of_step(self, args: TrainingArguments, state: TrainerState) -> int | Tensor:
-        before, self._tokens_seen = self._tokens_seen, int(state.num_input_tokens_seen)
-        if self._tokens_seen > before:
-            # The Trainer has summed over all ranks, also over those that share a batch. An island
-            # sums again over its data-parallel ranks, so only the first passes the tokens.
-            learner = self.learner
-            index, count = learner.data_parallel if isinstance(learner, Island) else (0, 1)
-            return 0 if index else int((self._tokens_seen - before) * count // args.world_size)
-        if self._loop.num_tokens is not None:
-            self._has_counted = True
-            return self._loop.num_tokens
-        if not (self._has_counted or self._tokens_seen):
-            raise _conflict(
-                "the Trainer counts no tokens, so this learner would have no weight; set "
-                "model.main_input_name to the key of a batch that holds them"
-            )
-        return 0
+    def _measure_steps(self) -> None:
+        trainer = _calling_trainer()
+        self._meter = meter = StepMeter(trainer, self.learner, self._given_count)
+        self.while_joined.enter_context(wrapped(trainer, "get_batch_samples", meter.fetch))
+        self.while_joined.enter_context(wrapped(trainer, "training_step", meter.train))
 
     def _join_with(self, model: Any, optimizer: Any, *, is_resumed: bool) -> None:
         trainer = _calling_trainer()

@@ -5,11 +5,10 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
-import torch
 from accelerate.data_loader import DataLoaderDispatcher
 
 from learner_client.core.trainer_count import Count
@@ -25,7 +24,6 @@ class TrainerLoop:
         source: the script's loader, inside Accelerate's. None on a rank that is sent its batches.
         num_parts: batches of that loader in each of the Trainer's.
         feed: replaces its iteration, if it is set.
-        num_tokens: this rank's tokens in the current step; None if its batches do not show them.
     """
 
     def __init__(self, trainer: Any, loader: Any) -> None:
@@ -38,7 +36,6 @@ class TrainerLoop:
             if not (loader.split_batches or getattr(loader, "submesh_tp", None)):
                 self.num_parts = trainer.args.world_size
         self.feed: Feed | None = None
-        self.num_tokens: int | torch.Tensor | None = None
         self._theirs: object = None
         self._batches: Iterator[Any] = iter(())
         self._epoch = self._batch = 0
@@ -116,8 +113,6 @@ class TrainerLoop:
         self._batch += len(batches)
         if self.feed is not None:
             self.feed.on_trained(len(batches) * self.num_parts)
-        counts = [x for x in map(self._tokens_in, batches) if x is not None]
-        self.num_tokens = sum(counts[1:], counts[0]) if counts else None
         return batches, num_items
 
     def _begin_epoch(self, iterator: Iterator[Any]) -> None:
@@ -128,17 +123,3 @@ class TrainerLoop:
         self._batches = iterator if self.feed is None else iter(self.feed)
         if self._is_moved and hasattr(self._loader, "set_epoch"):
             self._loader.set_epoch(self._epoch)
-
-    def _tokens_in(self, batch: Any) -> int | torch.Tensor | None:
-        """Counts the tokens without padding. The Trainer's own count would wait for the device."""
-        name = getattr(self._trainer.model, "main_input_name", "input_ids")
-        if not isinstance(batch, Mapping) or name not in batch:
-            return None
-        # With packing, a mask may number the documents, or have an entry for each pair of tokens.
-        mask = batch.get("attention_mask")
-        if isinstance(mask, torch.Tensor) and mask.ndim <= getattr(batch[name], "ndim", 2):
-            return torch.sum(mask != 0)
-        padding = getattr(self._trainer.processing_class, "pad_token_id", None)
-        if padding is not None:
-            return torch.sum(batch[name] != padding)
-        return int(batch[name].numel())

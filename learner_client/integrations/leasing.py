@@ -50,7 +50,8 @@ class LeasedEpochs:
         if isinstance(batches, BatchSamplerShard):
             num_parts = batches.num_processes if batches.split_batches else 1
             batches = batches.batch_sampler
-        kind = type(batches.sampler if type(batches) is BatchSampler else batches)
+        only_groups = getattr(type(batches), "__iter__", None) is BatchSampler.__iter__
+        kind = type(batches.sampler if only_groups else batches)
         if kind not in _SEEDS:
             raise _cannot_lease(
                 f"a {kind.__name__} chooses its batches", "sample at random or in sequence"

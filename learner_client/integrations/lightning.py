@@ -6,8 +6,10 @@ from __future__ import annotations
 
 import importlib
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import os
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, ClassVar
 
 import torch
@@ -22,6 +24,8 @@ from learner_client.integrations.feed import Feed
 from learner_client.integrations.lightning_loop import FitLoop
 from learner_client.integrations.schedule import Span, can_follow, move
 from learner_client.integrations.splitting import loader_of_share
+from learner_client.integrations.tokens import CountTokens, choose_count
+from learner_client.integrations.unchanged import own_folder_name
 
 
 class DilocoCallback(LearnerCallback, Callback):
@@ -49,7 +53,7 @@ class DilocoCallback(LearnerCallback, Callback):
         self,
         *,
         learner_id: str | None = None,
-        count_tokens: Callable[[Any], int | torch.Tensor] | None = None,
+        count_tokens: CountTokens | None = None,
         **options: Any,
     ) -> None:
         super().__init__(learner_id=learner_id, **options)
@@ -81,7 +85,7 @@ class DilocoCallback(LearnerCallback, Callback):
             usual["data_parallel"] = place["rank"], place["num_replicas"]
         is_resumed = trainer.ckpt_path is not None
         self.join(trainer.model, trainer.optimizers, is_resumed=is_resumed, **usual)
-        self._count_tokens = self._given_count or self._default_count()
+        self._count_tokens = self._given_count or choose_count(self.learner, extract_batch_size)
         # In a restored run, the join may have found a better state than Lightning is about to load.
         is_replaced = is_resumed and self.learner.status.state_source != "script"
         inner_state = self._inner_state if is_replaced else None
@@ -183,9 +187,7 @@ class DilocoCallback(LearnerCallback, Callback):
             raise self._discarded_checkpoint(step)
         self._end_stage()
         self.leave()
-        for checkpoints in trainer.checkpoint_callbacks:
-            if folder := getattr(checkpoints, "dirpath", None):
-                self.saved_to(folder)
+        self._claim_folders(trainer)
         if trainer.received_sigterm:
             raise self._module("utilities.exceptions").SIGTERMException(EXIT_TERMINATED)
 
@@ -204,19 +206,20 @@ class DilocoCallback(LearnerCallback, Callback):
         """Returns a module of the package that the trainer comes from."""
         return importlib.import_module(f"{self._package}.{name}")
 
-    def _default_count(self) -> Callable[[Any], int | torch.Tensor]:
-        """Returns the count that the variable declares, or else that of the samples."""
-        if declared := self._trainer_record.options.client.tokens_per_sample.strip():
-            return partial(_tokens_in, declared)
-        if total := self.learner.settings.total_tokens:
-            self._trainer_record.warn(
-                Reason.TOKENS_NOT_COUNTED,
-                f"the callback counts samples as tokens, so the run ends after {total:,} samples; "
-                "set DILOCO_TOKENS_PER_SAMPLE to their length, or to the key of a batch that holds "
-                "the tokens, such as input_ids, or give the callback count_tokens",
-            )
-        count: Callable[[Any], int] = extract_batch_size
-        return count
+    def _claim_folders(self, trainer: Trainer) -> None:
+        """Declares the folders with the last weights, so that no mark lies among checkpoints."""
+        paths = (getattr(x, "dirpath", None) for x in trainer.checkpoint_callbacks)
+        folders = {Path(x).resolve() for x in paths if x and os.path.isdir(x)}
+        for folder in sorted(folders):
+            if folders.isdisjoint(folder.parents):
+                self.saved_to(folder, holds_checkpoints=True)
+        root = Path(trainer.default_root_dir).resolve()
+        is_covered = any(map(root.is_relative_to, folders))
+        # Lightning's default is the working directory, which is no folder of one learner.
+        if not (is_covered or root == Path.cwd() or "://" in trainer.default_root_dir):
+            # A script that has named the folder may be about to save its first file there.
+            is_named = root != Path.cwd() / own_folder_name()
+            self._trainer_record.ending.claim(root, may_create=is_named)
 
     def _split_loaders_of(self, trainer: Trainer) -> None:
         """Splits each training loader last, because Lightning rebuilds it for several ranks."""
@@ -327,20 +330,6 @@ class DilocoCallback(LearnerCallback, Callback):
 
 def _schedulers_of(trainer: Trainer) -> list[Any]:
     return [config.scheduler for config in trainer.lr_scheduler_configs]
-
-
-def _tokens_in(declared: str, batch: Any) -> int:
-    """Counts a batch by the value of ``DILOCO_TOKENS_PER_SAMPLE``."""
-    if declared.isdecimal() and int(declared):
-        return int(declared) * int(extract_batch_size(batch))
-    keys = list(batch) if isinstance(batch, Mapping) else []
-    if declared in keys and isinstance(batch[declared], torch.Tensor):
-        return int(batch[declared].numel())
-    raise UsageError(
-        Reason.CONFIG_INVALID,
-        f"DILOCO_TOKENS_PER_SAMPLE is {declared!r}; give a whole number of at least 1"
-        + (f", or the key of a tensor among {', '.join(map(str, keys))}" if keys else ""),
-    )
 
 
 def _is_at_limit(trainer: Trainer) -> bool:

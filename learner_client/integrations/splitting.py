@@ -39,6 +39,8 @@ def share_of(data: Any, shard: int, num_shards: int) -> Any:
     """
     if num_shards == 1 or isinstance(data, ShardedStream):
         return data
+    if _is_of_datasets(data, "DatasetDict"):  # sentence-transformers trains on all its parts.
+        return type(data)({name: share_of(x, shard, num_shards) for name, x in data.items()})
     if _is_of_datasets(data, "IterableDataset"):
         if data.num_shards >= num_shards:
             return data.shard(num_shards, shard, contiguous=False)

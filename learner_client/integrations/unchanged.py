@@ -25,9 +25,14 @@ class _Settings:
     split_data: bool = setting(True, "whether each learner takes a share of the script's data")
 
 
+def own_folder_name() -> str:
+    """Returns the name of this learner's subfolders; empty without a launcher."""
+    return urllib.parse.quote(os.environ.get(f"{ENV_PREFIX}LEARNER_ID", ""), safe="")
+
+
 def own_folder(folder: str | os.PathLike[str]) -> str:
     """Returns this learner's subfolder of a path or URL, unless the path already lies in one."""
-    name = urllib.parse.quote(os.environ.get(f"{ENV_PREFIX}LEARNER_ID", ""), safe="")
+    name = own_folder_name()
     is_own = not name or name in PurePath(folder).parts
     return writable_folder(os.fspath(folder) if is_own else os.path.join(folder, name))
 

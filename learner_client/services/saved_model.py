@@ -5,8 +5,10 @@ The learner writes this record beside its journal, where ``diloco run`` reads it
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
+import os
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -46,6 +48,7 @@ class SavedModel:
         global_step: likewise.
         folders: the absolute paths in which its trainer saves, each with the unix time at which
             it last did. Learners may share one.
+        marked_beside: those of them in which any file may be taken for a checkpoint.
     """
 
     learner_id: str
@@ -53,6 +56,7 @@ class SavedModel:
     term: int
     global_step: int
     folders: dict[str, float] = field(default_factory=dict)
+    marked_beside: list[str] = field(default_factory=list)
 
     @classmethod
     def read(cls, path: Path) -> Self | None:
@@ -65,6 +69,7 @@ class SavedModel:
                 term=int(values["term"]),
                 global_step=int(values["global_step"]),
                 folders={name: float(x) for name, x in values["folders"].items()},
+                marked_beside=list(values.get("marked_beside", ())),
             )
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             _LOG.warning("%s cannot be read: %r", path, error)
@@ -90,13 +95,37 @@ class SavedModel:
             f"run's final model; {EXPORT_ADVICE}",
         }[self.finality]
 
+    def name_mark(self, folder: Path) -> str:
+        """Returns the words for a folder's mark, in a sentence about that folder."""
+        mark = self._locate_mark(folder)
+        return f"its {mark.name}" if mark.parent == folder else f"{mark.name} beside it"
+
     def mark(self, folder: Path) -> None:
-        """Adds the mark to a folder, or removes it if this model is final. A failure is logged."""
+        """Adds a folder's mark, or removes it if this model is final. A failure is logged."""
+        mark = self._locate_mark(folder)
+        is_final = self.finality is Finality.FINAL
         try:
-            if self.finality is not Finality.FINAL:
-                write_file(folder / MARK_FILE, f"{self.describe()}.\n")
-            elif (folder / MARK_FILE).exists():
-                with storage_errors(folder / MARK_FILE, "removing"):
-                    (folder / MARK_FILE).unlink(missing_ok=True)
+            # An earlier process, such as one of release 0.6.0, may have used the other place.
+            for path in (folder / MARK_FILE, _mark_beside(folder)):
+                if (is_final or path != mark) and os.path.exists(path):
+                    with storage_errors(path, "removing"):
+                        path.unlink(missing_ok=True)
+            if not is_final:
+                write_file(mark, f"{self.describe()}.\n")
+                _backdate(mark)
         except DilocoError as error:
             _LOG.warning("%s; %s", error.message, self.describe())
+
+    def _locate_mark(self, folder: Path) -> Path:
+        return _mark_beside(folder) if str(folder) in self.marked_beside else folder / MARK_FILE
+
+
+def _mark_beside(folder: Path) -> Path:
+    return folder.parent / f"NOT_FINAL.{folder.name}.txt"
+
+
+def _backdate(mark: Path) -> None:
+    """Makes a mark the oldest entry of its folder, because scripts resume from the newest."""
+    with contextlib.suppress(OSError):  # Some file systems cannot set a time.
+        before = min(x.lstat().st_mtime for x in mark.parent.iterdir()) - 1
+        os.utime(mark, (mark.stat().st_atime, before))

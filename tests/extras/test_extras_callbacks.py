@@ -67,10 +67,8 @@ def test_hugging_face_counts_steps_without_padding_and_resumes(serve, tmp_path, 
     assert run.left().tokens_processed == 6 * 3 * 2 * 5
     assert first_step_count(trainer.optimizer) == 6
 
-    trainer = hf_trainer(tmp_path, diloco)
-    trainer.model.main_input_name = "pixel_values"
-    with pytest.raises(UsageError, match="counts no tokens"), diloco:
-        trainer.train()
+    with pytest.raises(ZeroDivisionError), diloco:
+        hf_trainer(tmp_path, diloco, fail).train()
     run.left()
 
 

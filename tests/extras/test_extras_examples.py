@@ -36,6 +36,12 @@ def final_model(folder: Path) -> dict[str, torch.Tensor]:
     return model.state_dict()
 
 
+def logged_loss(folder: Path) -> float:
+    """Returns the Trainer's last mean. One batch of its unshuffled text may be much harder."""
+    states = (json.loads(x.read_text()) for x in folder.glob("checkpoint-*/trainer_state.json"))
+    return max(states, key=lambda x: x["global_step"])["log_history"][-1]["loss"]
+
+
 def test_the_two_locks_fit_each_other():
     pythons(["-m", "pip", "check"])
 
@@ -60,7 +66,8 @@ def test_a_process_and_an_island_end_with_the_same_model(name, tokens_of_a_rank,
         row = run.row(who)
         assert row.accepted == 32
         assert row.tokens_processed == row.local_step * num_ranks * tokens_of_a_rank
-        assert 0 < row.loss < LEARNED
+        assert row.loss > 0
+        assert (logged_loss(tmp_path / who) if "huggingface" in name else row.loss) < LEARNED
     assert_same(final_model(tmp_path / "a"), final_model(tmp_path / "b"))
 
 

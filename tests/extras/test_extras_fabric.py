@@ -1,11 +1,17 @@
-"""What ``Fabric.setup`` returns trains under the names of the model."""
+"""What ``Fabric.setup`` returns trains under the names of the model, and never alone."""
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
+
+import pytest
 import torch
 from lightning import Fabric
 
 from learner_client import Learner, load_published
+from learner_client.launcher.environment import command_variables
 from tests.support.learner.learner_kit import descend, flat, make_model
 from tests.support.learner.published_kit import bits, exported, synchronizer
 
@@ -22,3 +28,38 @@ def test_a_plain_model_loads_the_run_of_a_fabric_loop(tmp_path):
             model.state_dict()
         )
         descend(wrapped, optimizer)
+
+
+LOOP = """
+import importlib, sys, torch
+
+fabric = importlib.import_module(sys.argv[1]).Fabric(accelerator="cpu")
+model = fabric.setup(torch.nn.GRUCell(4, 4))
+print("has only inferred", model(torch.ones(4)).shape, file=sys.stderr)
+optimizer = fabric.setup_optimizers(torch.optim.SGD(model.parameters()))
+try:
+    optimizer.step()
+except Exception as error:
+    print(error.reason.name)
+
+from learner_client import Learner, RunSettings
+
+run = RunSettings(num_learners=1)
+with Learner(model, optimizer, tokens_per_step=1, mode="local", settings=run) as learner:
+    optimizer.step()
+    print(learner.local_step)
+"""
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("package", ["lightning", "lightning_fabric"])
+def test_under_the_integration_a_loop_is_advised_and_steps_only_with_a_learner(package, tmp_path):
+    variables = command_variables(
+        os.environ, journal=tmp_path / "a.jsonl", integration="lightning", stop_timeout_s=30
+    )
+    command = [sys.executable, "-c", LOOP, package]
+    done = subprocess.run(
+        command, env=os.environ | variables, capture_output=True, text=True, check=False
+    )
+    assert done.stdout.split() == ["CONFIG_CONFLICT", "1"], done.stderr
+    assert done.stderr.index("has only inferred") < done.stderr.index("Fabric loop")

@@ -16,6 +16,7 @@ from decoupled_diloco.errors import UsageError
 from learner_client import Learner, RunSettings
 from learner_client.integrations import huggingface, lightning, lightning_loop
 from learner_client.integrations.schedule import FleetSchedule, Span, span_of
+from learner_client.integrations.tokens import count_declared
 from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, local, pl_trainer
 
 pytestmark = QUIET
@@ -306,9 +307,9 @@ def test_lightning_counts_samples_with_a_warning_unless_tokens_are_declared(
 
 def test_lightning_counts_the_tokens_under_a_key_of_the_batch():
     batch = {"input_ids": torch.zeros(2, 5), "labels": torch.zeros(2)}
-    assert lightning._tokens_in("input_ids", batch) == 10
+    assert count_declared("input_ids", len, batch) == 10
     with pytest.raises(UsageError, match="among input_ids, labels"):
-        lightning._tokens_in("ids", batch)
+        count_declared("ids", len, batch)
 
 
 def test_lightning_without_a_private_name_still_trains_and_follows_the_run(monkeypatch, caplog):

@@ -41,6 +41,9 @@ def test_a_trainer_gets_the_callback_only_while_it_trains_one_model(serve, tmp_p
     first.save_model(tmp_path / "final")
     assert (tmp_path / "final/model.safetensors").exists()
     assert (tmp_path / "final" / MARK_FILE).exists(), "the other learner has yet to train"
+    first.__class__ = type("SavesItself", (type(first),), {"_save": lambda *_: None})
+    first.save_model(tmp_path / "own")
+    assert (tmp_path / "own" / MARK_FILE).exists()
     with pytest.raises(UsageError) as caught:
         second.train()
     assert caught.value.reason is Reason.CONFIG_CONFLICT

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -118,6 +120,24 @@ def test_the_launcher_corrects_the_marks(judge, tmp_path):
         f"not final: b (global step 4; see its {MARK_FILE})",
     ]
     assert [x.parent.name for x in tmp_path.glob(f"*/{MARK_FILE}")] == ["b"]
+
+
+def test_a_mark_is_never_the_newest_entry_of_its_folder(judge, tmp_path):
+    (checkpoint := tmp_path / "out/checkpoint-5").mkdir(parents=True)
+    judge(a=(Finality.BEHIND, 8, {"out": 1}))
+    assert os.path.getmtime(tmp_path / "out" / MARK_FILE) < os.path.getmtime(checkpoint)
+
+
+def test_the_launcher_keeps_a_mark_beside_a_folder_of_checkpoints(judge, tmp_path):
+    judge(a=(Finality.OPEN, 8, {"out": 1}))  # As in release 0.6.0, this mark lies inside.
+    [record] = tmp_path.rglob(f"*{RECORD_SUFFIX}")
+    model = replace(SavedModel.read(record), marked_beside=[str(tmp_path / "out")])
+    model.write(record)
+    assert judge()[1] == "not final: out (global step 8; see NOT_FINAL.out.txt beside it)"
+    assert list(tmp_path.rglob("NOT_FINAL*")) == [tmp_path / "NOT_FINAL.out.txt"]
+    replace(model, global_step=9).write(record)
+    assert judge() == ["final model (global step 9): out"]
+    assert not list(tmp_path.rglob("NOT_FINAL*"))
 
 
 def test_a_shared_folder_has_the_model_of_its_last_writer(judge, tmp_path):

@@ -21,7 +21,12 @@ _HUGGING_FACE = {
 _HOOKS = {
     "huggingface": _HUGGING_FACE,
     "trl": _HUGGING_FACE,
-    "lightning": {"lightning.pytorch": "attach_lightning", "pytorch_lightning": "attach_lightning"},
+    "lightning": {
+        "lightning.pytorch": "attach_lightning",
+        "pytorch_lightning": "attach_lightning",
+        "lightning.fabric": "attach_fabric",
+        "lightning_fabric": "attach_fabric",
+    },
     "torchtitan": {"torchtitan.config.manager": "attach_torchtitan"},
 }
 """By integration and module, the function of `attaching` that receives the imported module."""

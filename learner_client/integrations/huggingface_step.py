@@ -1,0 +1,104 @@
+"""Measures the tokens and the loss of a Hugging Face ``Trainer``'s steps, on their device."""
+
+# ruff: noqa: ANN401 - a batch is whatever the user's collator gives
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+from transformers.trainer_pt_utils import find_batch_size
+
+from learner_client import Island, Learner
+from learner_client.integrations.tokens import CountTokens, choose_count
+
+
+class StepMeter:
+    """Adds up the batches of each optimizer step, by way of `fetch` and `train`.
+
+    Args:
+        trainer: a Trainer whose counters are where it continues.
+        learner: its learner, which has joined.
+        count_tokens: the script's own count, which replaces all others.
+    """
+
+    def __init__(
+        self, trainer: Any, learner: Learner | Island, count_tokens: CountTokens | None
+    ) -> None:
+        self._trainer = trainer
+        self._learner = learner
+        self._given_count = count_tokens
+        self._tokens_seen = int(trainer.state.num_input_tokens_seen)
+        self._counts: list[int | Tensor] = []
+        self._unknown_batches: list[Any] = []
+        self._losses: list[Tensor] = []
+
+    def fetch(self, get_batch_samples: Callable[..., Any], *args: Any) -> Any:
+        """Wraps the Trainer's method that takes the batches of one step."""
+        batches, num_items = get_batch_samples(*args)
+        self._counts = []
+        self._unknown_batches = []
+        for batch in batches:
+            if (count := (self._given_count or self._count_main_input)(batch)) is not None:
+                self._counts.append(count)
+            else:  # The step may take entries out of its batch.
+                self._unknown_batches.append(dict(batch) if isinstance(batch, Mapping) else batch)
+        return batches, num_items
+
+    def train(self, training_step: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+        """Wraps the Trainer's method that returns one batch's part of the step's loss."""
+        loss = training_step(*args, **kwargs)
+        # A CUDA graph would overwrite its output with the next batch's.
+        self._losses.append(loss.detach().to(torch.float32, copy=True))
+        return loss
+
+    def take_loss(self) -> Tensor | None:
+        """Returns the loss that the Trainer would log for this step alone. All ranks call it."""
+        if not self._losses:
+            return None
+        loss = torch.stack(self._losses).sum()
+        self._losses = []
+        # The Trainer may have weighted each rank's loss by its tokens, as an island would again.
+        mean: Tensor = self._trainer.accelerator.reduce(loss, "mean")
+        return mean
+
+    def take_tokens(self) -> int | Tensor:
+        """Returns the tokens that this rank reports for the step.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` if ``DILOCO_TOKENS_PER_SAMPLE`` does not fit a batch.
+        """
+        num_seen = int(self._trainer.state.num_input_tokens_seen) - self._tokens_seen
+        self._tokens_seen += num_seen
+        if num_seen > 0 and self._given_count is None:
+            # The Trainer has summed over all ranks, also over those that share a batch. An island
+            # sums again over its data-parallel ranks, so only the first passes the tokens.
+            learner = self._learner
+            index, count = learner.data_parallel if isinstance(learner, Island) else (0, 1)
+            return 0 if index else int(num_seen * count // self._trainer.args.world_size)
+        return sum([*self._counts, *(self._count_unknown(x) for x in self._unknown_batches)])
+
+    def _count_main_input(self, batch: Any) -> int | Tensor | None:
+        """Counts the tokens without padding. The Trainer's own count would wait for the device."""
+        name = getattr(self._trainer.model, "main_input_name", "input_ids")
+        if not isinstance(batch, Mapping) or name not in batch:
+            return None
+        # With packing, a mask may number the documents, or have an entry for each pair of tokens.
+        mask = batch.get("attention_mask")
+        if isinstance(mask, Tensor) and mask.ndim <= getattr(batch[name], "ndim", 2):
+            return torch.sum(mask != 0)
+        padding = getattr(self._trainer.processing_class, "pad_token_id", None)
+        if padding is not None:
+            return torch.sum(batch[name] != padding)
+        return int(batch[name].numel())
+
+    @functools.cached_property
+    def _count_unknown(self) -> CountTokens:
+        """Is chosen late, so that a subclass that counts its own tokens gets no warning."""
+        return choose_count(self._learner, self._count_samples)
+
+    def _count_samples(self, batch: Any) -> int:
+        return int(find_batch_size(batch) or self._trainer.args.train_batch_size)
