@@ -70,7 +70,7 @@ help:
 	@echo 'make test-services   the Redis tests against Valkey, a learner behind nginx, and S3 on SeaweedFS'
 	@echo 'make test-gpu     learners and islands on the GPUs of this machine, with NCCL, and a report to share; give TORCH=existing or TORCH=cuda'
 	@echo 'make test-standin the same tests and more on a simulated GPU; needs g++'
-	@echo 'make test-trainers   from a wheel, torchtitan, DeepSpeed, Megatron-Core, TRL, Ray Train, Accelerate and a nanoGPT-style loop, each through a kill'
+	@echo 'make test-trainers   from a wheel, torchtitan, DeepSpeed, Megatron-Core, TRL, sentence-transformers, litgpt, Ray Train, Accelerate and a nanoGPT-style loop, each through a kill'
 	@echo 'make test-jax     from a wheel, JAX learners: sharded, beside PyTorch, and through kills'
 	@echo 'make test-lowest  tests with every dependency but torch at its lowest declared version'
 	@echo 'make test-newest  the same tests with the newest versions, as a fresh pip install gets them'
@@ -162,7 +162,7 @@ standin: $(STAMP)
 
 # Each layer gets a new wheel of this tree, which the programs that the tests start then import.
 .PHONY: trainer-environments jax-environment test-trainers test-jax
-trainer-environments: $(patsubst %,.make/trainers-%/.installed,integrations torchtitan engines ray)
+trainer-environments: $(patsubst %,.make/trainers-%/.installed,integrations torchtitan engines ray litgpt)
 jax-environment: .make/trainers-jax/.installed
 trainer-environments jax-environment:
 	@rm -rf .make/wheel
@@ -172,7 +172,8 @@ trainer-environments jax-environment:
 
 test-trainers: trainer-environments
 	@$(PYTEST_ENV) .make/trainers-integrations/bin/python $(PYTEST) -n 0 \
-		$(addprefix tests/trainers/test_,accelerate.py nanogpt.py trl.py) $(ARGS)
+		$(addprefix tests/trainers/test_,accelerate.py nanogpt.py sentence_transformers.py trl.py) $(ARGS)
+	@$(PYTEST_ENV) .make/trainers-litgpt/bin/python $(PYTEST) -n 0 tests/trainers/test_litgpt.py $(ARGS)
 	@$(PYTEST_ENV) .make/trainers-torchtitan/bin/python $(PYTEST) -n 0 \
 		tests/trainers/test_torchtitan.py $(ARGS)
 	@$(PYTEST_ENV) .make/trainers-engines/bin/python $(PYTEST) -n 0 \
@@ -401,6 +402,7 @@ lock-integrations: $(STAMP)
 	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-engines --layer engines --lock
 	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-ray --layer ray --lock
 	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-jax --layer jax --lock
+	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-litgpt --layer litgpt --lock
 	@$(BIN)/python scripts/integrations_environment.py --venv $(DOCS_LAYER) --layer docs --lock
 
 .PHONY: clean

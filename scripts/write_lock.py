@@ -4,7 +4,7 @@
 Listed is what pyproject.toml asks for, extras and the dev group included, and what that needs.
 The extras of integrations are large, and have a lock of their own (--integrations). torchtitan
 needs an older ``datasets`` than they do, and has another (--torchtitan). So have DeepSpeed and
-Megatron-Core (--engines), Ray (--ray), JAX (--jax) and the site (--docs).
+Megatron-Core (--engines), Ray (--ray), JAX (--jax), litgpt (--litgpt) and the site (--docs).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ ROOT = Path(__file__).resolve().parent.parent
 LOCK = ROOT / "requirements.lock"
 LAYERS = {
     name: ROOT / f"requirements/{name}.lock"
-    for name in ("integrations", "torchtitan", "engines", "ray", "jax", "docs")
+    for name in ("integrations", "torchtitan", "engines", "ray", "jax", "litgpt", "docs")
 }
 INTEGRATIONS = ("datasets", "dcp", "huggingface", "lightning", "tensorboard", "torchdata", "wandb")
 ENGINES = ("deepspeed", "megatron")
@@ -34,7 +34,8 @@ CONDITIONAL = {"async-timeout": 'python_full_version < "3.11.3"'}
 # Generated code refuses an older protobuf: these stay on the release of the pinned grpcio-tools.
 LIKE_GRPCIO_TOOLS = ("grpcio-health-checking", "grpcio-status")
 # Whatever torch build the environment has, these belong to the build and not to the lock.
-NOT_LISTED = ("nvidia-", "cuda-", "triton")
+# torchvision loads only with the build that it was made for, and litdata reads tokens without it.
+NOT_LISTED = ("nvidia-", "cuda-", "triton", "torchvision")
 HEADER = """\
 # What `make run` and `make test` install, complete and pinned; Python 3.11 and later, Linux.
 # torch is pinned without its build: TORCH=cpu|cuda|existing chooses (scripts/setup_environment.py).
@@ -77,6 +78,8 @@ def wanted_by_layer(layer: str) -> list[str]:
     if layer == "jax":
         libraries = project["dependency-groups"]["jax-tests"]
         return [*project["project"]["dependencies"], *extras["jax"], *libraries]
+    if layer == "litgpt":
+        return [*project["project"]["dependencies"], *project["dependency-groups"]["litgpt-tests"]]
     if layer == "engines":
         return [
             *project["project"]["dependencies"],
@@ -87,6 +90,7 @@ def wanted_by_layer(layer: str) -> list[str]:
         *project["project"]["dependencies"],
         *(text for name in INTEGRATIONS for text in extras[name]),
         *project["dependency-groups"]["integration-tests"],
+        *project["dependency-groups"]["embedding-tests"],
         *project["dependency-groups"]["fine-tuning-tests"],
     ]
 

@@ -1,0 +1,86 @@
+"""An unchanged sentence-transformers script trains a tiny BERT through a kill."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from statistics import mean
+
+import pytest
+import torch
+import transformers
+from safetensors.torch import load_file
+from sentence_transformers import SentenceTransformer
+
+from tests.support.fleet.view import read_lines
+from tests.trainers.launched import Launched
+
+pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
+
+SCRIPT = Path(__file__).with_name("sentence_pairs.py")
+BATCH = 16
+PAIR_TOKENS = 14
+
+
+@pytest.fixture(autouse=True)
+def base_model(tmp_path):
+    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *"0123456789abcdefghij"]
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2}
+    config = transformers.BertConfig(vocab_size=len(words), num_hidden_layers=1, **sizes)
+    transformers.BertModel(config).save_pretrained(tmp_path / "base")
+    vocabulary = {word: index for index, word in enumerate(words)}
+    transformers.BertTokenizer(vocab=vocabulary).save_pretrained(tmp_path / "base")
+
+
+def train_through_a_kill(fleet: Launched, flags: str, *arguments: object) -> str:
+    """Checks the losses and the saved model, and returns the launcher's output."""
+    fleet.assert_runs_the_wheel()
+    assert "learner_client" not in SCRIPT.read_text()
+    flags += " --learners 2 --integration huggingface --automatic declared --pace 0.1"
+    with fleet.running(*flags.split(), "--", "python", SCRIPT, *arguments) as run:
+        fleet.wait_for_global_step(24)
+        fleet.wait_until(lambda: len(fleet.steps(1)) >= 24, "steps of learner-1")
+        fleet.kill("learner-1")
+        assert run.wait(600) == 0
+        output = run.output()
+    assert fleet.restarts() == {"learner-1": 1}
+    for index in (0, 1):
+        losses = [x["loss"] for x in fleet.steps(index)]
+        assert len(set(losses)) > 0.9 * len(losses), "each step has a loss of its own"
+        assert mean(losses[-10:]) < fleet.steps(0)[0]["loss"] / 4
+
+    folder = fleet.files.root.parent
+    fleet.call("diloco", "export", fleet.files.root, "--out", "export")
+    saved = SentenceTransformer(str(folder / "final"), device="cpu").state_dict()
+    torch.testing.assert_close(
+        load_file(folder / "export/model.safetensors"), saved, rtol=0, atol=0
+    )
+    return output
+
+
+def read_samples(folder: Path, index: int) -> list[int]:
+    return [x for line in read_lines(folder / f"learner-{index}.jsonl") for x in line["samples"]]
+
+
+def test_leased_pairs_fill_a_budget_of_declared_tokens(tmp_path):
+    keys = "anchor_input_ids,positive_input_ids"
+    fleet = Launched(tmp_path, DILOCO_TOKENS_PER_SAMPLE=keys, HF_HUB_OFFLINE="1")
+    num_pairs = 600 * BATCH
+    train_through_a_kill(
+        fleet, f"--data-mode leases --total-tokens {num_pairs * PAIR_TOKENS}", 10**6
+    )
+    assert fleet.warnings() == set()
+    samples = read_samples(tmp_path, 0) + read_samples(tmp_path, 1)
+    assert num_pairs <= len(samples) < 1.15 * num_pairs
+    assert len(samples) - len(set(samples)) <= 48 * BATCH, "only unmerged samples are leased again"
+
+
+def test_several_data_sets_are_split_and_the_final_folder_is_named(tmp_path):
+    fleet = Launched(tmp_path, HF_HUB_OFFLINE="1")
+    output = train_through_a_kill(fleet, "", 250, "several")
+    assert fleet.warnings() == set()
+    assert "): final, output/learner-1" in output
+    first = read_samples(tmp_path, 0)
+    second = read_samples(tmp_path, 1)
+    assert len(set(first)) == len(set(second)) == 250 * BATCH
+    assert not set(first) & set(second)
+    assert len(second) <= 254 * BATCH, "only the steps around the kill are repeated"
