@@ -43,7 +43,8 @@ _BACKOFF_FIRST_S = 0.5
 _TRIES_WITHOUT_A_STEP: Final = 2
 _TRIES_AT_THE_SAME_STEP: Final = 3
 _IMPORT_ERROR: Final = re.compile(r"\b(ModuleNotFound|Import)Error\b")
-_TORCHRUN_STOP: Final = re.compile(r"SignalException: Process \d+ got signal: 15$")
+_TORCHRUN_STOP: Final = re.compile(r"SignalException: Process \d+ got signal: 15\b")
+_RANK_FAILURE: Final = re.compile(r"\[rank\d+\]: ?(Traceback|[\w.]+Error)\b")
 
 
 class Restart(StrEnum):
@@ -263,10 +264,11 @@ class Process:
 
     def _is_torchrun_stop(self) -> bool:
         """Whether torchrun has only raised its SIGTERM, after its ranks left the fleet in order."""
-        failure = failure_in(self.attempt.output(), has_remote_ranks=False)
+        output = self.attempt.output()
+        if not _TORCHRUN_STOP.search(output) or _RANK_FAILURE.search(output):
+            return False
         progress = self.attempt.progress()
-        is_orderly = progress.has_left or not progress.joined
-        return is_orderly and _TORCHRUN_STOP.search(failure.error) is not None
+        return progress.has_left or not progress.joined
 
     def _final_state(self, exit_code: int) -> State | None:
         """The state after an exit of one of our programs; None if the restart policy decides."""

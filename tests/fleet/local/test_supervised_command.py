@@ -370,10 +370,13 @@ def test_an_evaluator_is_told_of_the_end_of_the_training_but_not_of_an_earlier_o
     ids=["left", "killed before it left", "failed to save"],
 )
 def test_the_traceback_of_a_stopped_torchrun_is_no_crash(fleet, records, rank_error, how):
-    error = (
-        "torch.distributed.elastic.multiprocessing.api.SignalException: Process 7 got signal: 15"
+    (fleet.folder / "output").write_text(
+        "torch/distributed/elastic/agent/server/api.py:753] Received 15 death signal\n"
+        "torch/distributed/elastic/multiprocessing/api.py:1028] Sending process 8 closing signal\n"
+        f"{rank_error}\nTraceback (most recent call last):\n"
+        "torch.distributed.elastic.multiprocessing.api.SignalException: Process 7 got signal: 15\n"
     )
-    script = f"""trap 'echo "{rank_error}"; echo {error}; exit 1' TERM; {records} touch a.up; """
+    script = f"trap 'cat output; exit 1' TERM; {records} touch a.up; "
     supervise(fleet, script + FOREVER, stop_when=lambda: fleet.up("a"))
     assert f"learner-0 has stopped{how}" in fleet.said
     assert ("a clean stop" in fleet.files.log_of("learner-0").read_text()) == (not how)
