@@ -11,8 +11,10 @@ import multiprocessing
 
 from benchmarks.harness.polling import until
 from diloco_fleet.local.plan import free_ports
-from synchronizer_server.core.events import Tick
+from synchronizer_server.core.events import SnapshotWanted, Tick
 from synchronizer_server.core.pacing import Pace
+from synchronizer_server.core.recovery import Phase
+from synchronizer_server.node.restore import restore_store
 from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
 from tests.support.learner.generated.recipes import ROUND_STEPS, SYNC_STEPS
@@ -20,6 +22,7 @@ from tests.support.run_settings import run_settings
 
 FORK = multiprocessing.get_context("fork")
 _ROUND_PATIENCE_S = 5.0
+_PATIENCE_S = 60.0
 _RUN = {
     "num_learners": 1,
     "num_fragments": SYNC_STEPS // ROUND_STEPS,
@@ -72,6 +75,34 @@ class Hub:
         """Waits for the report of a step and for a round. Returns the last committed round."""
         return self._call("settle", local_step, global_step)
 
+    def await_reports(self, local_steps):
+        """Waits until the learners have reported these steps, by their ids."""
+        self._call("await_reports", local_steps)
+
+    def await_claims(self, learner_ids):
+        """Waits until these learners have rejoined a restarted synchronizer with their leases."""
+        self._call("await_claims", learner_ids)
+
+    def get_version(self):
+        """Returns the term and the last committed round."""
+        return self._call("get_version")
+
+    def awaits_donor(self):
+        """Whether a starting learner waits for a peer to copy its state."""
+        return self._call("awaits_donor")
+
+    def begin_snapshot(self):
+        """Asks for a snapshot of the next round."""
+        self._call("begin_snapshot")
+
+    def await_snapshot(self):
+        """Returns whether that snapshot has completed in time."""
+        return self._call("await_snapshot")
+
+    def restore(self, skip_data):
+        """Restarts the synchronizer from its latest snapshot."""
+        self._call("restore", skip_data)
+
 
 def warnings_in(folder):
     """Returns the journal's warnings, once the run has stopped."""
@@ -91,7 +122,7 @@ class _Runs:
                     pipe.send(await getattr(self, name)(*arguments))
 
     async def start(self, folder, settings):
-        self._run = run_settings(**_RUN, **settings)
+        self._run = run_settings(**_RUN | settings)
         self._settings = ServerSettings(
             address=f"127.0.0.1:{free_ports(0)[0]}",
             store=folder / "store",
@@ -127,22 +158,69 @@ class _Runs:
         await self.stop()
         await self._serve()
 
+    async def restore(self, skip_data):
+        await self.stop()
+        restore_store(self._settings.store, self._run.run_id, None, "latest", skip_data)
+        await self._serve()
+
+    async def await_claims(self, learner_ids):
+        state = self._engine.core.state
+
+        def have_rejoined():
+            return {x.learner_id for x in state.roster if x.live} >= set(learner_ids)
+
+        await until(have_rejoined, timeout_s=_PATIENCE_S)
+        # Without Redis, it would wait for unknown learners as long as our heartbeat timeout.
+        state.claims_until = 0.0
+        self._engine.handle(Tick())
+
+    async def get_version(self):
+        state = self._engine.core.state
+        return state.term, state.committed
+
+    async def awaits_donor(self):
+        recoveries = self._engine.core._recoveries._recoveries.values()
+        return any(x.phase is Phase.ASKED and not x.is_copying for x in recoveries)
+
+    async def begin_snapshot(self):
+        self._earlier_snapshot = self._engine.snapshots.complete
+        self._engine.handle(SnapshotWanted())
+
+    async def await_snapshot(self):
+        def is_complete():
+            return self._engine.snapshots.complete != self._earlier_snapshot
+
+        with contextlib.suppress(TimeoutError):
+            await until(is_complete, timeout_s=_PATIENCE_S)
+        return is_complete()
+
+    async def await_reports(self, local_steps):
+        await self._wait(
+            lambda: all(self._has_reported(*x) for x in local_steps.items()),
+            f"the reports of {local_steps}",
+        )
+
     async def settle(self, local_step, global_step):
         state = self._engine.core.state
         if state.last_opened < global_step:
             state.opens_at = 0.0
             self._engine.handle(Tick())
+        await self._wait(
+            lambda: self._has_reported("a", local_step) and state.committed >= global_step,
+            f"round {global_step} after step {local_step}",
+        )
+        return state.committed
 
-        def is_settled():
-            reported = getattr(state.roster.find("a"), "local_step", 0)
-            return state.complete or (reported >= local_step and state.committed >= global_step)
+    def _has_reported(self, learner_id, local_step):
+        learner = self._engine.core.state.roster.find(learner_id)
+        return getattr(learner, "local_step", 0) >= local_step
 
+    async def _wait(self, holds, what):
         # A learner may withhold a push, and the verdict is about its script and not about that.
         try:
             async with asyncio.timeout(_ROUND_PATIENCE_S):
-                while not is_settled():
+                while not (self._engine.core.state.complete or holds()):
                     self._has_changed.clear()
                     await self._has_changed.wait()
         except TimeoutError:
-            logging.warning("round %d did not follow step %d", global_step, local_step)
-        return state.committed
+            logging.warning("gave up waiting for %s", what)

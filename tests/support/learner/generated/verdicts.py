@@ -45,12 +45,14 @@ class Verdict(NamedTuple):
 
 
 @contextlib.contextmanager
-def tracing(source=ROOT, *, has_extras, log=None):
+def tracing(source=ROOT, *, has_extras=False, has_fleets=False, log=None):
     """Yields a function from a seed and a value of ``automatic`` to a trace.
 
-    The value is empty for the release's default, and None for the oracle.
+    The value is empty for the release's default, and None for the oracle. With ``has_fleets``, the
+    seeds are those of `fleets.recipes`, whose scripts set ``automatic`` themselves.
     """
     command = [sys.executable, "-m", f"{__package__}.worker", *["--extras"] * has_extras]
+    command += ["--fleets"] * has_fleets
     outside = {name: x for name, x in os.environ.items() if not name.startswith("DILOCO_")}
     variables = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "GRPC_ENABLE_FORK_SUPPORT": "0"}
     environment = outside | variables | (import_variables(source) if source != ROOT else {})

@@ -1,7 +1,8 @@
 """Runs generated scripts with the release that it imports, each job in a fork.
 
 It reads requests from standard input and writes their traces, both as lines of JSON. With
-``--extras`` it loads the trainers' libraries first. The jobs' output goes to standard error.
+``--extras`` it loads the trainers' libraries first, and with ``--fleets`` it runs the recipes of
+that package. The jobs' output goes to standard error.
 """
 
 from __future__ import annotations
@@ -106,7 +107,8 @@ def main():
     gc.freeze()
     with contextlib.closing(Hub()) as hub:
         warm_up(has_extras="--extras" in sys.argv)
-        answer_requests(hub, answers)
+        answer = answer_fleet_requests if "--fleets" in sys.argv else answer_requests
+        answer(hub, answers)
 
 
 def answer_requests(hub, answers):
@@ -118,6 +120,17 @@ def answer_requests(hub, answers):
             calm = dataclasses.replace(recipe, interruptions=())
             trace["undisturbed"] = trace_of(calm, automatic, hub)["events"]
         print(json.dumps(trace), file=answers, flush=True)
+
+
+def answer_fleet_requests(hub, answers):
+    # Earlier releases cannot import these.
+    from tests.support.learner.generated.fleets.conductor import trace_in
+    from tests.support.learner.generated.fleets.recipes import drawn
+
+    for line in sys.stdin:
+        seed, _ = json.loads(line)
+        with tempfile.TemporaryDirectory(dir=_MEMORY) as folder:
+            print(json.dumps(trace_in(Path(folder), drawn(seed), hub)), file=answers, flush=True)
 
 
 if __name__ == "__main__":
