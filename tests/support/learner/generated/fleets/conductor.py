@@ -54,6 +54,7 @@ class Conductor:
         self._address = address
         self._jobs = {}
         self._version = hub.get_version()
+        self._merged_term = 0
         self._num_tokens = 0
         self._num_before_round = 0
         """The steps before the last round."""
@@ -87,9 +88,12 @@ class Conductor:
 
     def _merge(self):
         self._hub.await_reports(self._list_local_steps())
-        _, global_step = self._version
+        term, global_step = self._version
         if self._hub.settle(0, global_step + 1) > global_step:
-            self._published.append(self._progress)
+            # A term's first round opens by itself, and may have ended after the first step.
+            is_first = term != self._merged_term
+            self._published.append(self._published[-1] if is_first else self._progress)
+            self._merged_term = term
         self._version = self._hub.get_version()
         self._num_before_round = len(self.steps)
 

@@ -53,11 +53,17 @@ def judge(recipe, trace):
         *_schedule_differences(recipe, steps),
         *_share_differences(recipe, steps),
         *_epoch_differences(recipe, steps),
-        *(f"a false alarm, {x}" for x in warnings if x in _FALSE_ALARMS),
+        *(f"a false alarm, {x}" for x in warnings if _is_false_alarm(recipe, x)),
     ]
     if len({x.seed for x in recipe.sites}) > 1 and "SEED_DIFFERS" not in warnings:
         differences.append("no site is told that its seed does not count")
     return Verdict(SILENT if differences else RIGHT, differences, warnings)
+
+
+def _is_false_alarm(recipe, reason):
+    """A site that restarts into a stage of other unnamed data is rightly told that it is new."""
+    may_be_new = recipe.data_mode == "shards" and recipe.data == "two unnamed" and recipe.events
+    return reason in _FALSE_ALARMS and not (reason == "DATA_NOT_RESUMED" and may_be_new)
 
 
 def _count_sync_samples(recipe):
@@ -80,7 +86,10 @@ def _model_differences(recipe, steps, models):
         yield f"the model holds {count} discarded steps"
     sync = _count_sync_samples(recipe)
     merged = sum(len(x.samples) for x in steps if x.is_merged)
-    if not -_count_faults(recipe) * sync <= merged - recipe.total_tokens <= sync:
+    # Rounds that have outgrown the average sync count as a backlog, which gets one more sync.
+    has_grown = any(x.kind == "site joins" for x in recipe.events)
+    most = (1 + has_grown) * sync
+    if not -_count_faults(recipe) * sync <= merged - recipe.total_tokens <= most:
         yield f"the model holds {merged} samples of a budget of {recipe.total_tokens}"
 
 
