@@ -95,7 +95,8 @@ def memory_limit(root: Path = _ROOT) -> int | None:
 
 def memory_groups(root: Path = _ROOT) -> list[MemoryGroup]:
     """Returns the cgroups that allow this process less than the machine has, innermost first."""
-    found, cgroups = [], _cgroups(root)
+    found = []
+    cgroups = _cgroups(root)
     for index, (folder, files) in enumerate(cgroups):
         with suppress(OSError, KeyError, ValueError):  # not mounted here
             limit = _limit_of(cgroups[index:], root)
@@ -142,14 +143,16 @@ def _folders(root: Path, wanted: Collection[str]) -> list[tuple[Path, str]]:
         for line in (root / "proc/self/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
             for controller in (x for x in controllers.split(",") if x in wanted):
-                own, mount = Path(path.lstrip("/")), root / "sys/fs/cgroup" / controller
+                own = Path(path.lstrip("/"))
+                mount = root / "sys/fs/cgroup" / controller
                 found += [(mount / x, controller) for x in (own, *own.parents)]
     return found
 
 
 def _limit_of(cgroups: Sequence[tuple[Path, _Files]], root: Path) -> int:
     machine = _numbers(root / "proc/meminfo")
-    memory, swap = machine["MemTotal:"] * 1024, machine.get("SwapTotal:", 0) * 1024
+    memory = machine["MemTotal:"] * 1024
+    swap = machine.get("SwapTotal:", 0) * 1024
     both = math.inf
     for folder, files in cgroups:
         memory = _lowered(memory, folder / files.limit)

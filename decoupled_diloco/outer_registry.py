@@ -30,7 +30,8 @@ class MissingOptimizerError(UsageError):
 def load_optimizer(name: str) -> Any:  # noqa: ANN401 - `OuterOptimizer.named` has the type
     """Returns the subclass of `OuterOptimizer` with this name. Raises `MissingOptimizerError`."""
     if name in BUILT_IN:
-        module, kind = name.replace("-", "_"), name.title().replace("-", "")
+        module = name.replace("-", "_")
+        kind = name.title().replace("-", "")
         return pkgutil.resolve_name(f"decoupled_diloco.outer.optimizers.{module}:{kind}")
     from importlib.metadata import entry_points  # noqa: PLC0415 - it slows every start
 

@@ -56,7 +56,8 @@ def given_in(loaded: Loaded[RunSettings]) -> frozenset[str]:
 
 def explain_recipe(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> str:
     """Returns the name of the recipe with its reason. The arguments are as for the load."""
-    run, given = loaded.value, given_in(loaded)
+    run = loaded.value
+    given = given_in(loaded)
     if stored.get("recipe") == run.recipe:
         why = "as stored"
     elif given >= {"recipe", *DECIDING} - LONG_INTERVAL.keys():

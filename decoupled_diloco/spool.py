@@ -43,13 +43,15 @@ class Spool:
     """
 
     def __init__(self, name: str, max_jobs: int = 10_000) -> None:
-        self._name, self._max_jobs = name, max_jobs
+        self._name = name
+        self._max_jobs = max_jobs
         self._pid = os.getpid()
         self._changed = threading.Condition()
         self._jobs: deque[tuple[float, Job]] = deque()
         self._thread: threading.Thread | None = None
         self._idle_s = _IDLE_S
-        self._credit_s, self._credited_at = _BURST_S, time.monotonic()
+        self._credit_s = _BURST_S
+        self._credited_at = time.monotonic()
         self._num_dropped = 0
         _spools.add(self)
 
@@ -119,7 +121,8 @@ class Spool:
             except Exception:  # The later jobs must still run.
                 logger.exception("an operation on %s has failed", self._name)
             if self._num_dropped and len(self._jobs) == 1:
-                num_dropped, self._num_dropped = self._num_dropped, 0
+                num_dropped = self._num_dropped
+                self._num_dropped = 0
                 logger.warning("%s has caught up; %d writes were lost", self._name, num_dropped)
             with self._changed:
                 self._jobs.popleft()

@@ -72,7 +72,8 @@ def _refuse_resume_of_running(arguments: Sequence[str]) -> None:
         UsageError: CONFIG_CONFLICT.
     """
     given = _RUN_LOCATION.make_context("run", list(arguments), resilient_parsing=True).params
-    name, run_dir = given["name"], given["run_dir"]
+    name = given["name"]
+    run_dir = given["run_dir"]
     if given["resume"] and (run_dir or name):
         refuse_running(RunFiles((run_dir or RUNS_FOLDER / name).resolve()))
 

@@ -174,7 +174,8 @@ class Evaluator:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        opened, self._open = self._open, None
+        opened = self._open
+        self._open = None
         if opened is not None:
             opened.close()
 
@@ -182,7 +183,9 @@ class Evaluator:
         """Waits for the next copy that is due, loads it into the model, and yields it."""
         while (copy := self.peek()) is not None:
             self._load()
-            self._next, self._last, self._is_abandoned = None, copy, False
+            self._next = None
+            self._last = copy
+            self._is_abandoned = False
             yield copy
 
     def peek(self) -> PublishedCopy | None:

@@ -25,7 +25,8 @@ def declared(*, integrations: bool) -> list[Requirement]:
     torchtitan and the engines are in neither, because each extra allows only the locked release.
     """
     pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    project, groups = pyproject["project"], pyproject["dependency-groups"]
+    project = pyproject["project"]
+    groups = pyproject["dependency-groups"]
     lines = groups["integration-tests"] if integrations else project["dependencies"]
     for name, extra in project["optional-dependencies"].items():
         if name in INTEGRATIONS if integrations else name not in LAYERED_EXTRAS:

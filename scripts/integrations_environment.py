@@ -36,7 +36,8 @@ def main() -> None:
     parser.add_argument("--layer", choices=LAYERS, default="integrations", help="which lock")
     parser.add_argument("--lock", action="store_true", help="resolve anew and write the lock")
     args = parser.parse_args()
-    python, lock = make_layer(args.venv), LAYERS[args.layer]
+    python = make_layer(args.venv)
+    lock = LAYERS[args.layer]
     if args.lock:
         pip(python, f"torch=={importlib.metadata.version('torch')}", *wanted_by_layer(args.layer))
         subprocess.run([python, ROOT / "scripts" / "write_lock.py", f"--{args.layer}"], check=True)

@@ -247,7 +247,8 @@ def _descriptions() -> dict[str, str]:
 def _code_tables() -> dict[str, str]:
     """Returns the tables of warnings and errors. Raises ValueError if a code has no docstring."""
     descriptions = _descriptions()
-    warnings, errors = [], []
+    warnings = []
+    errors = []
     for reason in sorted(Reason):
         if reason not in descriptions:
             raise ValueError(f"Reason.{reason} is not described; give it a docstring")

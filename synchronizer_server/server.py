@@ -201,7 +201,8 @@ class Server:
             self.choice.log()
 
     def _check_addresses(self) -> None:
-        settings, security = self._settings, self._security
+        settings = self._settings
+        security = self._security
         check_target(settings.address, security)
         if settings.peers or settings.shards:
             security.channel_credentials()
@@ -245,7 +246,8 @@ class Server:
         location = self._settings.snapshots
         if not isinstance(location, Url):
             return location, None
-        remote, staging = RemoteSnapshots(location), self._settings.store / STAGING
+        remote = RemoteSnapshots(location)
+        staging = self._settings.store / STAGING
         return staging, SnapshotUploads(remote, staging, self._upload_runner)
 
     def _shards(self, store: DiskStore, runner: Runner) -> Shards | None:

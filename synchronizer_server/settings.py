@@ -213,7 +213,9 @@ class ServerSettings(SecuritySettings):
 
     def peer_bounds(self, overlap: int) -> PeerBounds:
         """Returns the per-peer limits for a run with ``overlap`` rounds in flight."""
-        given, default, least = self.max_peer_streams, PeerBounds(), 4 * overlap + 32
+        given = self.max_peer_streams
+        default = PeerBounds()
+        least = 4 * overlap + 32
         return PeerBounds(
             max_peer_streams=max(given or default.max_peer_streams, least),
             max_island_streams=max(given or default.max_island_streams, least),

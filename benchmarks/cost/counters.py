@@ -34,7 +34,8 @@ def received_by_connection(pid: int) -> dict[str, int]:
 
 def network_bytes(pid: int) -> int:
     """Bytes received and sent on all open TCP connections."""
-    listing, counters = _list_connections(), ("bytes_received", "bytes_acked")
+    listing = _list_connections()
+    counters = ("bytes_received", "bytes_acked")
     return sum(sum(parse_connections(listing, pid, x).values()) for x in counters)
 
 

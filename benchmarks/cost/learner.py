@@ -42,7 +42,8 @@ class Follower:
     _learner: Learner
 
     def __init__(self, job: Job, addresses: Sequence[str]) -> None:
-        self._job, self._addresses = job, addresses
+        self._job = job
+        self._addresses = addresses
         self._model = StandIn(job.millions, TENSORS)
         self._stepper = Stepper()
         self._stages = synchronisations(

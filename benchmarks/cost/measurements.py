@@ -58,7 +58,8 @@ class _CpuMeter:
     """Adds up the costs of a fleet's syncs, after one that warms up."""
 
     def __init__(self, fleet: Fleet) -> None:
-        self._fleet, self._parameters = fleet, fleet.join_all()["parameters"]
+        self._fleet = fleet
+        self._parameters = fleet.join_all()["parameters"]
         self._syncs: list[Sync] = []
         self._cpu_s = 0.0
         fleet.synchronise()
@@ -89,7 +90,8 @@ def cpu(released: Path | None, millions: float, codec: str, syncs: int) -> tuple
         def start(source: Path) -> _CpuMeter:
             return _CpuMeter(stack.enter_context(running(source, millions, codec, LEARNERS)))
 
-        today, old = start(ROOT), start(released) if released else None
+        today = start(ROOT)
+        old = start(released) if released else None
         for done in range(0, syncs, _SYNCS_PER_TURN):
             today.measure(min(_SYNCS_PER_TURN, syncs - done))
             if old:
@@ -137,7 +139,8 @@ def failover(millions: float, learners: int) -> Failover:
     """Kills the leader of a training fleet whose standby is in sync."""
     with running(ROOT, millions, LARGE_CODEC, learners, has_standby=True) as fleet:
         joined = fleet.join_all()
-        old, new = fleet.leader, fleet.standbys[0]
+        old = fleet.leader
+        new = fleet.standbys[0]
         for learner in fleet.learners:
             learner.order(TRAIN)
         rounds = _SYNCS_BEFORE_KILL * joined["fragments"]

@@ -52,13 +52,15 @@ def run_fleet(
 
 
 def _strike(fleet: Process, files: RunFiles, kills: list[int], chance: random.Random) -> None:
-    reached, since = 0, time.monotonic()
+    reached = 0
+    since = time.monotonic()
     while not fleet.has_ended() and time.monotonic() < since + _PATIENCE_S:
         time.sleep(0.2)
         newest = last_round(files.metrics)
         if newest is None or newest.global_step == reached:
             continue
-        reached, since = newest.global_step, time.monotonic()
+        reached = newest.global_step
+        since = time.monotonic()
         if kills and kills[0] <= reached:
             processes = read_fleet(files.fleet).processes
             pids = [x.pid for x in processes if x.pid and x.name in newest.contributors]

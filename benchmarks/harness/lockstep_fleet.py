@@ -79,13 +79,16 @@ class LockstepFleet:
     """
 
     def __init__(self, setup: Setup, delay: int = 0) -> None:
-        self.setup, self.is_guarded, self._delay = setup, True, delay
+        self.setup = setup
+        self.is_guarded = True
+        self._delay = delay
         self._in_flight: dict[int, int] = {}
         self.local_step = self.num_damped = 0
         self.quarantined: set[str] = set()
         self._warnings = _Warnings()
         self.named = self._warnings.subjects
-        self._model, self._term = setup.build_model(), 0
+        self._model = setup.build_model()
+        self._term = 0
         self._parameters = ModuleParameters(self._model)
         self._layout = layout = layout_in(setup.run, self._parameters.tensors)
         seed = [vector_of(self._parameters, layout, x.index).numpy() for x in layout.fragments]
@@ -114,7 +117,8 @@ class LockstepFleet:
     def start_leader(self) -> None:
         """Begins a term with a leader that knows only the published versions."""
         self._term = term = self._term + 1
-        run, self._life = self.setup.run, Incarnation(term, term)
+        run = self.setup.run
+        self._life = Incarnation(term, term)
         restored = Restored(
             global_step=self.global_step, versions=tuple(self._versions), quorum=run.quorum,
             incarnations={}, shards={}, local_steps={}, tokens_merged={},
@@ -166,7 +170,8 @@ class LockstepFleet:
         self._update(member, fragment)
 
     def _update(self, member: Member, p: int) -> None:
-        fragment, published = self._layout.fragments[p], torch.from_numpy(self.states[p].published)
+        fragment = self._layout.fragments[p]
+        published = torch.from_numpy(self.states[p].published)
         push = member.accepted.pop(p, None)
         if push and self.setup.run.keeps_delayed_steps:
             member.counts_from[p], pushed = push
@@ -185,7 +190,8 @@ class LockstepFleet:
         """Measures the published model, in nats per token."""
         for fragment, state in zip(self._layout.fragments, self.states, strict=True):
             self._parameters.write_fragment(fragment, torch.from_numpy(state.published))
-        tokens, length = self.setup.corpus.held_out, self.setup.trainer.sequence_length
+        tokens = self.setup.corpus.held_out
+        length = self.setup.trainer.sequence_length
         return evaluate(
             self._model, tokens, sequence_length=length, max_tokens=max_tokens, batch_size=128
         ).loss
@@ -201,7 +207,8 @@ class LockstepFleet:
             case fx.SendPull(learner_id=name, global_step=step, fragment=fragment):
                 return self._push(ev.PushKey(name, self._life, step, fragment))
             case fx.AcceptPush(key=key, weight=weight):
-                staged, momentum = self._staged.pop(key), self.states[key.fragment].momentum
+                staged = self._staged.pop(key)
+                momentum = self.states[key.fragment].momentum
                 self._merger.add(key.global_step, key.fragment, staged, weight, momentum=momentum)
                 self._peers.on_accepted(key, staged.sample)
                 member = self.members[key.learner_id]
@@ -222,7 +229,9 @@ class LockstepFleet:
         return []
 
     def _push(self, key: ev.PushKey) -> list[ev.Event]:
-        member, p, codec = self.members[key.learner_id], key.fragment, self.setup.run.codec_up
+        member = self.members[key.learner_id]
+        p = key.fragment
+        codec = self.setup.run.codec_up
         local = vector_of(member.trainee, self._layout, p).numpy()
         payload = get_codec(codec).encode(Sum(self.states[p].published - local))
         self._staged[key], norm = self._merger.decode(codec, payload, p)
@@ -245,5 +254,6 @@ class LockstepFleet:
         self.num_damped += damping < 1
         gradient = self._merger.take_sum(step, damping)
         merged = self._merger.merge(step, p, self._versions[p], self.states[p], gradient=gradient)
-        self.states[p], self._versions[p] = merged.state, merged.update.result
+        self.states[p] = merged.state
+        self._versions[p] = merged.update.result
         return ev.RoundMerged(global_step=step, version=merged.update.result)

@@ -23,7 +23,8 @@ def extract(folder: Path, commit: str | None = None, also: Sequence[str] = ()) -
     Raises:
         FileNotFoundError: git is missing, or this clone does not have the commit.
     """
-    git, commit = ["git", "-C", str(ROOT)], commit or COMMIT
+    git = ["git", "-C", str(ROOT)]
+    commit = commit or COMMIT
     # Without its own shared package, a later release would import today's.
     listing = [*git, "ls-tree", "--name-only", commit, "decoupled_diloco"]
     shared = subprocess.run(listing, capture_output=True, text=True, check=False).stdout.split()

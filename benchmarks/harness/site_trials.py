@@ -11,7 +11,9 @@ from benchmarks.harness.lockstep_fleet import LockstepFleet
 from benchmarks.harness.sites import HEALTHY, SICK, WRONG, Site
 from benchmarks.quality.report import table_of
 
-SYNCS_BEFORE, SYNCS_AFTER, SYNCS_TO_NAME = 30, 20, 5
+SYNCS_BEFORE = 30
+SYNCS_AFTER = 20
+SYNCS_TO_NAME = 5
 _EARLY_SYNCS: Final = 10
 _SITE: Final = "learner-0"
 _HELD_OUT_TOKENS: Final = 16_384
@@ -50,7 +52,9 @@ def _follow(
     fleet: LockstepFleet, site: Site, num_syncs: int, *, is_guarded: bool = True
 ) -> tuple[LockstepFleet, int, int]:
     """Trains a fork with that site. Returns it, ``named_at`` and ``excluded_at``."""
-    fork, named_at, excluded_at = fleet.fork(is_guarded=is_guarded), 0, 0
+    fork = fleet.fork(is_guarded=is_guarded)
+    named_at = 0
+    excluded_at = 0
     fork.members[_SITE].site = copy.deepcopy(site)
     for sync in range(1, num_syncs + 1):
         fork.run_rounds(len(fork.states))

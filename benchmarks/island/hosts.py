@@ -76,7 +76,8 @@ def measure(folder: Path, millions: float, per_replica: int, per_machine: int, *
         wait_while_running([hub, *ranks], lambda: all(x.answers() for x in ranks))
         answers = [x.answers()[0] for x in ranks]
     senders = {(b, a): rank for rank, x in enumerate(answers) for a, b, _ in x["received"]}
-    from_ranks, from_machines = [0.0] * NUM_RANKS, [0.0] * NUM_RANKS
+    from_ranks = [0.0] * NUM_RANKS
+    from_machines = [0.0] * NUM_RANKS
     for rank, answer in enumerate(answers):
         for own, other, amount in answer["received"]:
             if (sender := senders.get((own, other))) is not None:

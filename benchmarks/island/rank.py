@@ -90,14 +90,16 @@ def measure(system: str, hub: str, millions: float, step_s: float) -> dict[str, 
         training_s += time.thread_time() - began
         time.sleep(step_s)
         dist.barrier()  # Stands for the collectives of training, which keep ranks together.
-        began, entered = time.thread_time(), time.monotonic()
+        began = time.thread_time()
+        entered = time.monotonic()
         num_syncs = member.step()
         in_step_s += time.thread_time() - began
         stalled_s += time.monotonic() - entered
         num_steps += 1
         mark = time.process_time() - training_s, in_step_s, stalled_s, time.monotonic()
         marks.setdefault(num_syncs, mark)
-    first, last = marks[WARM_UP_SYNCS], marks[WARM_UP_SYNCS + MEASURED_SYNCS]
+    first = marks[WARM_UP_SYNCS]
+    last = marks[WARM_UP_SYNCS + MEASURED_SYNCS]
     cpu_s, in_step_s, stalled_s, loop_s = (b - a for a, b in zip(first, last, strict=True))
     return {
         "memory": (peak_memory(os.getpid()) - with_model) / size,

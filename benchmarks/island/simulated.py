@@ -56,7 +56,10 @@ Shapes = dict[str, tuple[int, ...]]
 
 def llama_70b(num_layers: int = 80) -> Shapes:
     """Returns the shapes of Llama 3 70B by name."""
-    width, hidden, keys, words = 8192, 28672, 1024, 128256
+    width = 8192
+    hidden = 28672
+    keys = 1024
+    words = 128256
     layer: Shapes = {f"self_attn_{x}_proj": (width, width) for x in "qo"}
     layer |= {f"self_attn_{x}_proj": (keys, width) for x in "kv"}
     layer |= {f"mlp_{x}_proj": (hidden, width) for x in ("gate", "up")}

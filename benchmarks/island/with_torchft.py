@@ -30,7 +30,8 @@ class Member:
             hostname="127.0.0.1",
             init_sync=False,
         )
-        layers, count = list(model.children()), STREAMED_FRAGMENTS
+        layers = list(model.children())
+        count = STREAMED_FRAGMENTS
         fragments = [nn.ModuleList(layers[x::count]) for x in range(count)]
         self._inner = torch.optim.SGD(model.parameters())  # without gradients, only its hooks work
         DiLoCo(

@@ -20,7 +20,9 @@ def stub_processes(
 ) -> Iterator[tuple[Event, Event, Callable[[], list[Tally]]]]:
     """Learners in processes of their own: what lets them come and go, what ends them, tallies."""
     context = multiprocessing.get_context("spawn")
-    go, stop, results = context.Event(), context.Event(), context.SimpleQueue()
+    go = context.Event()
+    stop = context.Event()
+    results = context.SimpleQueue()
     processes = [
         context.Process(target=_run, args=(plan, go, stop, results), daemon=True) for plan in plans
     ]

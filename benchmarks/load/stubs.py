@@ -341,7 +341,8 @@ class Stubs:
 
     async def _live(self, learner_id: str, life: Life, rng: random.Random) -> None:
         """Joins and trains until it is cancelled."""
-        tally, pace_s = self._tally, self._plan.pace_s
+        tally = self._tally
+        pace_s = self._plan.pace_s
         tally.lives += 1
         loop = asyncio.get_running_loop()
         began = due = loop.time()

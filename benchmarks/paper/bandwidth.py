@@ -31,7 +31,8 @@ PAPER = {
 
 def least_link(model: FleetModel, achieved: Callable[[FleetModel], float], share: float) -> float:
     """The link at which ``achieved`` reaches ``share``, bit/s, by bisection to 0.5 %."""
-    low, high = 1e7, 1e12
+    low = 1e7
+    high = 1e12
     while high > 1.005 * low:
         middle = math.sqrt(low * high)
         is_enough = achieved(replace(model, link=middle)) >= share
@@ -66,7 +67,8 @@ def measure(step: int, sites: int) -> list[dict[str, Any]]:
 
 def main() -> None:
     data = {f"{step} s, {sites} sites": measure(step, sites) for step, sites in PAPER}
-    labels, rows = [f"{share:.0%}" for share in SHARES], []
+    labels = [f"{share:.0%}" for share in SHARES]
+    rows = []
     figure = new_figure(12, 3.5)
     for axes, (setting, found) in zip(
         figure.subplots(1, 4, sharey=True), data.items(), strict=True

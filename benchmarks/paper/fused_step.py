@@ -49,7 +49,8 @@ def _compiled(config: ModelConfig) -> ctypes.CDLL:
     flags += ["-Wno-psabi"]  # Only inlined functions take vectors wider than a register.
     flags += [f"-D{name}={value}" for name, value in sizes.items()]
     with tempfile.TemporaryDirectory() as folder:
-        source, path = Path(__file__).with_suffix(".c"), f"{folder}/step.so"
+        source = Path(__file__).with_suffix(".c")
+        path = f"{folder}/step.so"
         subprocess.run([COMPILER, *flags, source, "-o", path, "-lm"], check=True)
         library = ctypes.CDLL(path)
     library.gradient.argtypes = [ctypes.c_void_p] * 5 + [ctypes.c_int]
@@ -72,11 +73,14 @@ class FusedTrainee:
 
     def __init__(self, setup: Setup) -> None:
         assert isinstance(setup.config, ModelConfig)
-        self._setup, self._library = setup, _compiled(setup.config)
-        model, run = setup.build_model(), setup.run
+        self._setup = setup
+        self._library = _compiled(setup.config)
+        model = setup.build_model()
+        run = setup.run
         self.tensors = ModuleParameters(model).tensors
         self._clock = ScheduleClock(run.num_fragments / run.sync_interval, float(run.num_fragments))
-        self._batches, self._count = setup.batches(0, 0), 0
+        self._batches = setup.batches(0, 0)
+        self._count = 0
         text = np.asarray(setup.corpus.train)
         self._windows = np.lib.stride_tricks.sliding_window_view(text, _LENGTH + 1)[::_LENGTH]
         tables = [model.get_buffer(f"model.{x}").chunk(2, 1)[0].T for x in ("cosine", "sine")]
@@ -98,9 +102,12 @@ class FusedTrainee:
     def _assign_optimizers(self) -> None:
         self._views: dict[str, Array] = {}
         self._adamw_ranges: list[list[int]] = []
-        places, settings, stop = defaultdict(list), self._setup.trainer, 0
+        places = defaultdict(list)
+        settings = self._setup.trainer
+        stop = 0
         for spec in self.tensors:
-            start, stop = stop, stop + spec.num_elements
+            start = stop
+            stop = stop + spec.num_elements
             self._views[spec.name] = self._state[0, start:stop].reshape(spec.shape)
             self._state[4, start:stop] = settings.weight_decay * (len(spec.shape) > 1)
             if settings.inner_optimizer == "muon" and spec.name.endswith("_proj.weight"):

@@ -56,7 +56,9 @@ def measure(name: str, chips: float, seeds: tuple[int, ...] = SEEDS, days: float
 
 def compare(cells: dict[str, list[Cell]], what: str) -> tuple[float, str]:
     """RMS of the differences from the paper in points, and both side by side."""
-    rows, errors, far = [], [], []
+    rows = []
+    errors = []
+    far = []
     for (name, ours), theirs in zip(cells.items(), PAPER[what], strict=True):
         rows.append([name])
         for chips, cell, paper in zip(CHIPS, ours, theirs, strict=True):

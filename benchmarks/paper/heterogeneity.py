@@ -28,7 +28,9 @@ RUNS = {
 def main() -> None:
     models = [replace(MODEL, seed=seed) for seed in SEEDS]
     figure = new_figure(7, 3.5)
-    axes, rows, data = figure.subplots(), [], {}
+    axes = figure.subplots()
+    rows = []
+    data = {}
     for name, (run, paper) in RUNS.items():
         outcomes = [simulate(model, run) for model in models]
         merged = [x.merging for x in outcomes]

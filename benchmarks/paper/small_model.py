@@ -72,7 +72,8 @@ def windows_at(tokens: Tokens, starts: Array) -> Array:
 
 def _write_gradient(weights: list[Array], windows: Array, into: list[Array]) -> None:
     size = len(windows)
-    x, kept = weights[0][windows[:, :-1]].reshape(size, WIDTH), []
+    x = weights[0][windows[:, :-1]].reshape(size, WIDTH)
+    kept = []
     for up in range(1, 2 * NUM_LAYERS, 2):
         hidden = np.maximum(x @ weights[up].T, 0.0)
         kept.append((up, x, hidden))
@@ -97,7 +98,8 @@ class FlatAdamW:
     """AdamW with clipping over one vector; an `InnerState`."""
 
     def __init__(self, flat: Array, settings: TrainSettings) -> None:
-        self._flat, self._settings = flat, settings
+        self._flat = flat
+        self._settings = settings
         self._moments = np.zeros((2, len(flat)), dtype=np.float32)
         self._count = 0
 
@@ -148,12 +150,15 @@ class SmallTrainee:
         self._gradient = np.empty_like(model.flat)
         self._weights, self._gradients = model.views(model.flat), model.views(self._gradient)
         self._order = _shuffled(len(self.corpus.train) - CONTEXT, self.settings.seed)
-        self._shard, self._position, self._share = 0, 0, 1.0
+        self._shard = 0
+        self._position = 0
+        self._share = 1.0
 
     def follow(self, entry: TraceEntry) -> None:
         """See `Trainee`."""
         if entry.HasField("shard"):
-            self._shard, self._position = entry.shard.shard, entry.shard.position
+            self._shard = entry.shard.shard
+            self._position = entry.shard.position
         elif entry.HasField("batch_share"):
             self._share = entry.batch_share
 

@@ -48,7 +48,9 @@ from synchronizer_server.tape.synthetic import SyntheticTape
 Weights = dict[str, Tensor]
 
 MODELS: Final = ("mlp", "transformer")
-WIDE, ONE_LAYER, MILLION = "tiny-wide", "one-layer", "million"
+WIDE = "tiny-wide"
+ONE_LAYER = "one-layer"
+MILLION = "million"
 SHAPES: Final[dict[str, dict[str, Any]]] = {
     WIDE: {"intermediate_size": 288},
     ONE_LAYER: {"num_layers": 1, "hidden_size": 128, "num_heads": 4, "intermediate_size": 256},
@@ -183,7 +185,8 @@ class _Shipped:
         return model
 
     def measure(self, trial: Trial, layout: Layout, vectors: list[Tensor]) -> Scores:
-        model, tokens = self.model_of(trial, layout, vectors), self.corpus.held_out
+        model = self.model_of(trial, layout, vectors)
+        tokens = self.corpus.held_out
         if isinstance(model, SmallModel):
             return Scores(loss=held_out_loss(model, tokens))
         result = evaluate(model, tokens, sequence_length=SEQUENCE_LENGTH, batch_size=64)
@@ -214,7 +217,8 @@ def train_workload(trial: Trial, workload: Workload) -> Trained:
     ages: list[int] = []
 
     def count_ages(merged: TapeRound) -> None:
-        step, count = merged.global_step, layout.num_fragments
+        step = merged.global_step
+        count = layout.num_fragments
         ages.extend(merges_between(x.base_step, step, count) for x in merged.contributions)
 
     with (
@@ -256,7 +260,8 @@ def train_data_parallel(
 
 def _train_alone(trial: Trial, workload: Workload) -> tuple[Layout, list[Tensor], int]:
     alone = replace(trial, fleet=_FLEET, run=_RUN).with_run(num_learners=1)
-    trainee, whole = workload.trainer(alone, trial.steps)(), TraceEntry()
+    trainee = workload.trainer(alone, trial.steps)()
+    whole = TraceEntry()
     whole.shard.SetInParent()
     trainee.follow(whole)
     num_tokens = sum(trainee.step(step) for step in range(trial.steps))
@@ -267,7 +272,8 @@ def _train_alone(trial: Trial, workload: Workload) -> tuple[Layout, list[Tensor]
 
 def _fleet_for_budget(trial: Trial) -> FleetModel:
     """The fleet, for as long as its learners take to train the budget: longer where chips fail."""
-    fleet, count = replace(trial.fleet, seed=trial.seed), trial.run.num_learners
+    fleet = replace(trial.fleet, seed=trial.seed)
+    count = trial.run.num_learners
     wanted = trial.steps * count * fleet.batch_size
     timelines = make_timelines(replace(fleet, duration=4 * trial.steps * fleet.step), count)
     ends = np.concatenate([x.ends for x in timelines])

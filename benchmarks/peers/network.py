@@ -104,7 +104,8 @@ class TwoSites(Network):
 
     def __init__(self, stack: ExitStack, workers: int, far_workers: int) -> None:
         super().__init__(stack, workers + 1)
-        self.relay, self.relay_address = self.workers.pop(), address_of(workers + 1)
+        self.relay = self.workers.pop()
+        self.relay_address = address_of(workers + 1)
         far_hosts = range(len(self._hosts))[-far_workers - 1 :]
         self._switch.run(
             "ip link add name second up type bridge",

@@ -28,7 +28,8 @@ def exchange(connection: socket.socket, num_bytes: int, *, is_last: bool) -> int
             connection.shutdown(socket.SHUT_WR)
 
     with connection, ThreadPoolExecutor(1) as pool:
-        sent, buffer = pool.submit(send), bytearray(len(_CHUNK))
+        sent = pool.submit(send)
+        buffer = bytearray(len(_CHUNK))
         num_read = sum(iter(lambda: connection.recv_into(buffer), 0))
         sent.result()
     return num_read

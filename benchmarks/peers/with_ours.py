@@ -65,14 +65,17 @@ class Stepper:
             TimeoutError: a pull or an update did not come.
         """
         fragments = learner.settings.num_fragments
-        last, still_s = learner.global_step + fragments, 0.0
-        declined, was_declined = learner.status.declined, False
+        last = learner.global_step + fragments
+        still_s = 0.0
+        declined = learner.status.declined
+        was_declined = False
         # A round whose pull was declined pulls again, and that takes another step.
         while self._newest_pulled < last or was_declined:
             still_s += seconds_of(lambda: learner.step(num_tokens=1))
             if not self.wait_for_pull(LIMIT_S):
                 raise TimeoutError(f"a step was not pulled: {learner.status}")
-            before, declined = declined, learner.status.declined
+            before = declined
+            declined = learner.status.declined
             if was_declined := declined != before:
                 print(f"declined by round {self._newest_pulled}: {declined}", file=sys.stderr)
         # Only the writing of the last updates is standstill, not the wait for them.

@@ -97,7 +97,8 @@ class Proof:
     """
 
     def __init__(self, stack: ExitStack, millions: float, fragments: int) -> None:
-        self._stack, self._fragments = stack, fragments
+        self._stack = stack
+        self._fragments = fragments
         self._fleet = fleet = Fleet(stack, limited_places(stack, SHARDS), run_flags(fragments))
         run = fleet.address, str(millions)
         self._ranks = [
@@ -126,7 +127,8 @@ class Proof:
 
     def train(self) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
         """Runs the syncs; returns the journal's rounds and each rank's answer."""
-        fleet, marks = self._fleet, [self._mark()]
+        fleet = self._fleet
+        marks = [self._mark()]
         total = SYNCS * self._fragments
         killed_after = total // 2
         for rank in self._ranks:
@@ -156,7 +158,8 @@ class Proof:
 
     def export(self) -> dict[str, int]:
         """Ends the servers and exports their store; returns the elements that the island holds."""
-        fleet, began = self._fleet, time.monotonic()
+        fleet = self._fleet
+        began = time.monotonic()
         for name in (LIGHT, LEADER, *fleet.shards):
             fleet.kill(name)
         (fleet.store / SNAPSHOTS).rename(fleet.folder / SNAPSHOTS)
@@ -175,11 +178,10 @@ class Proof:
         for name in RANKS:
             fleet.kill(name)
         shutil.rmtree(fleet.store)
-        places, began = limited_places(self._stack, RESTORED_SHARDS), time.monotonic()
-        snapshots, num_earlier = (
-            f"--snapshots={fleet.folder / SNAPSHOTS}",
-            len(fleet.events("shards")),
-        )
+        places = limited_places(self._stack, RESTORED_SHARDS)
+        began = time.monotonic()
+        snapshots = f"--snapshots={fleet.folder / SNAPSHOTS}"
+        num_earlier = len(fleet.events("shards"))
         flags = f"--store={fleet.store}", f"--run-id={RunSettings().run_id}", snapshots
         self._run(f"{LEADER}, restore command", ["synchronizer_server.cli", "restore", *flags])
         fleet.start_servers(places, [*run_flags(self._fragments), snapshots])
@@ -240,7 +242,8 @@ def judge(
     rank = (
         max(peaks[k] - x["model_bytes"] for k, x in zip(RANKS, trained, strict=True)) - idle_bytes
     )
-    applied, cosines = min(x["global_step"] for x in trained), [x["cosine"] for x in trained]
+    applied = min(x["global_step"] for x in trained)
+    cosines = [x["cosine"] for x in trained]
     return {
         f"the largest rank took {rank / 1e9:.2f} GB beyond its model and an idle torch process of "
         f"{idle_bytes / 1e9:.2f} GB": rank <= RANK_BYTES,
@@ -280,7 +283,8 @@ def judge(
 def main(millions: float, fragments: int) -> None:
     """Runs the proof. Exits with 1 if a claim does not hold."""
     tensors = llama(millions)
-    size, folder = num_parameters(tensors), Path(tempfile.gettempdir())
+    size = num_parameters(tensors)
+    folder = Path(tempfile.gettempdir())
     check_room(memory_needed(size, fragments), _DISK_BYTES_PER_PARAMETER * size, folder)
     prefer_for_oom_kill()
     # SIGTERM must unwind the stack too, because it removes gigabytes of stores.

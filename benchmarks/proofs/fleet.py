@@ -130,7 +130,9 @@ def recovered(files: RunFiles, struck: Strike) -> bool:
 
 def play(root: Path, arguments: list[str], num_steps: int, blows: tuple[Blow, ...]) -> list[Strike]:
     """Runs a fleet to completion and injects the faults on time. Its log is kept beside it."""
-    files, strikes, left = RunFiles(root), [], list(blows)
+    files = RunFiles(root)
+    strikes = []
+    left = list(blows)
     root.parent.mkdir(parents=True, exist_ok=True)
     print(f"{root.name}: diloco run {' '.join(arguments)}")
     flags = (
@@ -157,7 +159,8 @@ def play(root: Path, arguments: list[str], num_steps: int, blows: tuple[Blow, ..
 
 def aftermath(metrics: RunMetrics, struck: Strike) -> Aftermath:
     """Reads the effect of a fault from the metrics."""
-    name, when = struck.blow.process, struck.time
+    name = struck.blow.process
+    when = struck.time
     is_learner = name != SYNCHRONIZER
     noticed, back = (
         learner_gap(metrics, name, when) if is_learner else (when, started(metrics, when))

@@ -42,16 +42,22 @@ from learner_client.train.model_config import config_for
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
 
-H, P, DELAY = 24, 12, 2
-SYNCS_BEFORE, SYNCS_AFTER = 50, 20
-MAX_RISE, MAX_EXCESS = 0.15, 0.02
+H = 24
+P = 12
+DELAY = 2
+SYNCS_BEFORE = 50
+SYNCS_AFTER = 20
+MAX_RISE = 0.15
+MAX_EXCESS = 0.02
 OUTAGES: Final = (5, 20, 100)
 _RUNS: Final = {
     FAST: RunSettings.from_recipe(FAST),
     "nesterov": RunSettings(num_fragments=P),
 }
 _HELD_OUT_TOKENS: Final = 16_384
-_CONTROL, _SHRINK, _NOISE = "none", "8 learners become 1", "a learner trains on random bytes"
+_CONTROL = "none"
+_SHRINK = "8 learners become 1"
+_NOISE = "a learner trains on random bytes"
 
 
 class Cell(NamedTuple):
@@ -123,9 +129,11 @@ def _read_noise(fleet: LockstepFleet) -> None:
 
 def _load_checkpoint(fleet: LockstepFleet) -> None:
     """One learner loads the initial weights, and takes the published ones if its check notices."""
-    member, initial = fleet.members["learner-0"], fleet.setup.build_model().parameters()
+    member = fleet.members["learner-0"]
+    initial = fleet.setup.build_model().parameters()
     weights = member.trainee.weights
-    first, trained = torch.nn.utils.parameters_to_vector(initial).detach(), weights.clone()
+    first = torch.nn.utils.parameters_to_vector(initial).detach()
+    trained = weights.clone()
     check = ReplacementCheck([weights])
     weights.copy_(first)
     with check.own_write([weights]):  # The check sees the initial weights, as at a join.
@@ -159,7 +167,8 @@ _FAULTS: Final[dict[str, Callable[[LockstepFleet], None]]] = {
 
 def _disturbed(cell: Cell, fleet: LockstepFleet) -> Iterator[tuple[str, LockstepFleet]]:
     """Yields a fork just after each fault. Later seeds repeat only the remedied outages."""
-    is_first, is_large = cell.seed == SEEDS[0], cell.num_learners == 8
+    is_first = cell.seed == SEEDS[0]
+    is_large = cell.num_learners == 8
     guards = (True, False) if is_first else (True,)
     for name, strike in ({_SHRINK: _shrink} if is_large else _FAULTS).items():
         for is_guarded in guards if is_first or name == _CONTROL else ():
@@ -187,7 +196,8 @@ def measure(cell: Cell, corpus: Corpus) -> Iterator[Harm]:
         for count in [1] * P + [P] * (SYNCS_AFTER - 1):
             fork.run_rounds(count)
             losses.append(fork.held_out_loss(_HELD_OUT_TOKENS))
-        rise, excess = max(losses) - before, losses[-1] - undisturbed
+        rise = max(losses) - before
+        excess = losses[-1] - undisturbed
         yield Harm(fault, fork.is_guarded, rise, excess, fork.num_damped, len(fork.quarantined))
 
 
@@ -255,7 +265,8 @@ def main(results: Path | None, minutes: float, jobs: int) -> None:
         tempfile.TemporaryDirectory(prefix="harm-") as scratch,
         ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool,
     ):
-        data, folder = write_corpora(Path(scratch), ())[DENSE].folder, results or Path(scratch)
+        data = write_corpora(Path(scratch), ())[DENSE].folder
+        folder = results or Path(scratch)
         folder.mkdir(parents=True, exist_ok=True)
         work = partial(_measure_once, data, folder, time.time() + 60 * minutes)
         of_sites = pool.map(partial(work, "sites"), SITE_CELLS)

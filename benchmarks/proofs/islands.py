@@ -45,7 +45,8 @@ class Job:
         self, stack: contextlib.ExitStack, name: str, folder: Path, *arguments: str
     ) -> None:
         self.name = name
-        self._stack, self._stem = stack, folder / name
+        self._stack = stack
+        self._stem = folder / name
         self._arguments = (str(EXAMPLE), name, *arguments)
         self.start(2)
 
@@ -93,9 +94,11 @@ def merged_together(folder: Path) -> list[dict[str, Any]]:
 
 def strike(folder: Path, job: Job, other: Job, *, rank: int | None, num_ranks: int) -> None:
     """Kills a rank, or without one the whole island, and sees it come back with ``num_ranks``."""
-    first, untouched = len(rounds_in(folder)), other.pids()
+    first = len(rounds_in(folder))
+    untouched = other.pids()
     recovery = f"has the inner state of {other.name}"
-    num_started, num_recovered = len(job.said("trains, pid")), len(job.said(recovery))
+    num_started = len(job.said("trains, pid"))
+    num_recovered = len(job.said(recovery))
     if rank is None:
         job.kill()
         job.start(num_ranks)
@@ -139,7 +142,8 @@ def finish(folder: Path, jobs: list[Job], global_steps: int) -> None:
     rounds = rounds_in(folder)
     require([x["global_step"] - 1 for x in rounds] == list(range(global_steps)), "no round is lost")
     report = compute_report(read_metrics(folder), run_id="run", num_learners=2, settings={})
-    before, after = rounds[0]["loss"], statistics.mean(x["loss"] for x in rounds[-20:])
+    before = rounds[0]["loss"]
+    after = statistics.mean(x["loss"] for x in rounds[-20:])
     print(
         f"\n{len(rounds)} rounds, participation {report.participation:.3f}, measured H "
         f"{report.measured_h:.1f} (set: 8), training loss {before:.2f} -> {after:.2f} nats per byte"

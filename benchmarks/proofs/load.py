@@ -138,12 +138,14 @@ class Measured:
         bounds = sorted(float(dict(labels)["le"]) for n, labels in self.after if n == name)
         counts = [self.grown(name, le=_le(self.after, name, x)) for x in bounds]
         wanted = share * (counts[-1] if counts else 0.0)
-        low, below = 0.0, 0.0
+        low = 0.0
+        below = 0.0
         for bound, count in zip(bounds, counts, strict=True):
             if count >= wanted:
                 inside = (wanted - below) / max(count - below, 1e-9)
                 return low if bound == float("inf") else low + inside * (bound - low)
-            low, below = bound, count
+            low = bound
+            below = count
         return low
 
 
@@ -252,7 +254,8 @@ def show(measured: Measured, figures: Mapping[str, float]) -> None:
     pushes = tally.accepted + tally.dropped.total() + tally.refused.total()
     for title, counts in measured.left_out().items():
         for reason in sorted(POLICY[title].keys() | counts.keys()):
-            number, why = counts[reason], POLICY[title].get(reason, "NOT POLICY")
+            number = counts[reason]
+            why = POLICY[title].get(reason, "NOT POLICY")
             share = f"({number / max(pushes, 1):.2%} of pushes)"
             print(f"{title + ', ' + reason:34}{number:>8}  {share}: {why}")
 

@@ -40,7 +40,8 @@ ROOT = Path(__file__).parents[2]
 RUN_ID = "replay"
 PATIENCE_S = 600.0
 MOST_COST = 0.01
-COST_PRESET, COST_ROUNDS = "medium", 72
+COST_PRESET = "medium"
+COST_ROUNDS = 72
 NUM_CHANGES = 500
 FORGED_ROUND = 17
 _MEASURES = """\
@@ -124,7 +125,8 @@ def diloco(folder: Path, *arguments: str) -> str:
 def changed_bytes(folder: Path) -> bool:
     """Changes one byte at a time; returns whether every such tape is refused."""
     files = Tape(shutil.copytree(folder / "run/store/tape", folder / "changed")).files
-    chance, num_refused = random.Random(0), 0
+    chance = random.Random(0)
+    num_refused = 0
     for number in range(NUM_CHANGES):
         path = chance.choice(files)
         whole = path.read_bytes()
@@ -161,8 +163,10 @@ def cost(folder: Path) -> float:
     with closing(start(folder, 2, COST_PRESET)) as fleet:
         go_on(fleet, 2, COST_ROUNDS)
         fleet.drain(lambda: 0)
-    found, stats = json.loads((folder / "cost.json").read_text()), stats_of(Tape(folder / "run"))
-    tape_s, all_s = sum(found["tape_s"].values()), found["all_s"]
+    found = json.loads((folder / "cost.json").read_text())
+    stats = stats_of(Tape(folder / "run"))
+    tape_s = sum(found["tape_s"].values())
+    all_s = found["all_s"]
     print(
         f"\nrecording: {tape_s * 1e3:.1f} ms of the synchronizer's {all_s:.2f} s of processor time "
         f"= {tape_s / all_s:.2%}; {stats.num_bytes / stats.num_rounds:.0f} bytes per round"

@@ -17,7 +17,8 @@ SHARED_SEEDS = (0, 1)
 
 def show(what: str, model: FleetModel, mode: Mode, num_learners: int = 16) -> ScaleOutcome:
     outcome = simulate(model, RunSettings(num_learners=num_learners), mode=mode)
-    merging, cpu_s = outcome.merging, outcome.effort.cpu_s
+    merging = outcome.merging
+    cpu_s = outcome.effort.cpu_s
     print(
         f"{what}, M = {num_learners}, {mode}: {cpu_s:.1f} s, {outcome.num_steps / cpu_s:,.0f} "
         f"learner steps/s, {outcome.effort.num_events / cpu_s:,.0f} events/s\n"

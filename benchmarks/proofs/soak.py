@@ -45,7 +45,8 @@ class Fleet:
     """One `diloco run`, and what has been seen of it."""
 
     def __init__(self, stack: ExitStack, root: Path) -> None:
-        self.name, self.files = root.name, RunFiles(root)
+        self.name = root.name
+        self.files = RunFiles(root)
         evaluator = f"--evaluate-command={shlex.join(_SCRIPT)} evaluate"
         self.process = start_run(stack, root, *FLAGS, evaluator, "--", *_SCRIPT)
         self.samples: list[usage.Usage] = []
@@ -106,7 +107,8 @@ def judge(disturbed: Fleet, calm: Fleet, result: Path) -> dict[str, bool]:
     curves = {"storm": disturbed.curve(), "undisturbed": calm.curve()}
     tokens = min(points[-1][0] for points in curves.values())
     losses = {name: loss_at(points, tokens) for name, points in curves.items()}
-    chaos, num_snapshots = json.loads(result.read_text()), disturbed.count("snapshot")
+    chaos = json.loads(result.read_text())
+    num_snapshots = disturbed.count("snapshot")
     num_recovered = sum(x is not None for x in chaos["recovery_s"].values())
     num_restarts = sum(x.restarts for x in read_fleet(calm.files.fleet).processes)
     evaluated = [x.global_step for x in disturbed.evaluations()]
@@ -149,7 +151,8 @@ def main(minutes: float, every_s: float, seed: int, keep: Path | None) -> None:
         disturbed, calm = fleets = [Fleet(stack, folder / x) for x in ("disturbed", "undisturbed")]
         processes = [x.process for x in fleets]
         wait_while_running(processes, lambda: all(last_round(x.files.metrics) for x in fleets))
-        scenario, out = folder / "soak.toml", folder / "chaos"
+        scenario = folder / "soak.toml"
+        out = folder / "chaos"
         scenario.write_text(scenario_text(60 * minutes, every_s, seed))
         flags = f"--attach={disturbed.files.root}", f"--out={out}"
         chaos = Process(stack, [*DILOCO, "chaos", "run", str(scenario), *flags], out)

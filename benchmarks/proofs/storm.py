@@ -202,7 +202,8 @@ def problems(plays: Sequence[Play]) -> list[str]:
 
 
 def print_figures(each: Play) -> None:
-    quiet, storm = each.quiet, each.storm
+    quiet = each.quiet
+    storm = each.storm
     print(f"\n{'':24}{'undisturbed':>16}{'storm':>16}")
     rows: list[tuple[str, Any, Any]] = [
         (name, getattr(quiet.figures, name), getattr(storm.figures, name)) for name in FIGURES

@@ -132,7 +132,8 @@ def main(
 ) -> None:
     if name == "sites" and (only or minutes < math.inf):
         raise click.UsageError("the form sites always runs whole; remove --only and --minutes")
-    folder, made_with = results or ROOT / FOLDERS[name], _made_with()
+    folder = results or ROOT / FOLDERS[name]
+    made_with = _made_with()
     deadline = time.monotonic() + 60.0 * minutes
 
     def is_wanted(run: Run) -> bool:

@@ -19,7 +19,10 @@ from decoupled_diloco.settings import RunSettings
 Results = Mapping[Run, Trained]
 Changes = Mapping[str, object]
 
-SIDE_BY_SIDE, HORIZON, BATCH, TRIED = "Side by side", "Horizon", "Batch", "What was tried"
+SIDE_BY_SIDE = "Side by side"
+HORIZON = "Horizon"
+BATCH = "Batch"
+TRIED = "What was tried"
 FIRST_RATE: Final = 0.01
 _MAX_HALF_OCTAVES: Final = 12
 INT4: Final = {"codec_up": "int4", "codec_down": "int4"}
@@ -226,7 +229,8 @@ def measure(cell: Cell, form: Form, results: Results) -> Measured:
     Raises:
         NotYetError: the runs that it needs next.
     """
-    outer, baseline = _tuned_outer(cell.run, form, results), tuned_baseline(cell.run, results)
+    outer = _tuned_outer(cell.run, form, results)
+    baseline = tuned_baseline(cell.run, results)
     run = _with(replace(cell.run, learning_rate=cell.rate_factor * baseline.learning_rate), outer)
     runs, baselines = ([replace(x, seed=s) for s in form.seeds] for x in (run, baseline))
     if run.churn:
@@ -240,7 +244,8 @@ def measure(cell: Cell, form: Form, results: Results) -> Measured:
 
 def survey(form: Suite[C], results: Results) -> tuple[dict[C, Measured], list[Run]]:
     """The cells that are complete, and the runs that can be trained now, most important first."""
-    complete, wanted = {}, []
+    complete = {}
+    wanted = []
     for cell in form.cells():
         try:
             complete[cell] = form.measure(cell, results)

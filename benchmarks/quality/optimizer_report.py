@@ -21,7 +21,8 @@ def _line(cell: Contender, found: Measured) -> dict[str, str]:
     def setting(*names: str, applies: bool = True) -> str:
         return " / ".join(f"{value_of(run, x):g}" for x in names) if applies else "-"
 
-    run, is_compared = found.run, cell.baseline is not cell
+    run = found.run
+    is_compared = cell.baseline is not cell
     return {
         "run": cell.name,
         "loss": finite_spread([x.loss for x in found.ours], 3),
@@ -60,7 +61,8 @@ def _gains(found: Measured) -> list[float]:
 def _gains_kept(pairs: Pairs, complete: Complete) -> Iterator[dict[str, str]]:
     for fleet, other in pairs:
         if fleet in complete and other in complete:
-            kept, whole = _gains(complete[fleet]), _gains(complete[other])
+            kept = _gains(complete[fleet])
+            whole = _gains(complete[other])
             yield {
                 "fleet": fleet.table,
                 "run": fleet.name,

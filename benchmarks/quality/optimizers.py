@@ -20,8 +20,10 @@ from benchmarks.quality.search import (
     with_values,
 )
 
-LONG, LARGER = "29k parameters, T/H = 400", "505k parameters, T/H = 100"
-INNER, STALE = "29k parameters, T/H = 100", "29k parameters, T/H = 100, late updates"
+LONG = "29k parameters, T/H = 400"
+LARGER = "505k parameters, T/H = 100"
+INNER = "29k parameters, T/H = 100"
+STALE = "29k parameters, T/H = 100, late updates"
 CODECS: Final = "29k parameters, T/H = 100, eight learners"
 SEEDS: Final = (5, 6, 7)
 
@@ -162,7 +164,8 @@ ROUNDINGS: Final = (
 
 def _further() -> list[Contender]:
     """Inner optimizers, late updates and roundings; the costly ones come last."""
-    adamw, isoloco = _SHORT, _SHORT_FOUR
+    adamw = _SHORT
+    isoloco = _SHORT_FOUR
     nesterov = adamw.vary("M = 4, nesterov", _NESTEROV)
     muon = adamw.vary("Muon data-parallel", {"inner_optimizer": "muon", MUON: 0.8}, MUON, RATE)
     muon_fleet = muon.vary("M = 4, Muon, nesterov", {"learners": 4}, MUON, RATE)

@@ -52,7 +52,8 @@ def _line(cell: Cell, found: Measured) -> dict[str, str]:
     def mean(name: str) -> float:
         return statistics.fmean(getattr(x, name) for x in found.ours)
 
-    run, settings = found.run, found.run.trial().run
+    run = found.run
+    settings = found.run.trial().run
     return {
         "model": run.model,
         "run": cell.name,

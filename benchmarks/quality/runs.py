@@ -33,7 +33,9 @@ from learner_client.train.corpus import Corpus, open_corpus
 from learner_client.train.evaluate import evaluate
 from learner_client.train.export import load_model
 
-DENSE, MOE, VISION = "micro", "moe-micro", "vit-micro"
+DENSE = "micro"
+MOE = "moe-micro"
+VISION = "vit-micro"
 FINE_TUNED: Final = "fine-tuned"
 """`ONE_LAYER`, which begins with the weights of `_pre_trained` on every seed."""
 SMALL, EXPERTS = "small-dense", "small-experts"
@@ -217,7 +219,8 @@ def perform(run: Run, data: Path, slowness: float = 1.0) -> Trained:
 
 
 def _under_churn(run: Run, corpus: Corpus, files: RunFiles, pace: float) -> Trained:
-    trial, began = run.trial(), sum(os.times()[:4])
+    trial = run.trial()
+    began = sum(os.times()[:4])
     files.data.symlink_to(corpus.folder.resolve())
     settings = {
         "run": asdict(trial.run) | {"total_global_steps": run.steps},
@@ -258,7 +261,8 @@ class Ledger:
     """
 
     def __init__(self, path: Path, hashes: dict[str, str]) -> None:
-        self._path, self._hashes = path, hashes
+        self._path = path
+        self._hashes = hashes
         self._lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
         self.results: dict[Run, Trained] = {}
         self._on_other_data: dict[str, str] = {}

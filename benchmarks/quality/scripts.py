@@ -106,7 +106,9 @@ class _ScriptTrainee:
     """A `Trainee` for synthetic tapes with full batches."""
 
     def __init__(self, script: Script, trial: Trial, settings: TrainSettings) -> None:
-        self._samples, self._settings, run = script.train, settings, trial.run
+        self._samples = script.train
+        self._settings = settings
+        run = trial.run
         self._model = script.model(trial.seed)
         self._optimizer = script.optimizer(self._model, settings)
         self.parameters = ModuleParameters(self._model, frozen_weights="fixed")
@@ -120,7 +122,8 @@ class _ScriptTrainee:
             self._next = entry.shard.position * self._settings.num_shards + entry.shard.shard
 
     def step(self, global_step: int) -> int:
-        settings, size = self._settings, self._settings.batch_size
+        settings = self._settings
+        size = self._settings.batch_size
         rows = self._order.take(self._next * size + np.arange(size), mode="wrap")
         self._next += settings.num_shards
         rate = learning_rate_at(self._clock.read(global_step), settings)
@@ -198,7 +201,8 @@ def text_mlp(data: Path) -> Script:
         return nn.Sequential(nn.Embedding(256, 16), nn.Flatten(), *hidden, nn.Linear(96, 256))
 
     corpus = open_corpus(data)
-    train, held_out = _windows(corpus.train, 8), _windows(corpus.held_out, 8)
+    train = _windows(corpus.train, 8)
+    held_out = _windows(corpus.held_out, 8)
     return Script(build, (train[:, :-1], train[:, -1]), (held_out[:, :-1], held_out[:, -1]))
 
 
@@ -238,8 +242,10 @@ def distilgpt2(data: Path) -> Script:
     """
     from transformers import AutoModel, AutoTokenizer  # noqa: PLC0415 - an optional dependency
 
-    name, corpus = "distilbert/distilgpt2", open_corpus(data)
-    tokenizer, model = AutoTokenizer.from_pretrained(name), AutoModel.from_pretrained(name).eval()
+    name = "distilbert/distilgpt2"
+    corpus = open_corpus(data)
+    tokenizer = AutoTokenizer.from_pretrained(name)
+    model = AutoModel.from_pretrained(name).eval()
 
     def tokens_of(text: Iterable[int], most: int) -> Tensor:
         words = np.asarray(text, np.uint8).tobytes().decode(errors="ignore").split()
@@ -253,5 +259,6 @@ def distilgpt2(data: Path) -> Script:
     last = nn.Sequential(model.h[-1], frozen)
     model.h, model.ln_f = model.h[:-1], nn.Identity()
     inputs = torch.cat([model(x[:, :-1], use_cache=False)[0] for x in rows.split(64)])
-    train, held_out = (inputs[256:], labels[256:]), (inputs[:256], labels[:256])
+    train = (inputs[256:], labels[256:])
+    held_out = (inputs[:256], labels[:256])
     return Script(lambda: copy.deepcopy(last), train, held_out)

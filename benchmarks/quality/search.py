@@ -11,8 +11,11 @@ from benchmarks.quality.runs import Run
 from decoupled_diloco.settings import RunSettings
 from learner_client.train.settings import TrainSettings
 
-RATE, BETA1, MUON = "learning_rate", "beta1", "muon_momentum"
-OUTER_RATE, OUTER_MOMENTUM = "outer_learning_rate", "outer_momentum"
+RATE = "learning_rate"
+BETA1 = "beta1"
+MUON = "muon_momentum"
+OUTER_RATE = "outer_learning_rate"
+OUTER_MOMENTUM = "outer_momentum"
 
 _LADDERS: Final = {
     RATE: tuple(float(f"{FIRST_RATE * 2 ** (x / 2):.3g}") for x in range(-14, 15)),
@@ -22,12 +25,15 @@ _LADDERS: Final = {
     OUTER_MOMENTUM: (0.0, 0.3, 0.5, 0.6, 0.7, 0.8, 0.9),
 }
 """The values that a search may try."""
-_TRAINER, _RUN = TrainSettings(), RunSettings()
+_TRAINER = TrainSettings()
+_RUN = RunSettings()
 
 
 def with_values(run: Run, values: Mapping[str, Any]) -> Run:
     """Sets fields of a run, settings of its trainer, and settings of its synchronizer by name."""
-    inner, changes, own = dict(run.inner), dict(run.changes), dict[str, Any]()
+    inner = dict(run.inner)
+    changes = dict(run.changes)
+    own = dict[str, Any]()
     for name, value in values.items():
         (own if hasattr(run, name) else inner if hasattr(_TRAINER, name) else changes)[name] = value
     unusual = [x for x in inner.items() if x[1] != getattr(_TRAINER, x[0])]

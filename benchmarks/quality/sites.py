@@ -40,7 +40,8 @@ from learner_client.train.setup import Setup
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.synthetic import SyntheticTape
 
-MAIN, OTHER = "main", "other"
+MAIN = "main"
+OTHER = "other"
 ONE_JOB: Final = "one AdamW job"
 _INNER: Final[dict[str, dict[str, Any]]] = {
     "isoloco": {"learning_rate": 0.007, "beta1": 0.8},

@@ -24,8 +24,10 @@ from decoupled_diloco.outer.optimizers.isoloco_wide import MAX_SIDE
 from decoupled_diloco.recipes import CLASSIC, FAST, FINETUNE, RECIPES
 from decoupled_diloco.settings import RunSettings
 
-NESTEROV, ISOLOCO_WIDE = "nesterov", "isoloco-wide"
-_BANDS, _TILES = "isoloco-wide with 8B's bands", "isoloco with 8B's tiles"
+NESTEROV = "nesterov"
+ISOLOCO_WIDE = "isoloco-wide"
+_BANDS = "isoloco-wide with 8B's bands"
+_TILES = "isoloco with 8B's tiles"
 _BATCH: Final = 512
 
 
@@ -63,7 +65,8 @@ def _nesterov(model: str, learners: int, syncs: int, rate: float, *searches: str
 
 
 def _flattening() -> Contest:
-    cells, gains = [], []
+    cells = []
+    gains = []
     one_tile = _outer("isoloco") | {"outer_tile": SHAPES[ONE_LAYER]["hidden_size"]}
     for learners in (2, 4):
         plain = _nesterov(ONE_LAYER, learners, 50, 0.00177, RATE)

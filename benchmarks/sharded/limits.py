@@ -48,10 +48,12 @@ def cgroup_limit(stack: ExitStack, name: str, num_bytes: int) -> Limit:
     own = {controllers: path.lstrip("/") for _, controllers, path in lines}
     if "memory" in own:
         version, parent = 1, _CGROUPS / "memory" / own["memory"]
-        memory, swap = "memory.limit_in_bytes", ("memory.memsw.limit_in_bytes", num_bytes)
+        memory = "memory.limit_in_bytes"
+        swap = ("memory.memsw.limit_in_bytes", num_bytes)
     else:
         version, parent = 2, _CGROUPS / own.get("", "")
-        memory, swap = "memory.max", ("memory.swap.max", 0)
+        memory = "memory.max"
+        swap = ("memory.swap.max", 0)
     group = parent / f"diloco-{os.getpid()}-{name}"
     group.mkdir()
     stack.callback(group.rmdir)

@@ -91,7 +91,8 @@ class LightFleet:
 
     def synchronise(self) -> None:
         """Measures one full sync, with the background work that it causes."""
-        before, began = self._fleet.cpu_s(), time.monotonic()
+        before = self._fleet.cpu_s()
+        began = time.monotonic()
         self._merge_every_fragment()
         self._seconds.append(time.monotonic() - began)
         for name, cpu_s in self._fleet.cpu_s().items():
@@ -99,7 +100,8 @@ class LightFleet:
 
     def costs(self) -> Costs:
         """Returns the costs of the measured syncs."""
-        fleet, leader = self._fleet, self._cpu_s[LEADER]
+        fleet = self._fleet
+        leader = self._cpu_s[LEADER]
 
         def per_sync(counter: Callable[[int], int]) -> float:
             pairs = zip(self._before[counter], self._by_shard(counter), strict=True)

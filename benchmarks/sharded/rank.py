@@ -124,7 +124,8 @@ def answers(address: str, millions: float) -> Iterator[Answer]:
     """Carries out the three orders."""
     dist.init_process_group("gloo")
     torch.manual_seed(dist.get_rank())
-    tensors, stepper = llama(millions), Stepper()
+    tensors = llama(millions)
+    stepper = Stepper()
     model = sharded_model(tensors)
     shards = dict(zip(dict(model.named_parameters()), shards_of(model), strict=True))
     input()
@@ -142,7 +143,8 @@ def answers(address: str, millions: float) -> Iterator[Answer]:
             "global_step": island.global_step,
             "model_bytes": sum(x.nbytes for x in shards.values()),
         }
-        export, versions = Path(input()), island.status.versions
+        export = Path(input())
+        versions = island.status.versions
         own = layout_in(island.settings, tensors).fragments[island.rank :: island.world_size]
         yield {
             "published": count_published(export, {x: versions[x.index].digest for x in own}),

@@ -26,7 +26,8 @@ def scenario_text(seconds: float, every_s: float, seed: int) -> str:
 
     The faults come in random order, and none recurs before all others have had their turn.
     """
-    chance, waiting = random.Random(seed), list[dict[str, object]]()
+    chance = random.Random(seed)
+    waiting = list[dict[str, object]]()
     lines = ['about = "Any process fails, again and again."', f"duration_s = {seconds}"]
     lines += ["settle_s = 120", "[steady]", "rounds_lost = 0", "crashes = 0"]
     for interval in range(int(seconds // every_s)):

@@ -31,7 +31,8 @@ _HELD_OUT: Final = 4096
 class Model(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.embedding, self.mix = nn.Embedding(256, 16), nn.Linear(16 * CONTEXT, _WIDTH)
+        self.embedding = nn.Embedding(256, 16)
+        self.mix = nn.Linear(16 * CONTEXT, _WIDTH)
         self.layers = nn.ModuleList(nn.Linear(_WIDTH, _WIDTH) for _ in range(2))
         self.head = nn.Linear(_WIDTH, 256)
 
@@ -60,7 +61,8 @@ def train(model: nn.Module, kind: type[Learner | Island], batch: int) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4, fused=True)
     with kind(model, optimizer, tokens_per_step=batch) as learner:
         index, count = learner.rank_shard
-        own, generator = samples[index::count], torch.Generator().manual_seed(learner.seed())
+        own = samples[index::count]
+        generator = torch.Generator().manual_seed(learner.seed())
         while not (learner.finished or learner.draining):
             optimizer.zero_grad()
             loss = model(own[torch.randint(len(own), (batch,), generator=generator)])

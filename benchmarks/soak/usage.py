@@ -39,7 +39,8 @@ def measure(files: RunFiles, *, by_process: bool) -> Usage:
 
 def levels(samples: Sequence[Usage]) -> dict[tuple[str, str], tuple[float, float]]:
     """Returns the median of each amount over the third quarter of the samples, and the fourth."""
-    half, cut = len(samples) // 2, 3 * len(samples) // 4
+    half = len(samples) // 2
+    cut = 3 * len(samples) // 4
 
     def median(key: tuple[str, str], part: Sequence[Usage]) -> float:
         return statistics.median(x.get(key, 0.0) for x in part)

@@ -46,7 +46,8 @@ class Benchmark:
     """Runs a plan. ``released`` is the source tree of the released commit, or None to skip it."""
 
     def __init__(self, plan: Plan, released: Path | None) -> None:
-        self._plan, self._released = plan, released
+        self._plan = plan
+        self._released = released
         self._report = Report()
 
     def run(self) -> Report:
@@ -86,7 +87,8 @@ class Benchmark:
 
     def _join(self) -> None:
         millions = self._plan.large_millions
-        today_s, released_s = measurements.first_join_s(ROOT, millions), None
+        today_s = measurements.first_join_s(ROOT, millions)
+        released_s = None
         if self._released is not None:
             released_s = measurements.first_join_s(self._released, millions)
         self._report.add_join(f"{millions:g}M", today_s, released_s)

@@ -35,7 +35,8 @@ def measure() -> dict[str, list[float]]:
     jobs = {str(x): partial(flatten, rng.standard_normal(x, np.float32)) for x in LAYER}
     sgemm = partial(torch.mm, torch.randn(SIDE, SIDE), torch.randn(SIDE, 4 * SIDE))
     *rows, sgemm_s = np.array(list(interleaved({**jobs, "sgemm": sgemm}, REPEATS).values()))
-    sizes, counts = np.prod(list(LAYER), axis=1), np.array(list(LAYER.values()))
+    sizes = np.prod(list(LAYER), axis=1)
+    counts = np.array(list(LAYER.values()))
     times = dict(zip(jobs, (1e9 * np.array(rows) / sizes[:, None]).tolist(), strict=True))
     operations = counts @ [least_operations(x) for x in LAYER]
     layers = {
@@ -49,7 +50,8 @@ def measure_threads() -> dict[str, list[float]]:
     """Returns the elapsed nanoseconds per parameter of a round of eight matrices, by repeat."""
     matrices = [Matrix(i * SIDE**2, SIDE, SIDE) for i in range(8)]
     vector = np.random.default_rng(0).standard_normal(matrices[-1].stop, np.float32)
-    work, times = MatrixWork(matrices, flatten, is_thread_safe=True), {1: [], 2: []}
+    work = MatrixWork(matrices, flatten, is_thread_safe=True)
+    times = {1: [], 2: []}
     for count in [*times] * REPEATS:
         use_threads(count)
         began = time.perf_counter()

@@ -22,7 +22,9 @@ from benchmarks.speed.measuring import bars, ratios, summary
 from diloco_fleet.local.plan import free_ports
 from diloco_fleet.report.text import markdown_table
 
-OURS, TORCHFT, ZERO = "ours", "torchft", "zero"
+OURS = "ours"
+TORCHFT = "torchft"
+ZERO = "zero"
 RANKS: Final = 4
 LABELS: Final = {
     "memory": "memory beyond the model, bytes per parameter",

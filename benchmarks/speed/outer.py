@@ -34,7 +34,9 @@ RUNS: Final = {
 
 def round_of(layout: Layout, run: RunSettings, num_learners: int) -> Callable[[], bytes]:
     """Returns a job that validates pushes, merges them by RDA, and takes the outer step."""
-    merger, codec, size = Merger(layout, run, 1), run.codec_up, layout.num_parameters
+    merger = Merger(layout, run, 1)
+    codec = run.codec_up
+    size = layout.num_parameters
     vectors = np.random.default_rng(0).standard_normal((3 + num_learners, size), dtype=np.float32)
     state = FragmentState(published=vectors[0], residual=vectors[1], momentum=vectors[2])
     payloads = [get_codec(codec).encode(x) for x in vectors[3:]]

@@ -25,9 +25,13 @@ from benchmarks.speed.measuring import bars, figures_table, ratios, summary
 from diloco_fleet.report.text import markdown_table
 
 CELLS: Final = ("100x2", "100x4", "100x2+2")
-LINKS, SITE_LINKS = "0,1000,100", "100"
-SECONDS, STILL, BYTES = "seconds", "standstill, s", "MB sent"
-UP, DOWN = "MB to the hub's site", "MB from it"
+LINKS = "0,1000,100"
+SITE_LINKS = "100"
+SECONDS = "seconds"
+STILL = "standstill, s"
+BYTES = "MB sent"
+UP = "MB to the hub's site"
+DOWN = "MB from it"
 PLAIN_TCP: Final = "plain TCP for these bytes, s"
 DISCARDED: Final = "tries that did not average"
 ATTEMPTS: Final = 4
@@ -178,7 +182,8 @@ def against_rival(name: str, mbit: int, systems: Mapping[str, Repeats]) -> dict[
     if OURS not in systems or not rivals:
         return {}
     rival = min(rivals, key=lambda x: statistics.median(systems[x][SECONDS]))
-    ours, theirs = systems[OURS][SECONDS], systems[rival][SECONDS]
+    ours = systems[OURS][SECONDS]
+    theirs = systems[rival][SECONDS]
     if len(theirs) != len(ours):
         theirs = [statistics.median(theirs)] * len(ours)
     alone = ", the only peer measured" if mbit and len(rivals) == 1 else ""
@@ -276,7 +281,8 @@ def compare(
     markdown = "\n\n".join(x.strip() for x in parts) + "\n"
     seconds = {f"{row}: {k}": x[SECONDS] for row, xs in found.items() for k, x in xs.items()}
     if write:
-        figure, data = bars("seconds of one full synchronisation", seconds), {"codec": codec}
+        figure = bars("seconds of one full synchronisation", seconds)
+        data = {"codec": codec}
         publish(name, {**data, **found}, markdown, figure, kind="bench")
     else:
         print(markdown)

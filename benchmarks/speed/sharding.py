@@ -39,7 +39,8 @@ class Report:
 
     def add_costs(self, size: int, found: dict[int, Costs]) -> None:
         """Compares the busiest shard of each fleet with the single process."""
-        shares, case = {x: _shares(found[x]) for x in found}, f"{size / 1e6:.0f}M"
+        shares = {x: _shares(found[x]) for x in found}
+        case = f"{size / 1e6:.0f}M"
         rows = [[name, *(summary(x[name]) for x in shares.values())] for name in shares[1]]
         rows += [
             ["all processes, CPU s per sync", *(summary(x.total_cpu_s) for x in found.values())],

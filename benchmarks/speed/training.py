@@ -45,8 +45,10 @@ class _Runner:
     """Adds the runs that the ledger lacks, and ends the program instead once its time is up."""
 
     def __init__(self, ledger: Ledger, start: Callable[[], Testbed], minutes: float) -> None:
-        self._ledger, self._testbed = ledger, functools.cache(start)
-        self._deadline, self._provenance = time.monotonic() + 60 * minutes, provenance()
+        self._ledger = ledger
+        self._testbed = functools.cache(start)
+        self._deadline = time.monotonic() + 60 * minutes
+        self._provenance = provenance()
 
     def loss_of(self, row: Row) -> float:
         for attempt in itertools.count():

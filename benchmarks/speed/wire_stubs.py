@@ -108,7 +108,9 @@ class Crowd:
     def __init__(
         self, address: str, tensors: Sequence[TensorSpec], pace_s: float, num_gradients: int = 1
     ) -> None:
-        self.address, self.tensors, self.pace_s = address, tensors, pace_s
+        self.address = address
+        self.tensors = tensors
+        self.pace_s = pace_s
         self._num_gradients = num_gradients
         self.gradients: list[list[Encoded]] = []
         self.stubs: list[Stub] = []
@@ -171,7 +173,8 @@ class Stub:
         self.calls = GrpcTransport(crowd.address)
         self.is_stepping = False
         self.local_step = 0
-        self._crowd, self._index = crowd, index
+        self._crowd = crowd
+        self._index = index
         self._steps_after_pulls = 0
         self._id = f"stub-{index:04}"
         self.routes = Routes(self._id, self.calls, GrpcTransport)
@@ -203,7 +206,8 @@ class Stub:
         )
         granted = await _insisting(lambda: self.calls.join(request))
         crowd.on_joined(granted)
-        self._life, self._known = granted.incarnation, [0] * crowd.layout.num_fragments
+        self._life = granted.incarnation
+        self._known = [0] * crowd.layout.num_fragments
         for work in (self._step(), self._listen(), self._watch()):
             crowd.spawn(work)
         if granted.seed:
@@ -255,8 +259,10 @@ class Stub:
         async with aclosing(self.routes.watch(request)) as messages:
             async for message in messages:
                 if message.HasField("header") and await self._fetch(message.header):
-                    fragment, version = message.header.fragment, message.header.result
-                    self._held[fragment], self._known[fragment] = version, version.global_step
+                    fragment = message.header.fragment
+                    version = message.header.result
+                    self._held[fragment] = version
+                    self._known[fragment] = version.global_step
                     self._crowd.global_step = max(self._crowd.global_step, version.global_step)
                 elif message.HasField("caught_up"):
                     self._caught_up.set()
@@ -265,7 +271,8 @@ class Stub:
         """Fetches an update's ranges, if it has any. Returns False if they are outdated."""
         if not (shards := header.shard_addresses):
             return True
-        fragment, result = header.fragment, version_from(header.result)
+        fragment = header.fragment
+        result = version_from(header.result)
         held = version_from(self._held[fragment]) if fragment in self._held else None
         request = range_request(self._id, fragment, 0, held, result)
         request.incarnation.CopyFrom(self._life)
@@ -294,7 +301,8 @@ class Stub:
         crowd = self._crowd
         encoding, payload = crowd.gradients[self._index % len(crowd.gradients)][pull.fragment]
         header = self._header(pb.PUSH_KIND_OUTER_GRADIENT, pull.fragment, encoding)
-        header.global_step, header.local_step = pull.global_step, local_step
+        header.global_step = pull.global_step
+        header.local_step = local_step
         upload = Upload(agreed_chunk_bytes(pull.chunk_bytes))
         answer = await _insisting(lambda: self.routes.push(header, payload, 0, upload=upload))
         crowd.answers[answer.reason] += 1

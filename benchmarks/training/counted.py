@@ -39,7 +39,8 @@ def _streaming(row: Row, data: Path) -> Tensor:
     for count, now in enumerate(_times(row)):
         for replica in replicas:
             replica.trainee.step(now)
-        index, steps_left = count // period % row.num_fragments, period - 1 - count % period
+        index = count // period % row.num_fragments
+        steps_left = period - 1 - count % period
         tensors = list(zip(shared[index], *(x[index] for x in local), strict=True))
         if steps_left == row.values["delay"]:
             for tensor, *copies in tensors:

@@ -11,7 +11,8 @@ from benchmarks.training.plan import CRASHING, HUB_LOST, PREEMPTED, Row
 
 START_UP: Final = 20
 """From the start of a process until it may join. This is modelled, and all later waits are real."""
-PREEMPTION_PERIOD, ABSENCE = 300, 60
+PREEMPTION_PERIOD = 300
+ABSENCE = 60
 HUB_LOST_AT: Final = 200
 CRASH_PERIOD: Final = 30
 """The mean time between two crashes in the fleet."""
@@ -43,7 +44,9 @@ def _endless(row: Row) -> Iterator[Outage]:
     elif row.situation == HUB_LOST:
         yield Outage(0, HUB_LOST_AT, HUB_LOST_AT + ABSENCE)
     elif row.situation == CRASHING:
-        chance, now, ready_at = random.Random(row.seed), 0.0, [0.0] * row.num_learners
+        chance = random.Random(row.seed)
+        now = 0.0
+        ready_at = [0.0] * row.num_learners
         while True:
             now += chance.expovariate(1 / CRASH_PERIOD)
             learner = chance.choice([i for i, x in enumerate(ready_at) if x <= now])

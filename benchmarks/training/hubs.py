@@ -63,14 +63,20 @@ class Hubs:
     def __init__(
         self, stack: ExitStack, processes: ProcessSet, network: TwoSites, row: Row, folder: Path
     ) -> None:
-        self._processes, self._network, self._row, self._folder = processes, network, row, folder
+        self._processes = processes
+        self._network = network
+        self._row = row
+        self._folder = folder
         self._running: set[str] = set()
         self.events: list[Event] = []
         stack.callback(self.kill_all)
 
     def start_synchronizers(self) -> None:
         """Starts our leader, and Redis and a standby at the second site if it will be lost."""
-        row, folder, near, far = self._row, self._folder, self._network.hub, self._network.relay
+        row = self._row
+        folder = self._folder
+        near = self._network.hub
+        far = self._network.relay
 
         def serve(address: str) -> list[object]:
             return [*SYNCHRONIZER, "serve", *synchronizer_flags(row, folder, address)]

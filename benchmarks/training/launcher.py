@@ -37,7 +37,8 @@ def main(environment: Path) -> None:
     sys.path += map(str, environment.glob("lib/*/site-packages"))
     importlib.import_module("torch._dynamo")  # An optimizer would import it at every start.
     rivals = importlib.import_module("benchmarks.training.with_torchft")
-    processes, replicas = {}, {}
+    processes = {}
+    replicas = {}
     for order in map(json.loads, sys.stdin):
         if isinstance(order, int):
             processes[order].kill()

@@ -56,9 +56,11 @@ def train(job: Job, replica: Replica, join: Callable[[Job, Replica], Member]) ->
     Each step adds a line to ``steps-LEARNER``, with its start and with how late the machine woke
     the process for it. The first step after the budget writes ``result-LEARNER`` before it trains.
     """
-    row, folder = job.row, Path(job.folder)
+    row = job.row
+    folder = Path(job.folder)
     replica.seek(int(job.ready_at / row.duration(job.learner)))
-    member, result = join(job, replica), folder / f"result-{job.learner}"
+    member = join(job, replica)
+    result = folder / f"result-{job.learner}"
     with (folder / f"steps-{job.learner}").open("a", buffering=1) as steps:
         began = float(wait_for((folder / "began").read_text, "the other learners", poll_s=0.002))
 

@@ -26,7 +26,8 @@ class Ledger:
     """Holds runs on one text. It raises ClickException if the file has runs on another."""
 
     def __init__(self, path: Path, text_hash: str) -> None:
-        self._path, self._text_hash = path, text_hash
+        self._path = path
+        self._text_hash = text_hash
         if any(x["text"] != text_hash for x in self.lines()):
             raise click.ClickException(
                 f"{path} has runs on the text of another torch; delete it to begin anew"

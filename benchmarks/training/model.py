@@ -23,7 +23,8 @@ class Replica:
 
     def __init__(self, row: Row, data: Path, learner: int) -> None:
         setup = row.setup(data, row.batch(learner))
-        self.trainee, self.module = FusedTrainee(setup), setup.build_model()
+        self.trainee = FusedTrainee(setup)
+        self.module = setup.build_model()
         parts = self.trainee.weights.split([x.num_elements for x in self.trainee.tensors])
         for parameter, part in zip(self.module.parameters(), parts, strict=True):
             parameter.data = torch.from_numpy(part.numpy()).view_as(parameter)
@@ -37,8 +38,10 @@ class Replica:
 
 def held_out_loss(row: Row, data: Path, weights: Tensor) -> float:
     """Evaluates fp32 [n] on all held-out text, in nats per byte."""
-    setup, length = row.setup(data, 1), MODEL.sequence_length
-    model, text = setup.build_model(), setup.corpus.held_out
+    setup = row.setup(data, 1)
+    length = MODEL.sequence_length
+    model = setup.build_model()
+    text = setup.corpus.held_out
     nn.utils.vector_to_parameters(weights, model.parameters())
     result = evaluate(model, text, sequence_length=length, max_tokens=len(text), batch_size=128)
     return round(result.loss, 4)

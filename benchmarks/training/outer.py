@@ -21,7 +21,8 @@ def fragments_of(row: Row, model: nn.Module) -> list[nn.ParameterList]:
 
 def outer_optimizer(row: Row, parameters: Iterable[Tensor]) -> torch.optim.SGD:
     """Returns Nesterov's SGD, which for `FLATTENED` first does what `isoloco-wide` does."""
-    rate, momentum = row.values["outer_rate"], row.values["outer_momentum"]
+    rate = row.values["outer_rate"]
+    momentum = row.values["outer_momentum"]
     optimizer = torch.optim.SGD(parameters, rate, momentum, nesterov=True)
     if row.system == FLATTENED:
         optimizer.register_step_pre_hook(_flatten_gradients)

@@ -13,8 +13,13 @@ from learner_client.train.model_config import ModelConfig
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
 
-DEFAULTS, CLASSIC, TORCHFT, FLATTENED = "defaults", "classic", "torchft", "flattened"
-DDP, ALONE, FREE_DDP = "ddp", "alone", "free-ddp"
+DEFAULTS = "defaults"
+CLASSIC = "classic"
+TORCHFT = "torchft"
+FLATTENED = "flattened"
+DDP = "ddp"
+ALONE = "alone"
+FREE_DDP = "free-ddp"
 SYSTEMS: Final = {
     DEFAULTS: "This project, defaults",
     TORCHFT: "torchft's streaming DiLoCo",
@@ -98,7 +103,8 @@ class Row:
     @property
     def num_fragments(self) -> int:
         """The most that torchft allows with this H and delay, which are the easiest to hide."""
-        h, delay = self.values["sync_every"], self.values["delay"]
+        h = self.values["sync_every"]
+        delay = self.values["delay"]
         return max(x for x in range(1, MAX_FRAGMENTS + 1) if h % x == 0 and h // x > delay)
 
     def duration(self, learner: int) -> int:

@@ -45,7 +45,8 @@ def _set_niceness(pid: int, niceness: int) -> None:
 
 def step_figures(row: Row, folder: Path) -> dict[str, float]:
     """Returns the share of the learners' time in inner steps, and the share of late steps."""
-    trained, lateness = 0.0, []
+    trained = 0.0
+    lateness = []
     for learner in row.learners:
         steps = np.loadtxt(folder / f"steps-{learner}", ndmin=2)
         trained += np.clip(row.budget - steps[:, 0], 0, row.duration(learner)).sum()
@@ -57,7 +58,8 @@ def step_figures(row: Row, folder: Path) -> dict[str, float]:
 
 
 def _round_figures(tape: Tape) -> dict[str, float]:
-    stats, skipped = stats_of(tape), sum(x.round.skips_flattening for x in tape)
+    stats = stats_of(tape)
+    skipped = sum(x.round.skips_flattening for x in tape)
     return {
         "participation": round(stats.participation or 0, 3),
         "h": round(stats.measured_h or 0, 1),
@@ -76,7 +78,8 @@ class Testbed(ProcessSet):
 
     def __init__(self, stack: ExitStack, data: Path, torchft: Path) -> None:
         super().__init__(stack, variables={"OMP_NUM_THREADS": "1", "no_proxy": "*"})
-        self._data, self._torchft = data, torchft
+        self._data = data
+        self._torchft = torchft
         # This process times the faults.
         stack.callback(_set_niceness, os.getpid(), os.nice(0))
         _set_niceness(os.getpid(), _NICENESS)
@@ -131,7 +134,8 @@ class Testbed(ProcessSet):
 
     def _begin(self, stack: ExitStack, row: Row, folder: Path) -> Hubs:
         """Starts the row's processes, and waits until all learners have joined."""
-        hubs, learners = Hubs(stack, self, self._network, row, folder), row.learners
+        hubs = Hubs(stack, self, self._network, row, folder)
+        learners = row.learners
         if row.system in plan.OURS:
             hubs.start_synchronizers()
         else:
@@ -146,7 +150,8 @@ class Testbed(ProcessSet):
 
     def _play(self, row: Row, folder: Path, hub_events: Sequence[Event]) -> float:
         """Starts the clock and causes the faults until the end. Returns the longest one's delay."""
-        events, delay = [*hub_events, (row.budget, self.check)], 0.0
+        events = [*hub_events, (row.budget, self.check)]
+        delay = 0.0
         for x in faults.outages(row):
             restart = partial(self._start_learner, row, folder, x.learner, x.ready_at)
             events += [(x.killed_at, partial(self._order, row, x.learner, x.learner))]

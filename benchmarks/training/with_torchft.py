@@ -69,7 +69,8 @@ def _manager(job: Job, trainee: FusedTrainee) -> Manager:
 
 
 def _streaming(job: Job, replica: Replica, manager: Manager) -> Member:
-    row, fragments = job.row, fragments_of(job.row, replica.module)
+    row = job.row
+    fragments = fragments_of(job.row, replica.module)
     hooks = torch.optim.SGD(replica.module.parameters())  # Without gradients, only its hooks work.
     diloco = DiLoCo(
         manager,

@@ -110,7 +110,8 @@ class Stager:
             )
         if expected_bytes > max_bytes:
             raise _oversized(expected_bytes, max_bytes)
-        self._expected_bytes, self._adopts = expected_bytes, adopts
+        self._expected_bytes = expected_bytes
+        self._adopts = adopts
         self._buffer = memoryview(b"")
         self._digest = digest
         self._hash = xxhash.xxh3_128() if len(digest) == _XXH3_BYTES else hashlib.sha256()

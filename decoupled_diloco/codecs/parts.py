@@ -43,7 +43,8 @@ def join_payloads(
 
 def _joined(codec: Codec, vectors: Sequence[Coded], *, compress: bool) -> Payload:
     size = sum(map(len, vectors))
-    plain, at = memory.empty(codec.format.num_bytes(size), np.uint8).data, 0
+    plain = memory.empty(codec.format.num_bytes(size), np.uint8).data
+    at = 0
     for data in (*(x.buffers.scales for x in vectors), *(x.buffers.codes for x in vectors)):
         kernels.copy(data, plain[at : at + len(data)])
         at += len(data)

@@ -73,7 +73,8 @@ def unpack(layout: Format, num_elements: int, payload: memoryview, codec: str) -
         DilocoError: ``CORRUPT``, naming ``codec``.
     """
     if layout.block:
-        at, num_bytes = layout.scale_bytes(num_elements), layout.code_bytes(num_elements)
+        at = layout.scale_bytes(num_elements)
+        num_bytes = layout.code_bytes(num_elements)
         codes = _unpack_part(payload[at], payload[at + 1 :], num_bytes, codec)
         return Coded(num_elements, Buffers(*layout, payload[:at], codes))
     width = layout.kind.bits // 8

@@ -37,7 +37,8 @@ class GroupedCommand(click.Command):
         **options: Any,  # noqa: ANN401
     ) -> None:
         super().__init__(*args, **options)
-        self._main_options, self._is_brief = main_options, is_brief
+        self._main_options = main_options
+        self._is_brief = is_brief
         if is_brief:
             # In click 8.1, help_option would replace the callback.
             click.option(

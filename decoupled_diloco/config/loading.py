@@ -134,7 +134,8 @@ def load_settings(
     values: dict[str, object] = {}
     origins: dict[str, Origin] = {}
     for setting in settings_of(cls):
-        name, variable = setting.name, prefix + setting.name.upper()
+        name = setting.name
+        variable = prefix + setting.name.upper()
         flag = flags.get(name)
         if flag is not None and flag != ():
             where = f"flag {setting.flag}"

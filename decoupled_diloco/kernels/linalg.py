@@ -45,7 +45,8 @@ def gram(matrix: Floats, *, rounds: bool = False) -> Floats:
         # On the diagonal, the C kernel itself computes only one triangle.
         block = np.empty_like(result[rows, columns])
         backend.matmul(matrix[rows], matrix[columns].T, block, rounds)
-        result[rows, columns], result[columns, rows] = block, block.T
+        result[rows, columns] = block
+        result[columns, rows] = block.T
 
     blocks = _blocks(len(matrix), _BLOCK)
     backend.run_each(work, [(x, y) for x in blocks for y in blocks if y.start <= x.start])
@@ -62,7 +63,8 @@ def inverse_factor(matrix: Floats) -> Floats:
     """
     if len(matrix) <= _SMALL:
         return _by_elimination(matrix)
-    half, result = len(matrix) // 2, np.zeros(matrix.shape, np.float32)
+    half = len(matrix) // 2
+    result = np.zeros(matrix.shape, np.float32)
     # Every triangular factor stands on the left, where the kernel skips its zeros.
     first = result[:half, :half] = inverse_factor(matrix[:half, :half])
     coupling = product(first, matrix[:half, half:])

@@ -65,7 +65,8 @@ def matmul(left: Floats, right: Floats, product: Floats, rounds: bool = False, /
     the C kernel can fuse it with its addition, at twice the speed.
     """
     if rounds:
-        left, right = _to_12_bits(left), _to_12_bits(right)
+        left = _to_12_bits(left)
+        right = _to_12_bits(right)
     product[:] = 0
     for first in range(0, len(right), 256):
         run = np.zeros(product.shape, dtype=np.float32)

@@ -99,7 +99,8 @@ class Units:
 
     def within(self, start: int, stop: int) -> Self:
         """Returns the units for a range of whole slabs. Norms and factors still cover all units."""
-        part, is_inside = copy.copy(self), (self.ends > start) & (self.ends <= stop)
+        part = copy.copy(self)
+        is_inside = (self.ends > start) & (self.ends <= stop)
         part.ends, part._own_units = self.ends[is_inside] - start, self._own_units[is_inside]
         return part
 

@@ -188,7 +188,8 @@ def first_difference(ours: Sequence[TensorSpec], theirs: Sequence[TensorSpec]) -
         if name not in here:
             return f"tensor {name!r} of shape {spec.shape} is extra there{_tied(name, ours)}"
         for what in ("shape", "dtype", "role", "aliases"):
-            our_value, their_value = getattr(here[name], what), getattr(there[name], what)
+            our_value = getattr(here[name], what)
+            their_value = getattr(there[name], what)
             if our_value != their_value:
                 return f"tensor {name!r} has {what} {our_value} here and {their_value} there"
     return None

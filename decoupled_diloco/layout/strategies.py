@@ -62,7 +62,8 @@ def whole_tensors(
     by_role: dict[Role, list[TensorSpec]], strategy: Strategy, num_fragments: int
 ) -> Bins:
     """Embedding in fragment 0, the body over the others, no tensor cut."""
-    embedding, body = by_role.get(Role.EMBEDDING, []), by_role.get(Role.BODY, [])
+    embedding = by_role.get(Role.EMBEDDING, [])
+    body = by_role.get(Role.BODY, [])
     num_bins = num_fragments - bool(embedding)
     body_bins: list[list[int]] = []
     if body and strategy is Strategy.BALANCED:

@@ -47,7 +47,8 @@ def matrices_in(pieces: Sequence[Piece], spared: Collection[str] = ()) -> Iterat
     """Yields the matrices of a fragment in order, except those of the tensors in ``spared``."""
     stop = 0
     for piece in pieces:
-        start, stop = stop, stop + piece.num_elements
+        start = stop
+        stop = stop + piece.num_elements
         least = {2: 2, 3: _MIN_STACKED_SIDE}.get(len(piece.shape))
         if least is None or min(piece.shape[-2:]) < least or piece.tensor in spared:
             continue

@@ -132,7 +132,10 @@ class OuterOptimizer:
             raise ValueError(f"extra_state must be up to {MAX_EXTRA} new identifiers, in a tuple")
 
     def __init__(self, run: RunSettings, pieces: Sequence[Piece], start: int, stop: int) -> None:
-        self.run, self.pieces, self.start, self.stop = run, pieces, start, stop
+        self.run = run
+        self.pieces = pieces
+        self.start = start
+        self.stop = stop
         self.tensors = Units([x.num_elements for x in pieces]).within(start, stop)
 
     @staticmethod
@@ -148,7 +151,8 @@ class OuterOptimizer:
     @classmethod
     def settings(cls, run: RunSettings) -> OuterSettings:
         """Returns the learning rate and momentum of its steps."""
-        rate, momentum = run.outer_learning_rate, run.outer_momentum
+        rate = run.outer_learning_rate
+        momentum = run.outer_momentum
         return OuterSettings(learning_rate=rate, momentum=momentum, nesterov=True)
 
     def push(self, push: Push, momentum: Floats) -> Push | Measuring[Push]:

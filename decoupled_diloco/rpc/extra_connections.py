@@ -112,7 +112,9 @@ class ExtraConnections:
         connect: Callable[[], RotatingConnection],
         connections: int,
     ) -> None:
-        self._control, self._connect, self._wanted = control, connect, connections
+        self._control = control
+        self._connect = connect
+        self._wanted = connections
         self.round_trip_s = math.inf
         self._number = 1 if connections == 1 else 0  # 0 until it is negotiated
         self._opened: list[ExtraConnection] = []

@@ -63,7 +63,8 @@ class RangeUpdate:
             self.num_bytes += len(data)
 
     def _begin(self, header: pb.UpdateHeader) -> None:
-        is_full, encoding = header.kind == pb.UPDATE_KIND_FULL, header.encoding
+        is_full = header.kind == pb.UPDATE_KIND_FULL
+        encoding = header.encoding
         if self._payloads and (is_full or self.is_full or len(self._payloads) >= _MAX_DELTAS):
             raise malformed("a range came with too many payloads")
         if is_full and encoding.codec != "fp32":

@@ -60,7 +60,8 @@ class RawChunk:
     def __init__(
         self, kind: type[Message], offset: int, data: Payload, source: object = None
     ) -> None:
-        self.kind, self.chunk = kind, _Chunk(offset, data)
+        self.kind = kind
+        self.chunk = _Chunk(offset, data)
         self._serialized = b""
         self._source = source  # kept alive, so that its id is not reused while this is in flight
 
@@ -147,7 +148,8 @@ def parse_raw(kind: type[Message], data: bytes) -> RawChunk | None:
     """Recognizes exactly what `RawChunk` serializes to. Protobuf parses or refuses all else."""
     if len(data) < _MIN_BYTES or not data.startswith(_chunk_tag(kind)):
         return None
-    head, offset = data[:_MAX_PREFIX_BYTES], 0
+    head = data[:_MAX_PREFIX_BYTES]
+    offset = 0
     _, at = _read_varint(head, 1)
     if head.startswith(_OFFSET_TAG, at):
         offset, at = _read_varint(head, at + 1)

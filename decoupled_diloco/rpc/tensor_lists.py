@@ -47,11 +47,14 @@ def packed(message: Listing) -> Listing:
     Raises:
         UsageError: ``LAYOUT_IMPOSSIBLE``, naming the limit that the model exceeds.
     """
-    kind, count = type(message), _num_entries(message)
+    kind = type(message)
+    count = _num_entries(message)
     check_num_tensors(count)
     if count <= MAX_PLAIN_ENTRIES and message.ByteSize() <= MAX_MESSAGE_BYTES:
         return message
-    result, compressor, num_bytes = kind(), zstandard.ZstdCompressor(), 0
+    result = kind()
+    compressor = zstandard.ZstdCompressor()
+    num_bytes = 0
     result.CopyFrom(message)
     for name, values in _parts_of(message):
         result.ClearField(name)  # type: ignore[arg-type]
@@ -73,7 +76,9 @@ def unpacked(message: Listing) -> Listing:
     Raises:
         DilocoError: ``MALFORMED``; ``LAYOUT_IMPOSSIBLE`` if it lists too many tensors.
     """
-    kind, room, texts = type(message), MAX_UNPACKED_BYTES, []
+    kind = type(message)
+    room = MAX_UNPACKED_BYTES
+    texts = []
     for frame in message.packed:
         try:
             size = zstandard.get_frame_parameters(frame).content_size

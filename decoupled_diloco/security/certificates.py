@@ -212,7 +212,8 @@ def load_certificate(pem: bytes, what: str) -> Certificate:
     """
     try:
         parsed = x509.load_pem_x509_certificate(pem)
-        names, usages = _names_of(parsed), _usages_of(parsed)
+        names = _names_of(parsed)
+        usages = _usages_of(parsed)
     except _UNREADABLE as error:
         raise UsageError(
             Reason.CONFIG_INVALID, f"{what} holds no certificate in PEM format: {error}"

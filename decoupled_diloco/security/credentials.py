@@ -138,7 +138,8 @@ class Security:
             )
         with self._lock:
             if self._made is None or self._made_of is not material:
-                self._made, self._made_of = self._new_credentials(material), material
+                self._made = self._new_credentials(material)
+                self._made_of = material
             return self._made
 
     def _new_credentials(self, material: Material) -> grpc.ChannelCredentials:
@@ -237,7 +238,8 @@ def _reader(
 
     def make(contents: Sequence[bytes]) -> Material:
         left = list(contents)
-        pair, certificate = None, None
+        pair = None
+        certificate = None
         validities: dict[Subject, Validity] = {}
         if cert is not None:
             pair = KeyPair(left.pop(0), left.pop(0))

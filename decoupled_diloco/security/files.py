@@ -79,14 +79,16 @@ class WatchedFiles(Generic[T]):
         Raises:
             UsageError: if the files are invalid; raised on every call until they are fixed.
         """
-        stamp, now = self._stat_files(), _clock()
+        stamp = self._stat_files()
+        now = _clock()
         if stamp == self._stamp and now < self._again_at:
             if self._wrong is not None:
                 raise self._wrong
             return
         # A second write within one timestamp tick is invisible to stat, so read once more later.
         self._again_at = math.inf if stamp == self._stamp else now + _TICK_S
-        self._stamp, self._wrong = stamp, None
+        self._stamp = stamp
+        self._wrong = None
         try:
             contents = self._read()
             if contents != self._contents:
@@ -94,7 +96,8 @@ class WatchedFiles(Generic[T]):
                 self._contents = contents
                 logger.info("reloaded %s", ", ".join(map(str, self._paths)))
         except UsageError as error:
-            self._wrong, self._again_at = error, now + _TICK_S
+            self._wrong = error
+            self._again_at = now + _TICK_S
             raise
 
     def _stat_files(self) -> tuple[tuple[int, ...], ...]:

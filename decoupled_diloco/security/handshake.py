@@ -122,7 +122,8 @@ class _TlsSession:
     def __init__(self, context: ssl.SSLContext, plain: socket.socket, host: str) -> None:
         self._plain = plain
         self._ends_s = time.monotonic() + TIMEOUT_S
-        self._read, self._written = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._read = ssl.MemoryBIO()
+        self._written = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._read, self._written, server_hostname=host)
 
     def begin(self) -> None:

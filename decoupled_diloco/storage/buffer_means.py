@@ -47,7 +47,8 @@ class BufferMean:
 
     def result(self) -> BufferSet:
         """Returns the first set with the means in place of its merged buffers."""
-        payload, start = bytearray(self._first.payload), self._first.data_offset
+        payload = bytearray(self._first.payload)
+        start = self._first.data_offset
         for name, mean in self._means.items():
             entry = self._entries[name]
             begin, end = entry["data_offsets"]

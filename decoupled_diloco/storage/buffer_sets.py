@@ -161,7 +161,8 @@ class BufferReceiver:
         Raises:
             DilocoError: MALFORMED, OFFSET_MISMATCH, OVERSIZED, CORRUPT.
         """
-        header, data = self._header, chunk.data
+        header = self._header
+        data = chunk.data
         if not data:
             raise malformed("an empty chunk of buffers")
         self._stager.add(chunk.offset_bytes, data)

@@ -62,7 +62,8 @@ def encode_checkpoint(
         "fragment": str(fragment),
     }
     header: dict[str, object] = {"__metadata__": metadata}
-    parts, start = [], 0
+    parts = []
+    start = 0
     for name, vector in sorted(state.essential().items()):
         end = start + vector.nbytes
         header[name] = {"dtype": "F32", "shape": [len(vector)], "data_offsets": [start, end]}
@@ -169,7 +170,8 @@ class LogEntry:
                 update_codec=get_codec(facts["update_codec"]),
                 rule=Rule.parse(facts),
             )
-            base, result = _version_from(facts["base"]), _version_from(facts["result"])
+            base = _version_from(facts["base"])
+            result = _version_from(facts["result"])
             return cls(base=base, result=result, step=step, checksum=facts["gradient_checksum"])
         except (DilocoError, KeyError, TypeError, OverflowError) as error:
             raise ValueError(f"it is not a log entry ({error})") from error
@@ -203,7 +205,8 @@ def read_entry(file: BufferedIOBase) -> LogEntry:
     """Reads a log entry."""
     header = file.readline(_MAX_LINE_BYTES)
     facts = _unseal(header)
-    num_bytes, checksum = facts.get("gradient_bytes"), facts.get("gradient_checksum")
+    num_bytes = facts.get("gradient_bytes")
+    checksum = facts.get("gradient_checksum")
     if type(num_bytes) is not int or not isinstance(checksum, str):
         raise ValueError("it is not a log entry (its gradient has no size or no checksum)")
     return LogEntry.parse(header, _read_rest(file, num_bytes, checksum))

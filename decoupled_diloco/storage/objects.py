@@ -224,7 +224,8 @@ class _FileUpload:
 
     def __init__(self, filesystem: Any, path: str) -> None:  # noqa: ANN401
         folder, _, name = path.rpartition("/")
-        self._filesystem, self._path = filesystem, path
+        self._filesystem = filesystem
+        self._path = path
         self._temporary = f"{folder}/.{name}.{secrets.token_hex(4)}.tmp"
         filesystem.makedirs(folder, exist_ok=True)
         self._file = filesystem.open(self._temporary, "wb")
@@ -312,7 +313,8 @@ def _errors(url: Url, doing: str) -> Iterator[None]:
 
 def _explained(error: Exception, url: Url, doing: str) -> DilocoError:
     why = str(getattr(error, "strerror", None) or error).rstrip(".") or type(error).__name__
-    failed, is_s3 = f"{doing} {url} failed: {why}", url.scheme in _S3
+    failed = f"{doing} {url} failed: {why}"
+    is_s3 = url.scheme in _S3
     kinds = {cls.__name__ for cls in type(error).__mro__}
     if kinds & _NO_CREDENTIALS:
         remedy = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"

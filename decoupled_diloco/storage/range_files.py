@@ -68,7 +68,8 @@ class RangeFile(NamedTuple):
         if (match := _NAME.fullmatch(name)) is None:
             return None
         shard, num_shards, fragment, term, global_step = map(int, match.groups()[:-1])
-        share, position = Share(shard, num_shards), Position(term, global_step)
+        share = Share(shard, num_shards)
+        position = Position(term, global_step)
         return cls(share, fragment, position, match[6] == "entry")
 
 
@@ -132,7 +133,8 @@ def apply_file(file: RangeFile, content: BufferedIOBase, before: Rebuilt | None)
         facts = unseal(content.readline(_MAX_LINE_BYTES), (SHARDED_FORMAT,))
         if facts["name"] != file.name:
             raise ValueError(f"it was written as {facts['name']}")
-        size, checksum = facts["num_bytes"], facts["content_checksum"]
+        size = facts["num_bytes"]
+        checksum = facts["content_checksum"]
         return Rebuilt(file.position, fragment_files.read_checkpoint(content, size, checksum))
     entry = fragment_files.read_entry(content)
     base = Position.of(entry.base)
@@ -180,7 +182,8 @@ class StoredShards:
     """
 
     def __init__(self, store: Path, layout: Layout, num_shards: int) -> None:
-        self._layout, self._num_shards = layout, num_shards
+        self._layout = layout
+        self._num_shards = num_shards
         paths = sorted([*store.glob("shard-*"), *(store / SHARDS_FOLDER).glob("*/shard-*")])
         self._paths = {file: path for path in paths if (file := RangeFile.parse(path.name))}
         found = {file.share for file in self._paths}

@@ -208,7 +208,8 @@ def newest_complete(
     """
     older = list(files)
     while True:
-        file, stored = older.pop(), None
+        file = older.pop()
+        stored = None
         try:
             stored = file.read(decode)
             return file, load(stored)

@@ -91,7 +91,8 @@ def uid_at(folder: Path | Url) -> str | None:
     Raises:
         DilocoError: an error of `objects`.
     """
-    file, data = folder / RUN_FILE, b""
+    file = folder / RUN_FILE
+    data = b""
     if isinstance(file, Url) and objects.exists(file):
         data = objects.read(file)
     try:

@@ -28,7 +28,8 @@ class S3Upload:
 
     def __init__(self, filesystem: Any, path: str) -> None:  # noqa: ANN401 - fsspec has no types
         bucket, key, _ = filesystem.split_path(path)
-        self._filesystem, self._target = filesystem, {"Bucket": bucket, "Key": key}
+        self._filesystem = filesystem
+        self._target = {"Bucket": bucket, "Key": key}
         self._target["UploadId"] = self._request("create_multipart_upload").result()["UploadId"]
         self._part_bytes = filesystem.storage_options.get("default_block_size") or PART_BYTES
         self._buffer = io.BytesIO()
@@ -64,7 +65,8 @@ class S3Upload:
 
     def _send(self) -> None:
         # Bytes, because s3fs repeats a request without rewinding a file.
-        body, self._buffer = self._buffer.getvalue(), io.BytesIO()
+        body = self._buffer.getvalue()
+        self._buffer = io.BytesIO()
         part = self._request("upload_part", PartNumber=len(self._parts) + 1, Body=body)
         self._parts.append(part)
         self._in_flight.add(part)

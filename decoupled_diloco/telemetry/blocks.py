@@ -64,7 +64,8 @@ class StepBlock:
         if later.process_run != self.process_run:
             return False
         self.count += later.count
-        self.time, self.global_step = later.time, later.global_step
+        self.time = later.time
+        self.global_step = later.global_step
         self.num_tokens += later.num_tokens
         self.step_s += later.step_s
         self.overhead_s += later.overhead_s
@@ -143,14 +144,16 @@ class RoundBlock:
         if later.term != self.term or later.first_step <= self.global_step:
             return False
         self.count += later.count
-        self.time, self.global_step = later.time, later.global_step
+        self.time = later.time
+        self.global_step = later.global_step
         self.tokens += later.tokens
         self.num_live += later.num_live
         self.h_sum += later.h_sum
         self.h_count += later.h_count
         self.contributions.update(later.contributions)
         self.by_contributors.update(later.by_contributors)
-        self.bytes_up, self.bytes_down = later.bytes_up, later.bytes_down
+        self.bytes_up = later.bytes_up
+        self.bytes_down = later.bytes_down
         self.sites = later.sites
         if self.data is None or later.data is None:
             self.data = self.data or later.data

@@ -83,7 +83,8 @@ class _SpooledOutput:
     """Writes to a descriptor without depending on it, since a log may lie on storage that hangs."""
 
     def __init__(self, descriptor: int) -> None:
-        self._descriptor, self._spool = descriptor, Spool("the log")
+        self._descriptor = descriptor
+        self._spool = Spool("the log")
 
     def write(self, text: str) -> None:
         data = text.encode(errors="backslashreplace")

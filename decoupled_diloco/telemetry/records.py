@@ -273,7 +273,8 @@ def _evaluation(values: dict[str, Any]) -> Evaluation:
 
 
 def _step(values: dict[str, Any], process_run: int) -> Step:
-    loss, rate = values.get("loss"), values.get("learning_rate")
+    loss = values.get("loss")
+    rate = values.get("learning_rate")
     return Step(
         time=_finite(values["time"]),
         global_step=int(values["global_step"]),

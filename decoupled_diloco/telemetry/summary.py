@@ -204,7 +204,8 @@ def open_journal(journal: Path) -> Iterator[tuple[Summary, Iterator[Line]]]:
     """Yields a journal's summary and the lines after it, even while it grows. Raises OSError."""
     while True:
         with ExitStack() as stack:
-            segments, summary = segments_of(journal), _load(journal)
+            segments = segments_of(journal)
+            summary = _load(journal)
             files = {}
             for path in (*(x.path for x in segments if x.end > summary.end), journal):
                 with suppress(FileNotFoundError):
@@ -250,5 +251,6 @@ def _round_block(values: dict[str, Any]) -> RoundBlock:
 
 
 def _evaluation_block(values: dict[str, Any]) -> EvaluationBlock:
-    first, last = Evaluation(**values["first"]), Evaluation(**values["last"])
+    first = Evaluation(**values["first"])
+    last = Evaluation(**values["last"])
     return EvaluationBlock(count=values["count"], first=first, last=last)

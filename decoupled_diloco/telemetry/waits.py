@@ -62,7 +62,8 @@ class Waits:
                 # The waits of a killed process end at its last record.
                 self.end_all(mark.time if mark.kind == "stop" else 0.0)
             self._now = max(self._now, mark.time)
-            subject, reason = _text(mark, "subject"), _text(mark, "reason")
+            subject = _text(mark, "subject")
+            reason = _text(mark, "reason")
             if mark.kind != "wait" or not _MERGING.fullmatch(subject):
                 continue
             before = self._open.get(subject)

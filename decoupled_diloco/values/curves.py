@@ -143,7 +143,9 @@ def sampled(curve: Curve, most: int) -> Curve:
 
 def _width(curve: Curve, most: int) -> int:
     """Returns the power of two whose multiples cut a curve's steps into at most ``most`` parts."""
-    first, last, width = curve[0].global_step, curve[-1].global_step, 1
+    first = curve[0].global_step
+    last = curve[-1].global_step
+    width = 1
     while last // width - first // width >= most:
         width *= 2
     return width
@@ -154,7 +156,8 @@ def _means(curve: Curve, width: int) -> Curve:
 
 
 def _mean(points: list[Point]) -> Point:
-    num_rounds, values = sum(x.num_rounds for x in points), [x.value for x in points]
+    num_rounds = sum(x.num_rounds for x in points)
+    values = [x.value for x in points]
     mean = sum(x.value * (x.num_rounds / num_rounds) for x in points)
     # Rounding could carry the mean of the largest floats to infinity.
     return points[-1]._replace(

@@ -209,7 +209,9 @@ class CertificateFolder:
         mode: int = _OWNER,
     ) -> bool:
         authority = self._authority()
-        cert, key, ca = folder / "tls.crt", folder / "tls.key", folder / "ca.crt"
+        cert = folder / "tls.crt"
+        key = folder / "tls.key"
+        ca = folder / "ca.crt"
         if self._is_kept(cert, key) and self._is_good(cert, key, ca, authority, hosts):
             return False
         pair = new(authority)

@@ -165,7 +165,9 @@ class StatusClient:
             link.renew()
         request = admin_pb2.GetStatusRequest(lists_curves=lists_curves)
         calls = [link.stub.GetStatus.future(request, timeout=_DEADLINE_S) for link in self._links]
-        seen, why, refused = [], "", None
+        seen = []
+        why = ""
+        refused = None
         for link, call in zip(self._links, calls, strict=True):
             status = None
             try:
@@ -319,7 +321,8 @@ class StatusPoller:
 
     def _ask(self) -> None:
         seen: tuple[Seen, ...] = ()
-        leading, layout = None, self._latest.layout
+        leading = None
+        layout = self._latest.layout
         try:
             seen = self._client.look()
             leading = find_leader(seen)

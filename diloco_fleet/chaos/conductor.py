@@ -166,7 +166,8 @@ class Conductor:
     def handle(self, sample: Sample) -> list[Action]:
         """Processes a sample and returns the actions to take now."""
         if self.progress is None:
-            self.progress, self._started_s = begin(sample), sample.at_s
+            self.progress = begin(sample)
+            self._started_s = sample.at_s
         else:
             self.progress = advance(self.progress, sample)
         if sample.ended and self.phase is not Phase.OVER:
@@ -222,10 +223,13 @@ class Conductor:
     # -- steady state -----------------------------------------------------------------------------
 
     def _steady(self, at_s: float) -> None:
-        seen, lacks = self._seen, self._why_not_steady
+        seen = self._seen
+        lacks = self._why_not_steady
         if not lacks:
-            self.phase, self.zero_s = Phase.INJECTING, at_s
-            self._restarts, self._merges_before = seen.sample.restarts, seen.merges
+            self.phase = Phase.INJECTING
+            self.zero_s = at_s
+            self._restarts = seen.sample.restarts
+            self._merges_before = seen.merges
             self._running_before = seen.sample.running
             return
         assert self._started_s is not None
@@ -252,7 +256,8 @@ class Conductor:
     def _inject_due(self) -> list[Action]:
         actions: list[Action] = []
         for record in self.records:
-            injection, fault = record.injection, record.fault
+            injection = record.injection
+            fault = record.fault
             done = record.began_s is not None or record.problem or injection.number in self._armed
             if done or self._now < injection.at_s:
                 continue
@@ -277,7 +282,8 @@ class Conductor:
 
     def _arm(self, record: Record) -> Arm | None:
         fault = record.fault
-        leader, pick = self._seen.sample.leader, record.injection.pick
+        leader = self._seen.sample.leader
+        pick = record.injection.pick
         found = resolve_target(fault.who, self._available(), leader, pick)
         if not found and fault.who != DONOR:
             record.held = f"no target available: {fault.who}"
@@ -292,7 +298,8 @@ class Conductor:
         return self._seen.sample.running.difference(*down)
 
     def _groups(self, record: Record) -> tuple[tuple[str, ...], ...]:
-        fault, pick = record.fault, record.injection.pick
+        fault = record.fault
+        pick = record.injection.pick
         if fault.fault in OF_REDIS:
             return (("redis",),)
         if not fault.targets:
@@ -409,7 +416,8 @@ class Conductor:
             self.phase = Phase.OVER
 
     def _abort_if_due(self) -> list[Action]:
-        abort, seen = self.scenario.abort, self._seen
+        abort = self.scenario.abort
+        seen = self._seen
         still_s = seen.sample.at_s - max(seen.merged_at_s, self.zero_s)
         if still_s > abort.without_merging_s:
             return self.stop(f"the global step has not advanced for {still_s:.0f} s")

@@ -192,7 +192,8 @@ def check_evidence(conductor: Conductor, figures: Figures) -> list[Check]:
     recorded steps, or a lost round that only that learner applied would go unnoticed.
     """
     num_learners = sum(map(is_learner, conductor.names))
-    num_records, num_rounds = len(conductor.records), figures.rounds or 0
+    num_records = len(conductor.records)
+    num_rounds = figures.rounds or 0
     num_injected = sum(record.happened for record in conductor.records)
     checks = [
         Check(
@@ -233,13 +234,17 @@ def check_hypothesis(steady: Hypothesis, found: Mapping[str, float | None]) -> l
     """Compares the hypothesis with the observed values, which are keyed by query name."""
     checks = []
     for name, bound in steady.asked.items():
-        value, unit = found[name], _UNITS.get(name, "")
+        value = found[name]
+        unit = _UNITS.get(name, "")
         if name in _AT_LEAST:
-            wanted, holds = f"at least {bound:g}", value is not None and value >= bound - _ROUNDING
+            wanted = f"at least {bound:g}"
+            holds = value is not None and value >= bound - _ROUNDING
         elif name == "measured_h":
-            wanted, holds = f"within {bound:g} of its setting", value is not None and value <= bound
+            wanted = f"within {bound:g} of its setting"
+            holds = value is not None and value <= bound
         else:
-            wanted, holds = f"at most {bound:g}{unit}", value is not None and value <= bound
+            wanted = f"at most {bound:g}{unit}"
+            holds = value is not None and value <= bound
         shown = "unknown" if value is None else f"{value:.4g}{unit}"
         checks.append(Check(name=name, wanted=wanted, found=shown, holds=holds))
     return checks
@@ -278,7 +283,8 @@ def check_injection(record: Record, end_s: float) -> Check:
 def _cut_short(record: Record, end_s: float) -> str:
     """Describes a fault that lasted too short a time to count; empty if it lasted enough."""
     fault = record.fault
-    began_s, healed_s = record.began_s, record.healed_s
+    began_s = record.began_s
+    healed_s = record.healed_s
     if not fault.at_s or fault.duration_s is None or began_s is None or healed_s is None:
         return ""
     lasted_s = healed_s - began_s

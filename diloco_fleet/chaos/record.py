@@ -42,7 +42,8 @@ class _Baseline:
 
     def count_from(self, seen: FleetProgress) -> None:
         """Leaves the progress so far out of the recovery."""
-        self.contributions, self.merges = dict(seen.contributions), seen.merges
+        self.contributions = dict(seen.contributions)
+        self.merges = seen.merges
 
 
 @dataclass(slots=True, kw_only=True)
@@ -99,7 +100,8 @@ class Record:
     @property
     def cut_off_from_leader(self) -> frozenset[str]:
         """The other processes that the fault partitioned from the leader."""
-        base, others = self._baseline, self.targets[1:]
+        base = self._baseline
+        others = self.targets[1:]
         cut_off = base is not None and base.leader in self.affected
         return frozenset(name for group in others for name in group) if cut_off else frozenset()
 
@@ -131,7 +133,8 @@ class Record:
         self, targets: tuple[tuple[str, ...], ...], now_s: float, seen: FleetProgress
     ) -> None:
         """Records the injection and the baseline for recovery."""
-        self.targets, self.began_s = targets, now_s
+        self.targets = targets
+        self.began_s = now_s
         sample = seen.sample
         # A new leader has not seen every learner yet, so count all that have contributed.
         at_work = {name for name, n in seen.contributions.items() if n} - _left_for_good(seen)

@@ -104,7 +104,8 @@ def advance(before: FleetProgress, sample: Sample) -> FleetProgress:
         return begin(sample)
     new_term = sample.term != old.term
     rose = sample.global_step > old.global_step
-    contributions, incarnations = dict(before.contributions), dict(before.incarnations)
+    contributions = dict(before.contributions)
+    incarnations = dict(before.incarnations)
     for name, seen in sample.learners.items():
         last = old.learners.get(name)
         # Each leader counts only the contributions that it accepted itself.

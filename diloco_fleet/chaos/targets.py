@@ -135,7 +135,8 @@ def check_exists(target: str, names: Collection[str], where: str) -> None:
             f"{where}: this fleet has no {role}s; start it with {role}s: {_OPTIONAL_ROLES[role]}",
         )
     if target == FOLLOWER_SHARD:
-        target, found = FOLLOWER, possible_targets(FOLLOWER, names)
+        target = FOLLOWER
+        found = possible_targets(FOLLOWER, names)
     if len(found) < (2 if target in {FOLLOWER, DONOR} else 1):
         raise UsageError(
             Reason.TARGET_NOT_FOUND,

@@ -31,7 +31,8 @@ class Undo:
         Raises:
             DilocoError: describes the actions that failed.
         """
-        failures, kept = [], []
+        failures = []
+        kept = []
         for undoing in reversed(self._undoings.pop(number, [])):
             try:
                 undoing()

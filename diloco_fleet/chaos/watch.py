@@ -38,7 +38,8 @@ class Watch:
     """
 
     def __init__(self, addresses: Mapping[str, str], security: Security = PLAINTEXT) -> None:
-        self._addresses, self._security = addresses, security
+        self._addresses = addresses
+        self._security = security
         self._lock = threading.Lock()
         self._answers: dict[str, tuple[float, Seen]] = {}
         self._stop = threading.Event()

@@ -292,7 +292,8 @@ def _refuse(experiment: _Experiment) -> None:
     """Raises if the experiment cannot run. Closes the injector, which has started nothing."""
     from diloco_fleet.chaos.injector import refuse_impossible
 
-    scenario, seed = experiment.scenario, experiment.seed
+    scenario = experiment.scenario
+    seed = experiment.seed
     try:
         refuse_impossible(experiment.injector, scenario)
         experiment.injector.check_machine()
@@ -327,7 +328,8 @@ def _run(experiment: _Experiment, runtime: Runtime) -> Result:
     from diloco_fleet.chaos.runner import run_scenario
     from diloco_fleet.chaos.timeline import write_timeline
 
-    scenario, folder = experiment.scenario, experiment.folder
+    scenario = experiment.scenario
+    folder = experiment.folder
     with experiment.injector as injector:
         with storage_errors(folder, "creating"):
             folder.mkdir(parents=True, exist_ok=True)

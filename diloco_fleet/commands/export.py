@@ -58,7 +58,8 @@ def _describe_shipped_model(source: Path, out: Path) -> None:
     run = next((x for x in runs if x.trainer.is_file() and (x.data / INFO_FILE).is_file()), None)
     if run is None or (out / CONFIG_FILE).exists():
         return
-    info, trainer = read_info(run.data), TrainSettings.from_mapping(read_object(run.trainer))
+    info = read_info(run.data)
+    trainer = TrainSettings.from_mapping(read_object(run.trainer))
     if not info.images:
         tokenizer = load_tokenizer(info.tokenizer, run.data)
         describe_model(out, model_for(trainer, info, run.data), tokenizer)

@@ -409,7 +409,8 @@ def _advice(model: FleetModel, options: Sequence[Option], best: Option | None) -
 
 
 def _shards_text(sizing: Sizing, run: RunSettings) -> str:
-    needed, count = sizing.shards_needed, sizing.num_shards
+    needed = sizing.shards_needed
+    count = sizing.num_shards
     answer = "no shards" if count == 1 else f"{count} shards"
     if count > 1 and sizing.num_replicas > 1:
         answer += " each for the leader and the standby"
@@ -502,7 +503,8 @@ def _site_text(site: SiteSizing) -> str:
     if site.num_learners == 1:
         direct = with_unit(site.direct_bits_per_s, RATE)
         return f"A site with one learner needs no relay. Its link carries {direct}/s each way."
-    relay, count = site.relay, site.num_relays
+    relay = site.relay
+    count = site.num_relays
     up, down, direct, local = (
         f"{with_unit(x, RATE)}/s"
         for x in (
@@ -524,7 +526,8 @@ def _site_text(site: SiteSizing) -> str:
 
 
 def _sources_text(sizing: Sizing) -> str:
-    unit, cpu = sizing.unit_costs, " and ".join(f"{y:g} ns in {x}" for x, y in costs.CPU_NS.items())
+    unit = sizing.unit_costs
+    cpu = " and ".join(f"{y:g} ns in {x}" for x, y in costs.CPU_NS.items())
     paragraphs = (
         (
             f"Measured with {with_unit(costs.MEASURED_PARAMETERS, _PARAMS)} parameters, "

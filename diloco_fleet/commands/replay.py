@@ -78,7 +78,8 @@ def command(
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="diloco-replay-")))
         setup = setup_for(tape, script, chosen, data, scratch)
         click.echo(f"{script.num_steps:,} inner steps to train; --until stops sooner", err=True)
-        trainer, host = ShippedTrainer(setup, device), None
+        trainer = ShippedTrainer(setup, device)
+        host = None
         if processes:
             needed = len({x.process_id for x in script.actions if isinstance(x, Follow)})
             host = ProcessHost(setup.run, setup.corpus.folder, device, min(needed, _MOST_AHEAD))

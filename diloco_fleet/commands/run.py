@@ -245,7 +245,8 @@ def _restore(
     parent: Path | Url | None,
 ) -> None:
     """Restores a snapshot, of the run or its parent, into the store of every synchronizer."""
-    fleet, run_id = resolved.fleet.value, resolved.run.value.run_id
+    fleet = resolved.fleet.value
+    run_id = resolved.run.value.run_id
     with storage_errors(files.root, "writing"):
         for index in range(2 if fleet.standby else 1):
             files.store_of(index).mkdir(exist_ok=True)

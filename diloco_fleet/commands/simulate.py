@@ -109,7 +109,8 @@ def _is_recorded(path: Path) -> bool:
 
 
 def _lines(model: FleetModel, run: RunSettings, outcome: ScaleOutcome) -> Iterator[tuple[str, str]]:
-    merging, effort = outcome.merging, outcome.effort
+    merging = outcome.merging
+    effort = outcome.effort
     size = f"{with_unit(model.chips, COUNT)} chips, M = {run.num_learners}, K = {run.quorum}"
     yield "fleet", f"{size}, {with_unit(outcome.until_s, TIME)}, seed {model.seed}"
     how = f"{effort.mode} ({effort.why_exact})" if effort.why_exact else effort.mode

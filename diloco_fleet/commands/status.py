@@ -129,7 +129,8 @@ def _target(run_dir: Path | None, address: str | None) -> _Target:
 
 def _watch(target: _Target, security: Security) -> None:
     screen = open_screen(Console(), click.echo)
-    eta, warnings = Eta(), WarningFeed()
+    eta = Eta()
+    warnings = WarningFeed()
     with StatusPoller(target.address, security) as poller, screen:
         while True:
             snapshot = poller.snapshot()
@@ -142,7 +143,8 @@ def _watch(target: _Target, security: Security) -> None:
 
 
 def _scene(target: _Target, snapshot: Snapshot, eta: Eta) -> Scene:
-    status, fleet = snapshot.status, target.fleet()
+    status = snapshot.status
+    fleet = target.fleet()
     evaluation = last_evaluation(target.files.metrics_of(EVALUATOR)) if target.files else None
     phase = fleet.state if fleet else ""
     return Scene(

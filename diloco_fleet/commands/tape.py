@@ -75,11 +75,15 @@ def show(
     as_json: bool,
 ) -> None:
     """Print the records, each with its term and the seconds since the term began."""
-    term, began, step, is_empty = 0, 0.0, 0, True
+    term = 0
+    began = 0.0
+    step = 0
+    is_empty = True
     for record in open_tape(paths):
         kind = record.WhichOneof("kind")
         if kind == "term":
-            term, began = record.term.term, record.at
+            term = record.term.term
+            began = record.at
             step = max((x.global_step for x in record.term.versions), default=0)
         step = record.round.global_step or step
         if kind is None or kind not in (kinds or _KINDS[:-1]):

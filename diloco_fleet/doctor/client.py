@@ -86,7 +86,8 @@ class Client:
         samples = []
         with self._probe(ADMIN_DEADLINE_S) as (requests, answers):
             for _ in range(NUM_PINGS):
-                sent_at, began = time.time(), time.perf_counter()
+                sent_at = time.time()
+                began = time.perf_counter()
                 requests.put(ProbeRequest())
                 answer = _next(answers)
                 took_s = time.perf_counter() - began
@@ -107,7 +108,8 @@ class Client:
         request = ProbeRequest(wanted_bytes=MESSAGE_BYTES)
         if up:
             request = ProbeRequest(chunk=Chunk(data=os.urandom(MESSAGE_BYTES)))
-        num_messages, num_bytes = MOST_BYTES // MESSAGE_BYTES, 0
+        num_messages = MOST_BYTES // MESSAGE_BYTES
+        num_bytes = 0
         with self._probe(seconds) as (requests, answers):
             began = time.perf_counter()
             for _ in range(num_messages):

@@ -90,12 +90,14 @@ def explain(client: Client, error: DilocoError, *, expected: str) -> Finding:
     try:
         socket.create_connection(address, TIMEOUT_S).close()
     except (socket.gaierror, UnicodeError):
-        what, remedy = "the name does not resolve", "check its spelling, and this machine's DNS"
+        what = "the name does not resolve"
+        remedy = "check its spelling, and this machine's DNS"
     except ConnectionRefusedError:
         what = "nothing listens there"
         remedy = "check the port, and that the process runs and listens beyond 127.0.0.1"
     except OSError as cause:
-        what, remedy = f"no connection ({cause})", "check routes, firewalls and network policies"
+        what = f"no connection ({cause})"
+        remedy = "check routes, firewalls and network policies"
     else:
         what = f"accepts connections but does not answer as {expected} ({error.message})"
         remedy = "give the gRPC port, not that of the status page; a proxy must pass HTTP/2"

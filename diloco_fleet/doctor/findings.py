@@ -84,7 +84,8 @@ def failed(check: Check | IslandCheck, error: DilocoError, remedy: str) -> Findi
     """Turns an error into a failure. ``remedy`` applies if the message has none after ``;``."""
     what, _, advice = error.message.partition("; ")
     if "status" in error.details:  # a raw gRPC message has no remedy
-        what, advice = error.message, ""
+        what = error.message
+        advice = ""
     return Finding(check, what).fail(error.reason, advice or remedy)
 
 

@@ -69,7 +69,8 @@ def check_group(meeting: Meeting, device: str) -> Iterator[Finding]:
             f"{', '.join(f'node {i} is {x}' for i, x in enumerate(kinds))}; give all the same "
             "PET_NNODES and --device, and check nvidia-smi",
         )
-    first, total = sum(counts[: nodes.index]), sum(counts)
+    first = sum(counts[: nodes.index])
+    total = sum(counts)
     listed = ", ".join(f"{count} on {host}" for host, count in zip(hosts, counts, strict=True))
     values = {"nodes": nodes.count, "ranks": total}
     yield Finding(IslandCheck.NODES, f"all nodes are here, with these ranks: {listed}", values)
@@ -133,7 +134,8 @@ def _judge_collective(outcomes: Sequence[_Outcome], num_ranks: int, device: str)
         )
     if num_ranks == 1:
         return skipped(IslandCheck.COLLECTIVE, "a single rank sends nothing")
-    num_bytes, seconds = rank.NUM_BYTES[device], max(times)
+    num_bytes = rank.NUM_BYTES[device]
+    seconds = max(times)
     # As in nccl-tests: the rate of each link of a ring, which compares with the hardware's.
     bytes_per_s = num_bytes / seconds * 2 * (num_ranks - 1) / num_ranks
     detail = (

@@ -17,7 +17,8 @@ _TRIPS_PER_ROUND: Final = 2
 
 def check_clock(pings: Pings) -> Finding:
     """Warns of a skew that the round trip cannot explain."""
-    offset_s, within_s = pings.offset_s, pings.uncertainty_s
+    offset_s = pings.offset_s
+    within_s = pings.uncertainty_s
     side = "behind" if offset_s > 0 else "ahead of"
     detail = f"{abs(offset_s):.3f} s {side} the leader, +/- {within_s:.3f} s"
     found = Finding(Check.CLOCK, detail, {"offset_s": offset_s, "uncertainty_s": within_s})
@@ -51,7 +52,8 @@ def check_bandwidth(
         layout: None where no model is known.
         step_s: time of an inner step; None where it is not known.
     """
-    detail, values = f"{bytes_per_s * 8e-6:,.1f} Mbit/s", {"bytes_per_s": bytes_per_s}
+    detail = f"{bytes_per_s * 8e-6:,.1f} Mbit/s"
+    values = {"bytes_per_s": bytes_per_s}
     if layout is None:
         return Finding(way, detail, values)
     setting = "codec_up" if way is Check.UPLOAD else "codec_down"

@@ -41,7 +41,9 @@ class Meeting:
     """
 
     def __init__(self, nodes: Nodes, wait_s: float) -> None:
-        self.nodes, self.wait_s, self.address = nodes, wait_s, nodes.address
+        self.nodes = nodes
+        self.wait_s = wait_s
+        self.address = nodes.address
         options: dict[str, Any] = {"timeout": timedelta(seconds=_ANSWER_S)}
         if nodes.index == 0:
             listener = _listen(nodes.address)
@@ -63,7 +65,8 @@ class Meeting:
             DilocoError: UNAVAILABLE if a node does not give its value in time.
         """
         keys = [f"{name}/{index}" for index in range(self.nodes.count)]
-        deadline, missing = time.monotonic() + self.wait_s, []
+        deadline = time.monotonic() + self.wait_s
+        missing = []
         try:
             self._store.set(keys[self.nodes.index], json.dumps(value))
             while missing := [i for i, key in enumerate(keys) if not self._store.check([key])]:

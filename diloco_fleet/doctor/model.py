@@ -27,7 +27,8 @@ Factory = Callable[[], nn.Module]
 
 def _read_both_ends(tokens: CachedTokens) -> None:
     """Shows that the shards of an indexed corpus can be read from this machine."""
-    deadline, ends = time.monotonic() + _READ_S, [range(1), range(len(tokens) - 1, len(tokens))]
+    deadline = time.monotonic() + _READ_S
+    ends = [range(1), range(len(tokens) - 1, len(tokens))]
     if tokens.read(ends, lambda: time.monotonic() > deadline) is None:
         raise DilocoError(
             Reason.UNAVAILABLE, "the storage of the corpus's token shards does not answer; check it"

@@ -40,7 +40,8 @@ class Place(NamedTuple):
 
 def time_all_reduce(place: Place) -> float:
     """Returns the seconds of one all-reduce, and raises ``RuntimeError`` if its sum is wrong."""
-    timeout, is_gpu = timedelta(seconds=place.timeout_s), place.device == "cuda"
+    timeout = timedelta(seconds=place.timeout_s)
+    is_gpu = place.device == "cuda"
     if is_gpu:
         torch.cuda.set_device(place.local_rank)
     store = PrefixStore("ranks", TCPStore(place.host, place.port, timeout=timeout))

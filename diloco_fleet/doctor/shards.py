@@ -71,7 +71,8 @@ def _targets(whose: str, status: GetStatusResponse) -> Iterator[_Target]:
 
 
 def _check(security: Security, run: RunSettings, target: _Target) -> Finding:
-    shard, name = target.status, target.name
+    shard = target.status
+    name = target.name
     values: dict[str, float | str] = {"address": target.address}
     if shard is not None and (shard.reason or not shard.connected):
         found = Finding(Check.SHARDS, f"{name} at {shard.address}: {shard_text(shard)}", values)

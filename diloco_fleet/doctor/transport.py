@@ -39,8 +39,10 @@ def read_transport(log: str) -> Transport | None:
         return None
     if "Socket" in networks:
         return Transport("TCP sockets", is_sockets=True)
-    network, devices = min(networks), " ".join(_DEVICES.findall(log))
-    name, is_sockets = f"the plugin {network}", False
+    network = min(networks)
+    devices = " ".join(_DEVICES.findall(log))
+    name = f"the plugin {network}"
+    is_sockets = False
     if provider := "Libfabric" in network and _PROVIDER.search(log):
         name += f" with the provider {provider[1]}"
         is_sockets = provider[1].startswith(("tcp", "sockets"))

@@ -32,7 +32,8 @@ def die_with_parent(parent: int, number: signal.Signals) -> None:
 
 def main(arguments: list[str]) -> None:
     """Requests SIGKILL on the parent's death, then executes the program."""
-    parent, command = int(arguments[0]), arguments[1:]
+    parent = int(arguments[0])
+    command = arguments[1:]
     if sys.platform == "linux":
         die_with_parent(parent, signal.SIGKILL)
     os.execvp(command[0], command)

@@ -110,7 +110,8 @@ class _Planner:
     @property
     def merge_threads(self) -> int:
         """The threads of each synchronizer and shard, which leave the learners their cores."""
-        run, fleet = self.resolved.run.value, self.resolved.fleet.value
+        run = self.resolved.run.value
+        fleet = self.resolved.fleet.value
         num_processes = run.num_learners * (num_ranks(fleet.command) or 1)
         share = threads_for(0, run) // (num_processes + 1) // fleet.shards
         return fleet.merge_threads or max(share, 1)
@@ -313,7 +314,8 @@ def make_plan(
         UsageError: PORT_IN_USE, DEVICE_UNAVAILABLE, CONFIG_INVALID for an invalid device or a
             missing Redis, CONFIG_CONFLICT for resuming without the run's standby.
     """
-    run, fleet = resolved.run.value, resolved.fleet.value
+    run = resolved.run.value
+    fleet = resolved.fleet.value
     _check_size(run.num_learners)
     _check_stores(files, standby=fleet.standby)
     num_processes = run.num_learners * (num_ranks(fleet.command) or 1)
@@ -330,7 +332,8 @@ def make_plan(
     num_ports = num_served + fleet.sites + (run.num_learners if resolved.command else 0)
     *ports, redis_port = free_ports(fleet.port, *[0] * num_ports)
     ports, others = ports[:num_served], ports[num_served:]
-    relay_ports, rank_ports = others[: fleet.sites], others[fleet.sites :]
+    relay_ports = others[: fleet.sites]
+    rank_ports = others[fleet.sites :]
     redis = None
     if fleet.standby:
         redis = plan_redis(fleet.redis, files, redis_port, planner.environment)
@@ -340,9 +343,11 @@ def make_plan(
     synchronizers = _synchronizers(planner, addresses, pages, shards, redis)
     address = ",".join(addresses)
     if resolved.command:
-        evaluator, learners = None, planner.commands(address, environ, rank_ports)
+        evaluator = None
+        learners = planner.commands(address, environ, rank_ports)
     else:
-        evaluator, learners = planner.evaluator(address), planner.trainers(address)
+        evaluator = planner.evaluator(address)
+        learners = planner.trainers(address)
     return Plan(
         addresses=addresses,
         synchronizers=synchronizers,

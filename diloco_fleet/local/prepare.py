@@ -77,7 +77,8 @@ def with_corpus(files: RunFiles, resolved: Resolved, *, is_only_copy: bool = Tru
     """
     if resolved.command:
         return resolved
-    trainer, fleet = resolved.trainer.value, resolved.fleet.value
+    trainer = resolved.trainer.value
+    fleet = resolved.fleet.value
     notes = []
     if presence.exists(files.data):
         info = open_corpus(files.data, trainer.corpus_hash).info
@@ -107,7 +108,8 @@ def with_corpus(files: RunFiles, resolved: Resolved, *, is_only_copy: bool = Tru
 
 def with_known_hash(files: RunFiles, resolved: Resolved) -> Resolved | None:
     """Replaces `with_corpus` if the run has none, and a setting or a prepared one has its hash."""
-    run, trainer = resolved.run.value, resolved.trainer.value
+    run = resolved.run.value
+    trainer = resolved.trainer.value
     if resolved.command or presence.exists(files.data):
         return None
     # A hash in the run's own file stems from the sources of an earlier call.

@@ -38,7 +38,9 @@ def reaper_command(command: Iterable[str], pipe: int) -> list[str]:
 
 def main(arguments: list[str]) -> NoReturn:
     """Runs the program to its end, then ends its descendants, then exits as the program did."""
-    parent, pipe, command = int(arguments[0]), int(arguments[1]), arguments[2:]
+    parent = int(arguments[0])
+    pipe = int(arguments[1])
+    command = arguments[2:]
     # Under nohup KILL_TREE is inherited as ignored, and an ignored signal may be discarded.
     signal.signal(KILL_TREE, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)

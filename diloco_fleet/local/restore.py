@@ -84,7 +84,8 @@ def branch_from(
     """Begins a new run at a snapshot in ``source``, and returns a summary. See `resume_from`."""
     from synchronizer_server.node.branch import branch_stores, parent_snapshot, tokens_at
 
-    run, fleet = resolved.run.value, resolved.fleet.value
+    run = resolved.run.value
+    fleet = resolved.fleet.value
     name = parent_snapshot(source, choice).name
     if 0 < run.total_global_steps <= name.global_step:
         raise UsageError(

@@ -238,7 +238,8 @@ class FleetSettings(LauncherSettings):
             try:
                 index, factor = int(index_text), float(factor_text)
             except ValueError:
-                index, factor = -1, math.nan
+                index = -1
+                factor = math.nan
             if index < 0 or not 0.0 < factor <= 1.0:
                 raise UsageError(
                     Reason.CONFIG_INVALID,
@@ -322,7 +323,8 @@ class Resolved:
         """
         trainer = dataclasses.replace(self.trainer.value, corpus_hash=corpus_hash)
         run = self.run.value
-        notes, origin = self.notes, self.run.origins["data_length"]
+        notes = self.notes
+        origin = self.run.origins["data_length"]
         if run.data_mode == "leases" and run.data_length not in (0, num_windows):
             differs = (
                 f"{_source('data_length', origin, 'run')} is {run.data_length}, but the shipped "
@@ -612,7 +614,9 @@ def _owners_as_shards(
 
     If both are given, the usual order decides: flag, variable, file.
     """
-    owners, shards, origins = fleet.value.owners, fleet.value.shards, dict(fleet.origins)
+    owners = fleet.value.owners
+    shards = fleet.value.shards
+    origins = dict(fleet.origins)
     if owners is None:
         return fleet, ()
     origin = origins["owners"]
@@ -625,7 +629,8 @@ def _owners_as_shards(
         )
     precedence = get_args(Origin).index
     if precedence(origin) < precedence(origins["shards"]):
-        shards, origins["shards"] = owners + 1, origin
+        shards = owners + 1
+        origins["shards"] = origin
     value = dataclasses.replace(fleet.value, shards=shards, owners=None)
     fleet = dataclasses.replace(fleet, value=value, origins={**origins, "owners": "default"})
     if origin == "file" and not owners:  # every run of release 0.1.0 stored this default

@@ -54,7 +54,8 @@ def check_command(fleet: FleetSettings, environ: Mapping[str, str]) -> None:
     Raises:
         UsageError: CONFIG_INVALID.
     """
-    program, directory = fleet.command[0], fleet.directory or Path()
+    program = fleet.command[0]
+    directory = fleet.directory or Path()
     if not directory.is_dir():
         raise UsageError(
             Reason.CONFIG_INVALID,
@@ -116,7 +117,8 @@ def _split_deepspeed(command: Sequence[str]) -> tuple[dict[str, str | None], lis
     """Returns the launcher's options and the script's command line; None for another program."""
     if not command or Path(command[0]).name not in ("deepspeed", "ds"):
         return None
-    options, rest = dict[str, str | None](), list(command[1:])
+    options = dict[str, str | None]()
+    rest = list(command[1:])
     while len(rest) > 1 and rest[0].startswith("-"):
         name, has_value, value = rest.pop(0).partition("=")
         options[name] = value if has_value else None if name in _DEEPSPEED_SWITCHES else rest.pop(0)

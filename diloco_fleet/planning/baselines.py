@@ -45,7 +45,9 @@ def data_parallel(model: FleetModel, run: RunSettings, *, elastic: bool) -> Avai
     step_s = min(whole_step_s(model.step), model.duration)
     job = dataclasses.replace(model, elastic=elastic, step=step_s)
     stepping = list(stretches(job, model.chips, model.duration, source(model, "failures")))
-    clock, now, useful_s = StepClock(stepping), 0.0, 0.0
+    clock = StepClock(stepping)
+    now = 0.0
+    useful_s = 0.0
     while now < math.inf:
         seconds = [site.draw(now) for site in sites]
         now, share = clock.step(now, whole_step_s(max(seconds)))
@@ -60,7 +62,8 @@ def diloco(model: FleetModel, run: RunSettings, *, streaming: bool) -> Availabil
     Synchronous DiLoCo blocks every H steps to reduce the whole model. Streaming DiLoCo reduces one
     of P fragments at a time and waits for the result tau steps later.
     """
-    count, interval = run.num_learners, run.sync_interval
+    count = run.num_learners
+    interval = run.sync_interval
     num_fragments, overlap = (run.num_fragments, run.overlap) if streaming else (1, 0)
     bits = model.fragment_bits(run.codec_up, num_fragments)
     islands = [_Island(model, index, count) for index in range(count)]

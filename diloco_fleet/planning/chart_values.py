@@ -109,7 +109,8 @@ def certificate_command(values: Values) -> str:
 
 def _run(run: RunSettings) -> Values:
     """Returns what the planner chose, and each other setting that is not at its default."""
-    settings, defaults = asdict(run), asdict(RunSettings())
+    settings = asdict(run)
+    defaults = asdict(RunSettings())
     defaults |= RunSettings.defaults_given(settings)
     defaults |= RunSettings.defaults_of(run.recipe, run.outer_optimizer)
     defaults["recipe"] = CLASSIC  # as for every run that gives H and the codecs
@@ -181,7 +182,8 @@ def _synchronizer(run: RunSettings, sizing: Sizing, rank: RankLoad, *, is_remote
     round_s = sizing.sync_s / run.num_fragments
     num_parts = rank.num_holders + sizing.num_shards - 1
     holder = sizing.shard or sizing.synchronizer
-    storage, resources = f"{_gib(holder.disk_bytes)}Gi", _server(holder.cores, holder.memory_bytes)
+    storage = f"{_gib(holder.disk_bytes)}Gi"
+    resources = _server(holder.cores, holder.memory_bytes)
     values: Values = {"shards": sizing.num_shards, "storage": storage, "resources": resources}
     threads = {"DILOCO_THREADS": sizing.matrices.threads} if sizing.matrices.threads > 1 else {}
     if sizing.shard:

@@ -55,7 +55,10 @@ class Hub:
     def __init__(
         self, kernel: Kernel, model: FleetModel, run: RunSettings, tape: SyntheticTape | None
     ) -> None:
-        self.kernel, self.model, self.run, self.tape = kernel, model, run, tape
+        self.kernel = kernel
+        self.model = model
+        self.run = run
+        self.tape = tape
         self.learners: dict[str, SimulatedLearner] = {}
         self.connected: dict[str, SimulatedLearner] = {}
         self.rounds = array("d")
@@ -88,7 +91,9 @@ class Hub:
         self._lead(1, seed)
 
     def _feeder(self, term: int, core: SynchronizerCore) -> Callable[[ev.Event], None]:
-        kernel, tape, carry_out = self.kernel, self.tape, self._carry_out
+        kernel = self.kernel
+        tape = self.tape
+        carry_out = self._carry_out
 
         def feed(event: ev.Event) -> None:
             if term != self.term:
@@ -139,7 +144,8 @@ class Hub:
             learner.announce(schedule.global_step, due)
 
     def _pull(self, effect: ef.SendPull) -> None:
-        request, step = self._request, effect.global_step
+        request = self._request
+        step = effect.global_step
         if request is None or request.global_step != step:  # one request object per round
             request = self._request = PullRequest(
                 term=self.term, group=0, global_step=step, fragment=effect.fragment
@@ -169,7 +175,9 @@ class Hub:
     # -- failover --------------------------------------------------------------------------------
 
     def _lead(self, term: int, restored: Restored) -> None:
-        self.term, self._tick_at, self._request = term, math.inf, None
+        self.term = term
+        self._tick_at = math.inf
+        self._request = None
         self.core = SynchronizerCore(
             self.run,
             term=term,
@@ -184,7 +192,8 @@ class Hub:
 
     def _die(self) -> None:
         """Kills the leader. The standby takes over once the lease has expired and Redis is up."""
-        self.term, self._tick_at = 0, math.inf
+        self.term = 0
+        self._tick_at = math.inf
         for learner in list(self.connected.values()):
             learner.disconnect()
         at = self.kernel.now + self.run.lease_timeout_s
@@ -237,16 +246,19 @@ class SimulatedLearner:
     )  # fmt: skip
 
     def __init__(self, hub: Hub, index: int, timeline: Timeline) -> None:
-        self.index, self.learner_id = index, f"learner-{index}"
+        self.index = index
+        self.learner_id = f"learner-{index}"
         self.core = LearnerCore(num_fragments=hub.run.num_fragments, overlap=hub.run.overlap)
         self.incarnation = Incarnation(0, 0)
         self.recovery = Recovery(hub, self)
         self.training: list[Span] = []
         self.contributions = array("q")
         self.num_steps = 0
-        self._hub, self._kernel = hub, hub.kernel
+        self._hub = hub
+        self._kernel = hub.kernel
         self._to_leader = hub.feed
-        self._ends, self._samples = timeline.ends.data, timeline.samples.data
+        self._ends = timeline.ends.data
+        self._samples = timeline.samples.data
         rng = source(hub.model, "loss", index)
         self._up, self._down, self._bulk_up, self._bulk_down = (
             Pipe(hub.model, rng) for _ in range(4)
@@ -261,7 +273,8 @@ class SimulatedLearner:
         self._retained: Retention[Stamp] = Retention()
         self._staleness: dict[int, int] = {}
         self._connection = 0
-        self._ends_at, self._reports_at = -math.inf, math.inf
+        self._ends_at = -math.inf
+        self._reports_at = math.inf
         self._is_training = self._is_connected = self._is_beating = False
         dawns = {end for _, end in timeline.allocated}
         for begin, end in timeline.alive:
@@ -271,12 +284,14 @@ class SimulatedLearner:
     # -- processes and connections ---------------------------------------------------------------
 
     def _start(self, ends_at: float) -> None:
-        self._ends_at, self._reports_at = ends_at, math.inf
+        self._ends_at = ends_at
+        self._reports_at = math.inf
         self.recovery.began_at = self._kernel.now
         self.connect()
 
     def _stop(self, leave_reason: str) -> None:
-        name, incarnation = self.learner_id, self.incarnation
+        name = self.learner_id
+        incarnation = self.incarnation
         self._is_training = False
         self._updates.clear()
         if self._is_connected:
@@ -292,7 +307,8 @@ class SimulatedLearner:
         hub = self._hub
         if not hub.term or self._kernel.now >= self._ends_at:
             return
-        self.incarnation, self._is_connected = hub.admit(self), True
+        self.incarnation = hub.admit(self)
+        self._is_connected = True
         self._to_leader = hub.feed
         if self._is_training:
             self.core.joined(term=hub.term, local_step=0, global_step=hub.core.state.committed)
@@ -318,7 +334,8 @@ class SimulatedLearner:
 
     def train(self, donor: SimulatedLearner | None) -> None:
         """Starts stepping from the published copy, with the inner state of ``donor``."""
-        hub, now = self._hub, self._kernel.now
+        hub = self._hub
+        now = self._kernel.now
         self.core = LearnerCore(
             num_fragments=hub.run.num_fragments,
             overlap=hub.run.overlap,
@@ -361,14 +378,18 @@ class SimulatedLearner:
 
     def _cross(self, position: int) -> None:
         """Runs a step boundary: counts the step, applies updates, copies fragments, reports."""
-        core, now, tape = self.core, self._kernel.now, self._hub.tape
+        core = self.core
+        now = self._kernel.now
+        tape = self._hub.tape
         num_tokens = self._samples[position] * self._hub.model.sequence_length
         if tape is not None:
             share = self._samples[position] / self._hub.model.batch_size
             tape.batch_share(self.learner_id, core.local_step, share)
         self.num_steps += 1
         core.count(num_tokens)
-        schedules, updates, newest = self.schedules, self._updates, None
+        schedules = self.schedules
+        updates = self._updates
+        newest = None
         while schedules and schedules[0][0] <= now:
             newest = schedules.popleft()[1:]
         if newest is not None:
@@ -434,8 +455,11 @@ class SimulatedLearner:
         connection, pull = message
         if connection != self._connection:
             return
-        name, incarnation, step = self.learner_id, self.incarnation, pull.global_step
-        core, fragment = self.core, pull.fragment
+        name = self.learner_id
+        incarnation = self.incarnation
+        step = pull.global_step
+        core = self.core
+        fragment = pull.fragment
         if fragment in self._copied:
             core.copied(core.stamp(fragment))
         else:
@@ -460,8 +484,10 @@ class SimulatedLearner:
         header = ev.PushOpened(
             key, pull.term, stamp.base, stamp.local_step, counters.num_tokens, counters.num_steps
         )
-        kernel, now = self._kernel, self._kernel.now
-        begins, ends = now + self._bulk_up.latency_s, self._bulk_up.send(now, self._push_s)
+        kernel = self._kernel
+        now = self._kernel.now
+        begins = now + self._bulk_up.latency_s
+        ends = self._bulk_up.send(now, self._push_s)
         kernel.schedule(begins, self._deliver, (step, stamp, header))
         if ends + self._down.latency_s >= now + self._hub.run.push_floor_s:
             # Progress counts only for a push that may be late.
@@ -507,7 +533,9 @@ class Recovery:
     """
 
     def __init__(self, hub: Hub, learner: SimulatedLearner) -> None:
-        self._hub, self._learner, self._id = hub, learner, learner.learner_id
+        self._hub = hub
+        self._learner = learner
+        self._id = learner.learner_id
         self.done: list[tuple[float, bool]] = []
         self.relayed_bits = self.began_at = 0.0
         self._transfer = self._num_attempts = 0

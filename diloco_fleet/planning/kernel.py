@@ -31,7 +31,8 @@ class Kernel:
 
     def schedule(self, time: float, what: Callable[[T], None], argument: T, rank: int = 0) -> None:
         """Calls ``what(argument)`` at a time; of one instant lower ranks first. `at` has rank 0."""
-        event, due = (rank, what, argument), self._due.get(time)
+        event = (rank, what, argument)
+        due = self._due.get(time)
         if due is None:
             self._due[time] = [event]
             heapq.heappush(self._instants, time)

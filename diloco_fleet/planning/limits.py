@@ -43,7 +43,8 @@ def check_size(model: FleetModel, num_learners: int, *, is_taped: bool = False) 
             f"num_learners is {num_learners}; between stragglers ({model.stragglers}) and chips "
             f"({model.chips:g})",
         )
-    count, drawn_s = num_learners + model.scavenged, model.duration + model.step
+    count = num_learners + model.scavenged
+    drawn_s = model.duration + model.step
     _at_most(count, _MOST_LEARNERS, "learners", "lower num_learners or scavenged")
     steps = count * model.duration / model.step
     failing_s = drawn_s + max(model.downscale, model.upscale)

@@ -27,7 +27,8 @@ class Pipe:
     __slots__ = ("_loss", "_rng", "free_at", "latency_s")
 
     def __init__(self, model: FleetModel, rng: random.Random) -> None:
-        self._loss, self._rng = model.loss, rng
+        self._loss = model.loss
+        self._rng = rng
         self.latency_s = on_grid(model.latency)
         self.free_at = 0.0
 

@@ -54,5 +54,6 @@ def load_fleet(
         load_settings, flags=flags, environ=os.environ, file=file, others=_SECTIONS,
         prefix=ENV_PREFIX,
     )  # fmt: skip
-    model, assumed = load(FleetModel, section="model").value, {"recipe": recipe} if recipe else {}
+    model = load(FleetModel, section="model").value
+    assumed = {"recipe": recipe} if recipe else {}
     return model, load_with_recipe(lambda x: load(RunSettings, section="run", defaults=x), assumed)

@@ -81,7 +81,8 @@ class _Learner:
     """The slices of a learner at an instant."""
 
     def __init__(self, model: FleetModel, chips: float, rng: random.Random) -> None:
-        self._model, self._rng = model, rng
+        self._model = model
+        self._rng = rng
         self.now = 0.0
         self._num_up = self._num_slices = max(1, round(chips / model.slice_chips))
         self._slice_mtbi_s = model.mtbi * self._num_slices / chips
@@ -100,7 +101,8 @@ class _Learner:
 
     def step_on(self, until_s: float) -> Stretch:
         """Steps until a slice fails or returns, then pauses to reconfigure."""
-        begin, num_up = self.now, self._num_up
+        begin = self.now
+        num_up = self._num_up
         end = min(self._fails_at, until_s)
         if self._returns:
             num_steps = math.ceil(max(self._returns[0] - begin, 0.0) / self._model.step)

@@ -249,7 +249,8 @@ def tokens_per_second(model: FleetModel, run: RunSettings) -> float:
 
 def _size(limits: _Limits, run: RunSettings, available: Availability) -> Option:
     model = limits.model
-    codec, interval = run.codec_up, run.sync_interval
+    codec = run.codec_up
+    interval = run.sync_interval
     memory = costs.memory_bytes(with_scavenged(model, run))
     option = Option(
         num_learners=run.num_learners,

@@ -142,7 +142,8 @@ class _Island(NamedTuple):
         """Returns what a group of consecutive ranks gets from outside, per parameter and sync."""
         owned = together / self.num_ranks
         held = min(together / self.per_replica, 1.0)
-        for_push, for_update = owned * (1 - held), held * (1 - owned)
+        for_push = owned * (1 - held)
+        for_update = held * (1 - owned)
         return costs.FP32_BYTES * (for_push + for_update)
 
 

@@ -45,13 +45,15 @@ def size_site(run: RunSettings, sizing: Sizing, hub: Hub, num_sites: int) -> Sit
             f"--sites is {num_sites}, but there are only {sizing.num_learners} learners; give "
             "fewer sites or a larger -M",
         )
-    count, num_shards = math.ceil(sizing.num_learners / num_sites), sizing.num_shards
+    count = math.ceil(sizing.num_learners / num_sites)
+    num_shards = sizing.num_shards
     per_s = sizing.params / sizing.sync_s
     up, down = (8 * per_s * costs.wire_bytes(x) for x in (run.codec_up, run.codec_down))
     is_summed = OuterOptimizer.named(run.outer_optimizer).push is OuterOptimizer.push
     memory = sizing.params * costs.relay_memory_bytes(run, count)
     busy_cores = per_s * costs.relay_cpu_ns(run, count) * 1e-9
-    bits_in, bits_out = is_summed * count * up + down, count * down + is_summed * up
+    bits_in = is_summed * count * up + down
+    bits_out = count * down + is_summed * up
     load = max(hub.loads(memory, busy_cores, max(bits_in, bits_out)).values())
     # A relay carries the ranges of whole shards.
     num_relays = math.ceil(num_shards / max(math.floor(num_shards / load), 1))

@@ -141,7 +141,9 @@ def _skip(
 
 
 def _play(hub: Hub, timelines: list[Timeline], began: float, why_exact: str) -> ScaleOutcome:
-    model, run, kernel = hub.model, hub.run, hub.kernel
+    model = hub.model
+    run = hub.run
+    kernel = hub.kernel
     learners = [SimulatedLearner(hub, index, x) for index, x in enumerate(timelines)]
     hub.learners.update({x.learner_id: x for x in learners})
     is_complete = (lambda: hub.completed_at < math.inf) if run.total_global_steps else None

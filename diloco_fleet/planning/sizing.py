@@ -160,7 +160,8 @@ def with_scavenged(model: FleetModel, run: RunSettings) -> RunSettings:
 def size_hub(model: FleetModel, run: RunSettings, hub: Hub) -> Sizing:
     """Sizes the hub for equal fragments. If the most shards are too few, it uses those."""
     run = with_scavenged(model, run)
-    params, sync_s = model.params, run.sync_interval * model.step
+    params = model.params
+    sync_s = run.sync_interval * model.step
     unit = UnitCosts(
         cpu_ns=costs.cpu_ns(run, has_standby=hub.standby),
         memory_bytes=costs.memory_bytes(run),
@@ -219,7 +220,8 @@ def _shards_needed(
 
     def least(resource: str, count: int) -> int:
         own = matrices_on(count)
-        memory, link = memory_bytes + count * own.memory_bytes, bits_per_s + count * own.bits_per_s
+        memory = memory_bytes + count * own.memory_bytes
+        link = bits_per_s + count * own.bits_per_s
         needed = math.ceil(hub.loads(memory, busy_cores, link)[resource])
         return least(resource, needed) if count < needed <= MAX_SHARDS else needed
 

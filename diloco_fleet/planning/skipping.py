@@ -104,7 +104,8 @@ class _Reports:
 
         None stands for all learners that have stepped. One of them must be fresh. Returns the time.
         """
-        fresh, ready = self._fresh, self._ready
+        fresh = self._fresh
+        ready = self._ready
         at, rank = now
         while not fresh or len(ready) < (len(self._stepped) if enough is None else enough):
             if self._next > until:
@@ -121,7 +122,8 @@ class _Reports:
 
     def _plan(self, at: float, rank: int) -> None:
         """Updates the pace and a learner's span with its report, as the roster and the core do."""
-        span, own_s = self._spans[rank], self._own_s.get(rank)
+        span = self._spans[rank]
+        own_s = self._own_s.get(rank)
         if own_s is not None and (pace_s := span.stalls.pace_s(own_s)) != self._paces_s.get(rank):
             self._paces_s[rank] = pace_s
             self._median_s = fleet_step_s(self._paces_s.values())
@@ -175,12 +177,14 @@ def _step_changes(ends: Floats, low: int) -> Floats:
 
 def _instants(model: FleetModel, run: RunSettings, reports: _Reports) -> Floats:
     """Returns [6, rounds]: opened, pulled, the pull's rank, staged, published, delivered."""
-    pace, rows = reports.pace, array("d")
+    pace = reports.pace
+    rows = array("d")
     up, down = (Pipe(model, source(model, "loss")) for _ in range(2))
     up_s, down_s = model.fragment_s(run)
     alone_s = up_s + 2 * up.latency_s
     in_flight: deque[tuple[Instant, float]] = deque()
-    now, opens_at = (0.0, MESSAGE), 0.0
+    now = (0.0, MESSAGE)
+    opens_at = 0.0
     for global_step in itertools.islice(itertools.count(1), run.total_global_steps or None):
         has_room = in_flight[-run.overlap][0] if len(in_flight) >= run.overlap else now
         opened = reports.take(now, max((opens_at, TIMER), has_room))
@@ -215,7 +219,8 @@ class _Rounds:
 
     def __init__(self, model: FleetModel, run: RunSettings, reports: _Reports) -> None:
         instants = _instants(model, run, reports)
-        self._model, self._run = model, run
+        self._model = model
+        self._run = run
         self._reports = reports
         self._latency_s = on_grid(model.latency)
         self._opened, self._asked, self._rank, self._staged = instants[:4]
@@ -225,7 +230,8 @@ class _Rounds:
 
     def table(self, timelines: Sequence[Timeline]) -> Floats:
         """The published rounds, for `tally`."""
-        count, period = self.num_published, self._run.num_fragments
+        count = self.num_published
+        period = self._run.num_fragments
         steps = np.full((count, len(timelines)), -1, dtype=np.int32)
         for index, timeline in enumerate(timelines):
             reported = self._reported(index, timeline)[:count]
@@ -313,7 +319,9 @@ class _Rounds:
         _require(num_retained < most_retained(run.overlap) + further, "steps may be overwritten")
 
     def _pushes(self, index: int, timeline: Timeline) -> Integers:
-        model, run, ends = self._model, self._run, timeline.ends
+        model = self._model
+        run = self._run
+        ends = timeline.ends
         reported = self._reported(index, timeline)
         is_pulled = np.diff(reported, prepend=0) > 0
         is_pulled[np.asarray(self._reports.spanned[STEP + index]) - 1] = True

@@ -62,7 +62,8 @@ class StepTimes:
 
     def draw(self, now: float) -> float:
         """Draws the seconds of a step that begins at ``now``, which must never decrease."""
-        model, seconds = self._model, self._usual_s
+        model = self._model
+        seconds = self._usual_s
         while self._slow[1] <= now:
             self._slow = next(self._slowdowns)
         if self._slow[0] <= now:
@@ -116,7 +117,8 @@ class Timeline:
 
 def make_timeline(model: FleetModel, index: int, num_learners: int) -> Timeline:
     """Draws the timeline of a learner; those from ``num_learners`` on are scavenged."""
-    chips, rng = model.chips / num_learners, source(model, "failures", index)
+    chips = model.chips / num_learners
+    rng = source(model, "failures", index)
     drawn = list(stretches(model, chips, model.duration + model.step, rng))
     begin, end, share, is_cut = np.array([(x.begin_s, x.end_s, x.share, x.is_cut) for x in drawn]).T
     times = StepTimes(model, index, num_learners)
@@ -147,7 +149,8 @@ def make_timeline(model: FleetModel, index: int, num_learners: int) -> Timeline:
 
 
 def _one_by_one(times: StepTimes, clock: StepClock) -> tuple[Floats, Floats]:
-    ends, shares = array("d"), array("d")
+    ends = array("d")
+    shares = array("d")
     now, share = clock.step(0.0, times.draw(0.0))
     while now < math.inf:
         ends.append(now)
@@ -162,9 +165,11 @@ def _nights(model: FleetModel) -> list[Span]:
 
 
 def _between_crashes(model: FleetModel, index: int, allocated: list[Span]) -> list[Span]:
-    rng, alive = source(model, "crashes", index), []
+    rng = source(model, "crashes", index)
+    alive = []
     for begin, end in allocated:
-        length, back = min(end, model.duration) - begin, 0.0
+        length = min(end, model.duration) - begin
+        back = 0.0
         for died, restarted in episodes(model.crash_every, model.restart, rng):
             if died >= length:
                 break

@@ -34,7 +34,9 @@ class RangeCopy:
     """
 
     def __init__(self, num_retained: int, num_fragments: int, runner: Runner) -> None:
-        self._num_retained, self._num_fragments, self._runner = num_retained, num_fragments, runner
+        self._num_retained = num_retained
+        self._num_fragments = num_fragments
+        self._runner = runner
         self._deltas: dict[Version, Update] = {}  # by result
         self._whole: Update | None = None
         self._applying: asyncio.Future[Update | None] | None = None

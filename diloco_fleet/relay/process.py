@@ -37,7 +37,8 @@ async def run_relay(
     Raises:
         DilocoError: CONFIG_CONFLICT, CONFIG_INVALID or PORT_IN_USE at the start.
     """
-    security, refusals = settings.security(), Refusals()
+    security = settings.security()
+    refusals = Refusals()
     for address in synchronizers:
         check_target(address, security)
     _check_certificate(security, site, parse_address(settings.advertise or settings.address).host)

@@ -66,8 +66,12 @@ class Relay:
         security: Security = PLAINTEXT,
         opener: ChannelOpener = open_channel,
     ) -> None:
-        self._hello, self._addresses, self._runner = hello, list(addresses), runner
-        self._measure, self._security, self._opener = measure, security, opener
+        self._hello = hello
+        self._addresses = list(addresses)
+        self._runner = runner
+        self._measure = measure
+        self._security = security
+        self._opener = opener
         self.session: Session | None = None
         self.totals = shard_pb2.ShardInfo()
         self._copies: dict[tuple[int, int], RangeCopy] = {}  # by shard and fragment
@@ -106,10 +110,8 @@ class Relay:
     async def _attach(self, address: str) -> None:
         """Serves one control stream, and raises the DilocoError that ended it."""
         dial = partial(GrpcTransport, security=self._security, opener=self._opener)
-        control, leader = (
-            RotatingConnection(address, "control", self._security, self._opener),
-            dial(address),
-        )
+        control = RotatingConnection(address, "control", self._security, self._opener)
+        leader = dial(address)
         routes = Routes(relay_id(self._hello.site), leader, dial)
         session = self.session = Session(
             self._hello,
@@ -131,7 +133,8 @@ class Relay:
     def _on_place(self, address: str, session: Session) -> None:
         assert session.layout is not None, "described"
         assert session.place is not None, "assigned"
-        shards, count = session.place.shards, len(session.place.shard_addresses)
+        shards = session.place.shards
+        count = len(session.place.shard_addresses)
         origin = session.place.origin
         copies_of = origin.run_uid, origin.restored_term, session.layout.fingerprint, count
         if self._copies_of != copies_of:

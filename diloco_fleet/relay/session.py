@@ -57,8 +57,11 @@ class Session(Obeying):
         on_place: Callable[[Session], None],
     ) -> None:
         super().__init__()
-        self._hello, self._routes, self._runner = hello, routes, runner
-        self._measure, self._on_place = measure, on_place
+        self._hello = hello
+        self._routes = routes
+        self._runner = runner
+        self._measure = measure
+        self._on_place = on_place
         self.settings = RunSettings()
         self.layout: Layout | None = None
         self.place: shard_pb2.RelayPlace | None = None
@@ -164,13 +167,15 @@ class Session(Obeying):
     # -- sums -------------------------------------------------------------------------------------
 
     def _sum(self, number: int, order: shard_pb2.SumRanges) -> None:
-        name, inbox = order.name, self.inbox(order.name.shard)
+        name = order.name
+        inbox = self.inbox(order.name.shard)
         pushes = [inbox.valid(x.push) for x in order.pushes]
         if not pushes or any(x.key.fragment != name.fragment for x, _ in pushes):
             raise malformed("the leader asked for a sum of nothing, or of different fragments")
 
         def compute() -> tuple[types_pb2.Encoding, Payload]:
-            merger, fragment = inbox.merger, name.fragment
+            merger = inbox.merger
+            fragment = name.fragment
             norms = [merger.norms_from(fragment, x.squares.values) for x in order.pushes]
             weights = [x.weight for x in order.pushes]
             total = merger.site_sum(fragment, [vector for _, vector in pushes], weights, norms)

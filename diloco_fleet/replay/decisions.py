@@ -64,10 +64,14 @@ def replay_decisions(tape: Iterable[TapeRecord]) -> Decided:
 
 
 def _feed(tape: Iterable[TapeRecord], decided: Decided) -> None:
-    term, core, number = TapeTerm(), None, 0
+    term = TapeTerm()
+    core = None
+    number = 0
     for record in tape:
         if record.HasField("term"):
-            term, core, number = record.term, None, 0
+            term = record.term
+            core = None
+            number = 0
         if not record.HasField("input"):
             continue
         given = _given(record, term, number)
@@ -117,7 +121,8 @@ def _given(record: TapeRecord, term: TapeTerm, number: int) -> Event | Restored 
 
 
 def _compare(core: SynchronizerCore, record: TapeRecord, effects: list[Effect]) -> None:
-    ours, theirs = to_json(effects), record.input.effects_json
+    ours = to_json(effects)
+    theirs = record.input.effects_json
     if ours == theirs:
         return
     pairs = zip_longest(json.loads(ours), json.loads(theirs), fillvalue="nothing")

@@ -105,7 +105,8 @@ class LocalHost:
         kind = entry.WhichOneof("kind")
         if kind == "begin":
             self._processes[process_id] = self._begin(entry, brought)
-        process, fragments = self._processes[process_id], self._layout.fragments
+        process = self._processes[process_id]
+        fragments = self._layout.fragments
         if kind == "apply":
             self._apply(process, entry.apply, brought[VECTOR])
         elif kind == "discard":
@@ -115,7 +116,8 @@ class LocalHost:
             process.trainee.follow(entry)
 
     def _apply(self, process: _Process, apply: Apply, published: torch.Tensor) -> None:
-        parameters, fragment = process.trainee.parameters, self._layout.fragments[apply.fragment]
+        parameters = process.trainee.parameters
+        fragment = self._layout.fragments[apply.fragment]
         pushed = process.pushed.pop(apply.fragment, {})
         process.bases[apply.fragment] = published
         if apply.pushed_step:
@@ -124,7 +126,8 @@ class LocalHost:
             parameters.write_fragment(fragment, published)
 
     def _begin(self, entry: TraceEntry, state: Tensors) -> _Process:
-        trainee, bases = self._trainer(), []
+        trainee = self._trainer()
+        bases = []
         for p, fragment in enumerate(self._layout.fragments):
             if entry.begin.HasField("saved"):
                 trainee.parameters.write_fragment(fragment, state[f"local.{p}"])
@@ -145,7 +148,8 @@ class LocalHost:
 
     def copy(self, copy: Copy) -> None:
         """See `Host`."""
-        process, layout = self._processes[copy.process_id], self._layout
+        process = self._processes[copy.process_id]
+        layout = self._layout
         parameters = process.trainee.parameters
         if copy.kind is Kind.PUSH:
             p = copy.number
@@ -158,7 +162,8 @@ class LocalHost:
         state = {_INNER + k: v for k, v in process.trainee.inner_state.capture().items()}
         if copy.kind is Kind.WHOLE:
             for p, base in enumerate(process.bases):
-                state[f"local.{p}"], state[f"base.{p}"] = vector_of(parameters, layout, p), base
+                state[f"local.{p}"] = vector_of(parameters, layout, p)
+                state[f"base.{p}"] = base
         self._copies[copy] = state
 
     def take(self, copy: Copy) -> Tensors:

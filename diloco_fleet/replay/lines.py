@@ -46,7 +46,8 @@ def line_of(record: TapeRecord) -> str:
 
 
 def _term(term: TapeTerm) -> str:
-    run, step = settings_in(term), max((x.global_step for x in term.versions), default=0)
+    run = settings_in(term)
+    step = max((x.global_step for x in term.versions), default=0)
     return (
         f"term of run {run.run_id} begins at global step {step}: quorum {term.quorum}, "
         f"{run.codec_up} up, {run.codec_down} down, {platform_text(term.platform)}"

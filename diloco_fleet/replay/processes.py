@@ -37,7 +37,8 @@ def _send(connection: Connection, message: list[object], tensors: Tensors | None
 
 
 def _receive(connection: Connection) -> tuple[list[Any], Tensors]:
-    message, payload = json.loads(connection.recv_bytes()), connection.recv_bytes()
+    message = json.loads(connection.recv_bytes())
+    payload = connection.recv_bytes()
     return message, decode_state(payload) if payload else {}
 
 
@@ -104,10 +105,8 @@ class ProcessHost:
     def follow(self, process_id: ProcessId, entry: TraceEntry, brought: Tensors) -> None:
         """See `Host`."""
         if process_id not in self._children:
-            self._children[process_id], self._holds[process_id] = (
-                self._spare.pop() if self._spare else _Child(),
-                1,
-            )
+            self._children[process_id] = self._spare.pop() if self._spare else _Child()
+            self._holds[process_id] = 1
             self._children[process_id].order(self._start)
         self._children[process_id].order(["follow", entry.SerializeToString().hex()], brought)
 
@@ -152,7 +151,8 @@ def _serve(connection: Connection) -> None:
     use_threads(threads)
     trainer = ShippedTrainer(setup_of(RunSettings(**settings), Path(data)), device)
     layout = layout_in(trainer.setup.run, trainer().parameters.tensors)
-    host, process_id = LocalHost(trainer, layout), ProcessId("", 0)
+    host = LocalHost(trainer, layout)
+    process_id = ProcessId("", 0)
     while True:
         message, tensors = _receive(connection)
         match message:

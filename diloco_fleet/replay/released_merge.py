@@ -83,7 +83,8 @@ def _step(exact: Tensor, momentum: Tensor, gradient: Tensor, settings: OuterSett
 
 def _correct(gradient: Tensor, buffer: Tensor, mu: float) -> None:
     """HeLoCo's correction of one piece, in place."""
-    norm, buffer_norm = _norm(gradient), _norm(buffer)
+    norm = _norm(gradient)
+    buffer_norm = _norm(buffer)
     momentum_norm = (1 - mu) * buffer_norm
     if min(norm, momentum_norm) < 1e-8:
         return
@@ -135,7 +136,8 @@ def _blocks_of(pieces: Sequence[Piece], granularity: str | None) -> Iterator[_Bl
         step = max(1, _SLAB // columns)
         for row in range(0, rows, step):
             yield _Block(start + row * columns, unit + row, min(step, rows - row), columns)
-        start, unit = start + piece.num_elements, unit + rows
+        start = start + piece.num_elements
+        unit = unit + rows
 
 
 class _Accumulator:
@@ -144,7 +146,9 @@ class _Accumulator:
     def __init__(self, fragment: Fragment, granularity: str | None) -> None:
         self._is_rda = granularity is not None
         self._blocks = list(_blocks_of(fragment.pieces, granularity))
-        self._count, self._total_weight, self._unit_weight = 0, 0.0, 0.0
+        self._count = 0
+        self._total_weight = 0.0
+        self._unit_weight = 0.0
         self._vectors = torch.zeros(fragment.num_elements)
         self._directions = torch.zeros(fragment.num_elements)
         self._norms = torch.zeros(sum(x.rows for x in self._blocks), dtype=torch.float64)
@@ -158,7 +162,8 @@ class _Accumulator:
         if relative > _MAX_RELATIVE_WEIGHT:
             for sums in (self._vectors, self._norms, self._directions):
                 sums.mul_(1 / relative)
-            self._unit_weight, relative = weight, 1.0
+            self._unit_weight = weight
+            relative = 1.0
         lengths = torch.cat([block.norms(vector) for block in self._blocks])
         is_zero = lengths < MIN_NORM
         self._norms.add_(lengths.masked_fill(is_zero, 0), alpha=relative)
@@ -181,7 +186,8 @@ class _Accumulator:
             return self._vectors / total
         merged = torch.empty_like(self._vectors)
         for block in self._blocks:
-            directions, target = block.of(self._directions), block.of(merged)
+            directions = block.of(self._directions)
+            target = block.of(merged)
             lengths = _row_norms(directions)
             cancelled = lengths < MIN_DIRECTION * total
             scales = (block.own(self._norms) / total / lengths).masked_fill_(cancelled, 0).float()
@@ -213,11 +219,13 @@ def _row_norms(matrix: Tensor) -> Tensor:
 
 def _by_blocks(parts: Sequence[Tensor]) -> Tensor:
     """Norms of the rows of matrices side by side; only the last may end within a block."""
-    blocks, tail = [], None
+    blocks = []
+    tail = None
     for part in parts:
         (num_rows, num_columns), body = part.shape, part
         if rest := num_columns % _NORM_BLOCK:
-            body, tail = part[:, :-rest], torch.linalg.vector_norm(part[:, -rest:], dim=1)
+            body = part[:, :-rest]
+            tail = torch.linalg.vector_norm(part[:, -rest:], dim=1)
         body = body.view(num_rows, num_columns // _NORM_BLOCK, _NORM_BLOCK)
         blocks.append(torch.linalg.vector_norm(body, dim=2))
     squares = torch.cat(blocks, dim=1).double().square().sum(dim=1)

@@ -104,7 +104,8 @@ def replay(
         DilocoError: NOT_REPLAYABLE or LAYOUT_MISMATCH before anything is trained; REPLAY_DIVERGED
             at the first round that differs from the tape; any error from reading the tape.
     """
-    script, threads = script_of(tape, until), torch.get_num_threads()
+    script = script_of(tape, until)
+    threads = torch.get_num_threads()
     instead = (lambda _: settings) if isinstance(settings, RunSettings) else settings
     stage = _Stage(script, trainer, instead(0) if instead else tape.settings, instead, host)
     try:
@@ -188,7 +189,9 @@ class _Stage:
         return self._taken[of]
 
     def _merge(self, merge: Merge) -> None:
-        term, step, p = merge.term.term, merge.round.global_step, merge.round.fragment
+        term = merge.term.term
+        step = merge.round.global_step
+        p = merge.round.fragment
         if self._instead is not None:
             self._settings[term] = self._instead(step)
         elif term not in self._settings:
@@ -206,7 +209,9 @@ class _Stage:
         self._keep(name_of(p, term, step), kept, what)
 
     def _merged(self, merge: Merge) -> _Kept:
-        term, step, p = merge.term.term, merge.round.global_step, merge.round.fragment
+        term = merge.term.term
+        step = merge.round.global_step
+        p = merge.round.fragment
         warms_up = merge.term.warms_up_vocabulary
         merger = Merger(self._layout, self._settings[term], term, warms_up=warms_up)
         before = self._states[merge.before]
@@ -222,7 +227,8 @@ class _Stage:
                 momentum = before.state.momentum
                 merger.add(step, p, staged, item.weight, shift=shift, momentum=momentum, age=age)
         version = Version(*merge.before[1:], before.state.digest())
-        damping, skips = merge.round.damping or 1.0, merge.round.skips_flattening
+        damping = merge.round.damping or 1.0
+        skips = merge.round.skips_flattening
         gradient = merger.take_sum(step, damping, skips_flattening=skips)
         merged = merger.merge(
             step,
@@ -240,7 +246,8 @@ class _Stage:
         self, merge: Merge, merger: Merger, pushes: list[tuple[TapeContribution, Copy]]
     ) -> None:
         """Adds pushes as their site's relay summed and rounded them."""
-        step, p = merge.round.global_step, merge.round.fragment
+        step = merge.round.global_step
+        p = merge.round.fragment
         vectors = [self._received(merge, item, copy) for item, copy in pushes]
         weights = [item.weight for item, _ in pushes]
         norms = [merger.norms(p, merger.squares(x, p)) for x in vectors]
@@ -269,12 +276,11 @@ class _Stage:
 
     def _received(self, merge: Merge, item: TapeContribution, copy: Copy) -> Coded:
         """Returns an outer gradient as the synchronizer received it."""
-        term, p, sent = (
-            merge.term.term,
-            merge.round.fragment,
-            floats_of(self._tensors(copy)[VECTOR]),
-        )
-        settings, feedback = self._settings[term], self._feedback[item.learner_id]
+        term = merge.term.term
+        p = merge.round.fragment
+        sent = floats_of(self._tensors(copy)[VECTOR])
+        settings = self._settings[term]
+        feedback = self._feedback[item.learner_id]
         owed = feedback.take(p, term=term, base_step=item.base_step)
         # A real learner has no residual if it never learned that its push was accepted.
         is_owed = item.has_feedback or self._script.synthetic
@@ -292,7 +298,8 @@ class _Stage:
         return state.digest(DigestKind.of(self._script.digests[name]))
 
     def _keep(self, name: Name, kept: _Kept, what: str) -> None:
-        digest, recorded = self._digest(name, kept.state), self._script.digests[name]
+        digest = self._digest(name, kept.state)
+        recorded = self._script.digests[name]
         if digest != recorded and not self._script.synthetic:
             raise DilocoError(
                 Reason.REPLAY_DIVERGED,

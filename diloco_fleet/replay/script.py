@@ -153,7 +153,10 @@ def script_of(tape: Iterable[TapeRecord], until: int | None = None) -> Script:
         DilocoError: NOT_REPLAYABLE, naming the missing data and the last replayable step; any error
             from reading the tape.
     """
-    records, stretches, is_over, is_closed = [], [], False, False
+    records = []
+    stretches = []
+    is_over = False
+    is_closed = False
     for record in tape:
         kind = record.WhichOneof("kind")
         is_closed = (is_closed and kind != "term") or record.note.kind in {"complete", "stop"}
@@ -267,10 +270,13 @@ class _Writer:
         script.final = [self._made(name, f"term {term.term}") for name in names]
 
     def _round(self, term: TapeTerm, round_: TapeRound) -> None:
-        script, fragment, by = self._script, round_.fragment, f"round {round_.global_step}"
+        script = self._script
+        fragment = round_.fragment
+        by = f"round {round_.global_step}"
         if round_.global_step != script.global_step + 1 or fragment >= len(script.final):
             raise self._refusal(f"the rounds before {by} in term {term.term} are not on the tape")
-        before, pushes = script.final[fragment], []
+        before = script.final[fragment]
+        pushes = []
         if round_.HasField("rolled_back_to"):
             target = round_.rolled_back_to
             before = self._made(name_of(fragment, target.term, target.global_step), by)
@@ -318,7 +324,8 @@ class _Writer:
         return self._places[process_id]
 
     def _reach(self, place: _Place, copy: Copy) -> None:
-        process_id, known = copy.process_id, self._traces[copy.process_id]
+        process_id = copy.process_id
+        known = self._traces[copy.process_id]
         if copy.local_step > known.local_step and not self._script.synthetic:
             raise self._refusal(
                 f"the trace of {process_id} ends at local step {known.local_step}, and "
@@ -350,7 +357,8 @@ class _Writer:
 
     def _follow(self, process_id: ProcessId, place: _Place, entry: TraceEntry) -> None:
         place.num_entries += 1
-        kind, name = entry.WhichOneof("kind"), None
+        kind = entry.WhichOneof("kind")
+        name = None
         if kind == "apply":
             applied = entry.apply
             name = self._made(

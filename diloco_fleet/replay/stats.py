@@ -69,7 +69,9 @@ def stats_of(tape: Tape) -> TapeStats:
         num_bytes=sum(x.stat().st_size for x in tape.files),
     )
     begun: set[ProcessId] = set()
-    num_live, num_measured, sum_h = 0, 0, 0.0
+    num_live = 0
+    num_measured = 0
+    sum_h = 0.0
     for record in tape:
         match record.WhichOneof("kind"):
             case "term":
@@ -110,10 +112,8 @@ def _round(stats: TapeStats, round_: TapeRound) -> None:
 
 
 def _trace(stats: TapeStats, segment: TapeTrace, begun: set[ProcessId]) -> None:
-    process_id, entries = (
-        ProcessId(segment.learner_id, segment.trace.process),
-        segment.trace.entries,
-    )
+    process_id = ProcessId(segment.learner_id, segment.trace.process)
+    entries = segment.trace.entries
     if entries and entries[0].HasField("begin") and process_id not in begun:
         begun.add(process_id)
         stats.recoveries[recovery_mode(entries[0].begin)] += 1

@@ -50,7 +50,8 @@ def recovery_mode(begin: Begin) -> str:
 
 def put_together(stretches: list[tuple[str, Trace]]) -> dict[ProcessId, Known]:
     """Joins (learner id, segment) pairs, which may overlap and come in any order."""
-    found, waiting = [], list(stretches)
+    found = []
+    waiting = list(stretches)
     while waiting:
         learner_id, trace = waiting.pop()
         found.append((ProcessId(learner_id, trace.process), trace))

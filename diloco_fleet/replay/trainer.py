@@ -69,7 +69,8 @@ class ShippedTrainee:
         """Adopts the settings that this process was served, before its first step."""
         trainer = TrainSettings.from_json(run.trainer_json)
         config = replace(self._setup.config, sequence_length=trainer.sequence_length)
-        weights, inner = self._model.state_dict(), self.inner_state.capture()
+        weights = self._model.state_dict()
+        inner = self.inner_state.capture()
         self._build(replace(self._setup, run=run, trainer=trainer, config=config))
         self._model.load_state_dict(weights)
         self.inner_state.restore(inner)

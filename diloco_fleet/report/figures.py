@@ -168,9 +168,11 @@ def compute_report(
     stepping = measure_stepping(metrics, num_learners)
     rounds = final_blocks(metrics.round_blocks, leaderships(metrics))
     num_bytes = _count_bytes(metrics.round_blocks)
-    num_stepped, layout = sum(x.num_tokens for x in _steps(metrics)), _layout(metrics)
+    num_stepped = sum(x.num_tokens for x in _steps(metrics))
+    layout = _layout(metrics)
     tokens = _tokens(metrics, rounds, num_stepped, max(layout[1], 1))
-    restarts, warnings = count_restarts(metrics), run_warnings(metrics)
+    restarts = count_restarts(metrics)
+    warnings = run_warnings(metrics)
     work, work_by_learner = work_shares(metrics)
     return Report(
         run_id=run_id,
@@ -233,9 +235,11 @@ def training_losses(metrics: RunMetrics) -> tuple[float | None, float | None]:
 
 def _mean_loss(blocks: Iterable[StepBlock], count: int) -> float:
     """The mean over the first blocks that have at least ``count`` losses together."""
-    total, num_losses = 0.0, 0
+    total = 0.0
+    num_losses = 0
     for block in blocks:
-        total, num_losses = total + block.loss_sum, num_losses + block.num_losses
+        total = total + block.loss_sum
+        num_losses = num_losses + block.num_losses
         if num_losses >= count:
             break
     return total / num_losses

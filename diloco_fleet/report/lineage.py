@@ -88,8 +88,10 @@ def final_blocks(blocks: Iterable[RoundBlock], terms: Sequence[Leadership]) -> l
 
 def _with_limits(rounds: Iterable[Rounds], terms: Sequence[Leadership]) -> list[tuple[Rounds, int]]:
     """Returns the rounds in order, each with the highest global step that later ones leave."""
-    ordered, later = sorted(rounds, key=lambda x: x.term), sorted(terms, key=lambda x: x.term)
-    limits, limit = [], sys.maxsize
+    ordered = sorted(rounds, key=lambda x: x.term)
+    later = sorted(terms, key=lambda x: x.term)
+    limits = []
+    limit = sys.maxsize
     for entry in reversed(ordered):
         while later and later[-1].term > entry.term:
             limit = min(limit, later.pop().global_step)
@@ -180,7 +182,8 @@ def leader_changes(metrics: RunMetrics) -> tuple[LeaderChange, ...]:
     The first term after a start of the fleet does not count, because no failover happened.
     """
     sessions = [mark.time for mark in metrics.marks_of(FLEET, "start")]
-    blocks, terms = metrics.round_blocks, leaderships(metrics)
+    blocks = metrics.round_blocks
+    terms = leaderships(metrics)
     changes = []
     for index, entry in enumerate(terms):
         before = [x.time for x in blocks if x.term < entry.term]

@@ -21,7 +21,8 @@ def code_span(text: object) -> str:
     """Returns the text as inline code, fenced by more backticks than it has in a row."""
     line = _one_line(text)
     longest = max(map(len, re.findall(r"`+", line)), default=0)
-    fence, padding = "`" * (longest + 1), " " if longest else ""
+    fence = "`" * (longest + 1)
+    padding = " " if longest else ""
     return f"{fence}{padding}{line}{padding}{fence}" if line else ""
 
 

@@ -168,14 +168,18 @@ def _process_run_curve(
 ) -> list[tuple[float, float]]:
     points = []
     window: deque[StepBlock] = deque()
-    loss_sum, num_losses, num_unplotted = 0.0, 0, stride
+    loss_sum = 0.0
+    num_losses = 0
+    num_unplotted = stride
     for step in steps:
         stood_still = bool(window) and step.time - window[-1].time > longest_s * step.count
         window.append(step)
-        loss_sum, num_losses = loss_sum + step.loss_sum, num_losses + step.num_losses
+        loss_sum = loss_sum + step.loss_sum
+        num_losses = num_losses + step.num_losses
         while num_losses - window[0].num_losses >= width:
             oldest = window.popleft()
-            loss_sum, num_losses = loss_sum - oldest.loss_sum, num_losses - oldest.num_losses
+            loss_sum = loss_sum - oldest.loss_sum
+            num_losses = num_losses - oldest.num_losses
         if stood_still:
             points.append(_BREAK)
         num_unplotted += step.num_losses

@@ -66,10 +66,12 @@ def _journaled(marks: list[Mark]) -> list[RunWarning]:
     unresolved: dict[tuple[str, str], list[int]] = {}
     for mark in marks:
         values = mark.values
-        reason, subject = str(values.get("reason")), str(values.get("subject"))
+        reason = str(values.get("reason"))
+        subject = str(values.get("subject"))
         if mark.kind == "warning":
             unresolved.setdefault((reason, subject), []).append(len(found))
-            step, message = values.get("global_step", 0), str(values.get("message"))
+            step = values.get("global_step", 0)
+            message = str(values.get("message"))
             found.append(
                 RunWarning(
                     time=mark.time,

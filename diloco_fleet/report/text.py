@@ -144,7 +144,8 @@ def summary_lines(report: Report) -> list[str]:
 
 
 def _figures(report: Report) -> list[tuple[str, str]]:
-    overhead, accuracy = report.step_overhead, report.evaluation_accuracy
+    overhead = report.step_overhead
+    accuracy = report.evaluation_accuracy
     return [
         *_losses(report),
         *_first_evaluations(report),
@@ -183,7 +184,8 @@ def _losses(report: Report) -> list[tuple[str, str]]:
             ("evaluation loss before", _number(report.evaluation_loss_before, "nats per token")),
             ("evaluation loss after", _number(report.evaluation_loss_after, "nats per token")),
         ]
-    first, last = report.training_loss_first, report.training_loss_last
+    first = report.training_loss_first
+    last = report.training_loss_last
     if first is None:
         return [("training loss", "not reported; call learner.record_loss(loss)")]
     return [("training loss", f"{_number(first)} at the start, {_number(last)} at the end")]
@@ -337,7 +339,8 @@ def _sites(report: Report) -> str:
 
 
 def _link(site: SiteFigures) -> str:
-    up, down = _megabytes(site.bytes_up), _megabytes(site.bytes_down)
+    up = _megabytes(site.bytes_up)
+    down = _megabytes(site.bytes_down)
     return f"{site.name}: up {up}, down {down}, {site.sums:,} sums"
 
 

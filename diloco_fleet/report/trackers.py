@@ -52,7 +52,8 @@ class CurveTrackers:
             self._writers = [
                 self._open.enter_context(x(self._folder, self._run_id)) for x in self._openers
             ]
-            self._restored_term, self._sent = curves.restored_term, {}
+            self._restored_term = curves.restored_term
+            self._sent = {}
         tagged = {f"evaluation/{name}": curve for name, curve in curves.evaluations.items()}
         rows = defaultdict[int, dict[str, float]](dict)
         for tag, curve in (tagged | {"train/loss": curves.losses}).items():

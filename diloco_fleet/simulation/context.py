@@ -31,7 +31,8 @@ class MemoryContext:
         self, code: grpc.StatusCode, details: str = "", trailing_metadata: Metadata = ()
     ) -> NoReturn:
         """Ends the call with an error; always raises."""
-        self._code, self._details = code, details
+        self._code = code
+        self._details = details
         self._trailing_metadata = tuple(trailing_metadata) or self._trailing_metadata
         raise AbortedError
 

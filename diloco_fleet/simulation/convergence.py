@@ -93,7 +93,8 @@ def _have_rounds_of_two_runs(fleet: Fleet) -> bool:
 
 def _is_store_lost(fleet: Fleet) -> bool:
     """Returns whether only a restore or a forced promotion can bring a leader back."""
-    oracle, in_sync = fleet.oracle, fleet.lease_store.data.in_sync
+    oracle = fleet.oracle
+    in_sync = fleet.lease_store.data.in_sync
     if oracle.has_standby and any(x.is_leader for x in fleet.synchronizers):
         return False
     tips = {x.identity.store_id: fleet.tip_of(x) or (0, 0) for x in fleet.synchronizers}
@@ -109,7 +110,8 @@ def _check_store_lost(fleet: Fleet) -> None:
         return
     oracle, scheduler = fleet.oracle, fleet.scheduler
     scheduler.run(scheduler.now + _NOTICED_S)
-    num_rounds, num_steps = oracle.num_rounds_published, [x.num_steps for x in fleet.learners]
+    num_rounds = oracle.num_rounds_published
+    num_steps = [x.num_steps for x in fleet.learners]
     were_training = [x.is_training for x in fleet.learners]
     scheduler.run(scheduler.now + _STAYS_QUIET_S)
     if not _is_store_lost(fleet):
@@ -130,7 +132,8 @@ def _is_quiet(fleet: Fleet) -> bool:
     leader = fleet.leader()
     if leader is None or (engine := leader.engine) is None:
         return False
-    replicas, versions = engine.deps.replicas, dict(enumerate(engine.updates.versions()))
+    replicas = engine.deps.replicas
+    versions = dict(enumerate(engine.updates.versions()))
     return (
         (replicas is None or not replicas.core.lag)
         and all(round_.state in _IDLE_ROUND_STATES for round_ in engine.core.state.rounds)
@@ -141,10 +144,12 @@ def _is_quiet(fleet: Fleet) -> bool:
 
 
 def _check_end_state(fleet: Fleet) -> set[tuple[int, Version]]:
-    leader, oracle = fleet.leader(), fleet.oracle
+    leader = fleet.leader()
+    oracle = fleet.oracle
     assert leader is not None, "a quiet fleet has a leader"
     assert leader.engine is not None, "a leader has an engine"
-    engine, tip = leader.engine, fleet.tip_of(leader)
+    engine = leader.engine
+    tip = fleet.tip_of(leader)
     lost = (
         oracle.received_versions - oracle.discarded_versions - oracle.lineages.versions_up_to(tip)
     )

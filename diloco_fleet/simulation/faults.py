@@ -132,7 +132,8 @@ class Faults(Process):
 
     async def main(self) -> None:
         """Injects faults until `stop`."""
-        rng, profile = self.rng, self.profile
+        rng = self.rng
+        profile = self.profile
         if profile is Profile.CALM:
             return
         if profile not in {Profile.LEARNERS, Profile.RELAYS} and rng.random() < 0.15:
@@ -160,9 +161,11 @@ class Faults(Process):
         fleet.lease_store.heal()
         fleet.network.heal()
         for server in (*fleet.synchronizers, *fleet.shards):
-            server.disk_full_until, server.on_point = 0.0, None
+            server.disk_full_until = 0.0
+            server.on_point = None
         for learner in fleet.learners:
-            learner.slow_until, learner.on_point = 0.0, None
+            learner.slow_until = 0.0
+            learner.on_point = None
         for learner in self._replaced:
             learner.kill()
         self._supervise()
@@ -268,7 +271,9 @@ class Faults(Process):
         return self.rng.choice((self.rng.uniform(0.1, 1.0), self.rng.uniform(1.0, 6.0)))
 
     def _partition_leader(self) -> None:
-        fleet, rng, leader = self.fleet, self.rng, self.pick_leader()
+        fleet = self.fleet
+        rng = self.rng
+        leader = self.pick_leader()
         store = [fleet.lease_store.name]
         standbys = [x.name for x in fleet.synchronizers if x is not leader]
         learners = [x.name for x in fleet.learners[::2]]
@@ -296,7 +301,9 @@ class Faults(Process):
 
     async def _fail_over_lease_store(self) -> None:
         """Lets replicas lag while the lease or the in-sync set changes, then loses the primary."""
-        fleet, rng, leader = self.fleet, self.rng, self.pick_leader()
+        fleet = self.fleet
+        rng = self.rng
+        leader = self.pick_leader()
         store, standbys = fleet.lease_store, [x for x in fleet.synchronizers if x is not leader]
         fleet.counts["fault_fail_over_lease_store"] += 1
         lag_s = rng.uniform(0.1, 3.0) * fleet.settings.lease_timeout_s
@@ -327,7 +334,8 @@ class Faults(Process):
 
     def _lose_standby_disk(self) -> None:
         """Restarts a standby on an empty disk. The leader keeps its disk, though it may die."""
-        fleet, leader = self.fleet, self.pick_leader()
+        fleet = self.fleet
+        leader = self.pick_leader()
         standbys = [x for x in fleet.synchronizers if x is not leader]
         if leader.engine is None or any(x.is_leader for x in standbys):
             return
@@ -362,7 +370,8 @@ class Faults(Process):
 
     def _delay_lease_store_call(self, leader: Process, command: str) -> float:
         """Delays some writes by seconds, and arranges that they are outdated when they arrive."""
-        fleet, rng = self.fleet, self.rng
+        fleet = self.fleet
+        rng = self.rng
         if command == "set_in_sync" and rng.random() < 0.1:
             fleet.counts["fault_delay_set_in_sync"] += 1
             if rng.random() < 0.7:
@@ -373,7 +382,8 @@ class Faults(Process):
             fleet.counts["fault_delay_grant_incarnation"] += 1
             delay_s = rng.uniform(0.4, 4.0)
             if rng.random() < 0.7:
-                killed_s, dead_s = delay_s + rng.uniform(0.1, 1.5), rng.uniform(2.0, 6.0)
+                killed_s = delay_s + rng.uniform(0.1, 1.5)
+                dead_s = rng.uniform(2.0, 6.0)
                 self.loop.call_later(killed_s, self.kill_for_a_while, leader, dead_s)
             return delay_s
         return 0.0
@@ -381,7 +391,8 @@ class Faults(Process):
     # -- faults of learners ----------------------------------------------------------------------
 
     def _hit_learner(self) -> None:
-        rng, fleet = self.rng, self.fleet
+        rng = self.rng
+        fleet = self.fleet
         learner = rng.choice(fleet.learners[1:])
         kind = rng.choice(_LEARNER_FAULTS)
         fleet.counts[f"fault_learner_{kind}"] += 1
@@ -414,7 +425,8 @@ class Faults(Process):
         successor = SimulatedLearner(
             self.fleet.environment, learner.learner_id, learner.step_s, name=name
         )
-        successor.knows_shards, successor.site = learner.knows_shards, learner.site
+        successor.knows_shards = learner.knows_shards
+        successor.site = learner.site
         if is_frozen:
             learner.freeze(self._duration_s())
         self.fleet.learners[self.fleet.learners.index(learner)] = successor

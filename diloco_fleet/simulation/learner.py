@@ -72,7 +72,8 @@ class SimulatedLearner(Process):
         self.site = ""
         self.num_steps = 0
         self._has_entered = False
-        self.slow_until, self.slowdown = 0.0, 1.0
+        self.slow_until = 0.0
+        self.slowdown = 1.0
         self.held: dict[int, Update] = {}
         self.sent: list[Push] = []
         self.exchange: Exchange | None = None
@@ -86,8 +87,12 @@ class SimulatedLearner(Process):
 
     async def main(self) -> None:
         """Trains until the process is killed or the library raises."""
-        environment, loop = self.environment, self.loop
-        self.held, self.sent, self._pulled, self._accepted_at = {}, [], {}, {}
+        environment = self.environment
+        loop = self.loop
+        self.held = {}
+        self.sent = []
+        self._pulled = {}
+        self._accepted_at = {}
         self._has_entered = False
         self._rng = rng = random.Random(environment.rng.random())
         self._model = model = FlatModel(environment.layout, next(self.scheduler.serial), rng)
@@ -139,7 +144,8 @@ class SimulatedLearner(Process):
 
     def prepare_push(self, push: Push) -> Push:
         """Shows a push to the oracle, and returns what is really sent."""
-        header, environment = push[0].header, self.environment
+        header = push[0].header
+        environment = self.environment
         if header.kind == pb.PUSH_KIND_SEED:
             merged = [x.version for x in self.held.values() if x.version.global_step]
             assert not merged, f"{self.name} seeds a run of which it holds {merged}"
@@ -170,8 +176,10 @@ class SimulatedLearner(Process):
         if not isinstance(work, PushWork):
             return
         assert isinstance(work.capture, HostCapture), "no island is simulated"
-        stamp, model = work.answer.stamp, self._model
-        first, last = model.written_at[pull.fragment], stamp.totals.num_steps
+        stamp = work.answer.stamp
+        model = self._model
+        first = model.written_at[pull.fragment]
+        last = stamp.totals.num_steps
         uncredited = last - max(first, self._accepted_at.get(pull.fragment, 0))
         counted = work.answer.counters.num_steps
         assert counted <= uncredited, f"{self.name} counts {counted} of {uncredited} new steps"
@@ -263,7 +271,8 @@ class _Transport(GrpcTransport):
         push: Push = [request async for request in requests]
         if self._loop.is_alive:
             push = self._learner.prepare_push(push)
-        response, header = await super().push(stream_of(push)), push[0].header
+        response = await super().push(stream_of(push))
+        header = push[0].header
         environment = self._learner.environment
         is_gradient = header.kind == pb.PUSH_KIND_OUTER_GRADIENT
         if is_gradient and response.outcome == pb.PUSH_OUTCOME_ACCEPTED:
@@ -314,5 +323,6 @@ def _falsify(push: Push, rng: random.Random) -> Push:
         for field, value in lie.items():
             setattr(header, field, value)
     chunk = pb.PushRequest()
-    chunk.chunk.offset_bytes, chunk.chunk.data = header.offset_bytes, payload
+    chunk.chunk.offset_bytes = header.offset_bytes
+    chunk.chunk.data = payload
     return [pb.PushRequest(header=header), chunk]

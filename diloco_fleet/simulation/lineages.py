@@ -53,7 +53,8 @@ class Lineages:
 
     def add(self, store_id: str, record: RoundRecord, spans: tuple[Span, ...]) -> None:
         """Appends a leader's new record to the newest record of its store."""
-        key, parent = (record.term, record.global_step), self.tips.get(store_id)
+        key = (record.term, record.global_step)
+        parent = self.tips.get(store_id)
         assert key not in self.entries, f"two records have term and global step {key}"
         if parent is None:
             assert record.global_step == 0, "a lineage begins with the seed"

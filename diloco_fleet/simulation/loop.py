@@ -119,7 +119,8 @@ class Scheduler:
 
         Left to the garbage collector, their ``finally`` blocks would run without an event loop.
         """
-        self.is_closed, self._num_callbacks = True, 0
+        self.is_closed = True
+        self._num_callbacks = 0
         for loop in self.loops:
             loop.is_alive = False
             loop.resume()
@@ -156,7 +157,8 @@ class Scheduler:
 
     @contextlib.contextmanager
     def _activated(self) -> Iterator[None]:
-        hooks, outer_loop = sys.get_asyncgen_hooks(), asyncio._get_running_loop()
+        hooks = sys.get_asyncgen_hooks()
+        outer_loop = asyncio._get_running_loop()
         sys.set_asyncgen_hooks(self._on_generator_started, self._on_generator_dropped)
         try:
             yield
@@ -363,7 +365,8 @@ class Process:
         """Ends the current run without any clean-up; does nothing to a dead process."""
         if self.is_alive:
             loop = self.loop
-            loop.is_alive, loop.is_paused = False, True
+            loop.is_alive = False
+            loop.is_paused = True
             for reset in list(loop.on_kill.values()):
                 reset()
 

@@ -60,7 +60,8 @@ class LostHub(Faults):
 
     async def main(self) -> None:
         """Plays the scenario."""
-        fleet, rng = self.fleet, self.rng
+        fleet = self.fleet
+        rng = self.rng
         await poll(lambda: fleet.oracle.num_rounds_published >= 3 and fleet.is_healthy())
         await asyncio.sleep(rng.uniform(0.0, 3.0))
         leader = self.pick_leader()
@@ -127,7 +128,8 @@ class LostHub(Faults):
 
     async def _promote(self, standby: SimulatedSynchronizer) -> None:
         """Calls Promote until the standby leads; it may die at any point on the way."""
-        fleet, rng = self.fleet, self.rng
+        fleet = self.fleet
+        rng = self.rng
         admin = admin_pb2_grpc.AdminServiceStub(fleet.environment.rpc.open_channel(standby.address))
         num_faults = rng.choice((0, 0, 1, 2))
         while not (standby.engine is not None and standby.leadership.core.is_forced):
@@ -165,14 +167,16 @@ class LostHub(Faults):
 
     def _move_learner(self, leaders: list[SimulatedSynchronizer]) -> None:
         """Lets one learner reach exactly one of the leaders."""
-        learner, reachable = self.rng.choice(self.fleet.learners), self.rng.choice(leaders)
+        learner = self.rng.choice(self.fleet.learners)
+        reachable = self.rng.choice(leaders)
         self._partition([learner], leaders)
         self.fleet.cut(learner, reachable, 0.0)
         self.fleet.counts["learner_changed_sides"] += 1
 
     async def _heal(self, hub: list[Process], outside: Sequence[Process], num_kinds: int) -> None:
         """Heals ``num_kinds`` of the three kinds of links, in a drawn order."""
-        fleet, rng = self.fleet, self.rng
+        fleet = self.fleet
+        rng = self.rng
 
         def kind_of(here: Process, there: Process) -> str:
             if here is fleet.lease_store:

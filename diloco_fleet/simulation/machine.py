@@ -100,7 +100,8 @@ class SimulatedRunner:
         """Has no thread to wait for."""
 
     def _start_next(self) -> None:
-        environment, draw = self._environment, self._environment.rng.random()
+        environment = self._environment
+        draw = self._environment.rng.random()
         if environment.is_faulty and draw < (0.005 if self._is_instant else 0.02):
             self._loop.call_later(environment.rng.uniform(0.05, 0.6), self._finish)
         elif self._is_instant:

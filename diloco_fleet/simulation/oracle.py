@@ -232,7 +232,8 @@ class Oracle:
         self, store_id: str, record: RoundRecord, states: Mapping[int, FragmentState]
     ) -> None:
         """Checks that a snapshot holds a persisted record, and discards the rounds after it."""
-        lineages, key = self.lineages, (record.term, record.global_step)
+        lineages = self.lineages
+        key = (record.term, record.global_step)
         assert lineages.entries[key].record == record, f"snapshot {key} holds another record"
         lineages.check_states(record.versions, states)
         self.discarded_versions |= lineages.states.keys() - lineages.versions_up_to(key)
@@ -266,7 +267,8 @@ class Oracle:
 
     def on_committed(self, store_id: str, cut: Cut, states: Mapping[int, FragmentState]) -> None:
         """Checks that a leader's record holds the merge of exactly the accepted pushes."""
-        record, lineages = cut.record, self.lineages
+        record = cut.record
+        lineages = self.lineages
         key = (record.term, record.global_step)
         accepted = self._accepted.pop(key, [])
         recorded = [(x.learner_id, x.weight) for x in record.contributions]
@@ -316,8 +318,10 @@ class Oracle:
         self, cut: Cut, fragment: int, base: Version, accepted: list[_Accepted]
     ) -> FragmentState:
         """Checks the gradient that a round has logged, and returns the state after its step."""
-        settings, before = self._settings, self.lineages.states[fragment, base]
-        version, codec = cut.record.versions[fragment], log_codec(settings.codec_up)
+        settings = self._settings
+        before = self.lineages.states[fragment, base]
+        version = cut.record.versions[fragment]
+        codec = log_codec(settings.codec_up)
         damping = self._dampings[version.term, version.global_step]
         step = OuterStep(
             gradient=codec.encode(self._merge(version.global_step, before, accepted, damping)),
@@ -347,7 +351,8 @@ class Oracle:
         holds them against the paper's formula.
         """
         num_fragments = self._layout.num_fragments
-        settings, spec = self._settings, self._layout.fragments[global_step % num_fragments]
+        settings = self._settings
+        spec = self._layout.fragments[global_step % num_fragments]
         method = MergeMethod.AVERAGE if spec.role is Role.EMBEDDING else MergeMethod(settings.merge)
         outer = OuterSettings.of(settings)
         units = units_of(spec.pieces, Granularity(settings.granularity))
@@ -377,7 +382,8 @@ class Oracle:
 
     def _flattened(self, global_step: int, merged: Sum) -> Sum:
         num_fragments = self._layout.num_fragments
-        settings, spec = self._settings, self._layout.fragments[global_step % num_fragments]
+        settings = self._settings
+        spec = self._layout.fragments[global_step % num_fragments]
         is_early = global_step <= 3 * num_fragments
         if settings.outer_optimizer in {"isoloco-wide", "isoloco-dense"}:
             spared = of_vocabulary(self._layout) if is_early else set()
@@ -403,16 +409,20 @@ class Oracle:
     def _adam(self, global_step: int, accepted: list[_Accepted]) -> GatedAdam | None:
         if self._settings.outer_optimizer != "cgad":
             return None
-        total, gated, count = 0.0, 0.0, -(-global_step // self._layout.num_fragments)
+        total = 0.0
+        gated = 0.0
+        count = -(-global_step // self._layout.num_fragments)
         for push in accepted:
-            total, gated = total + push.weight, gated + push.weight * gate_at(push.age)
+            total = total + push.weight
+            gated = gated + push.weight * gate_at(push.age)
         return GatedAdam.at(count, self._settings.outer_momentum, gated / total if total else 1.0)
 
     # -- the leader's engine ---------------------------------------------------------------------
 
     def on_event(self, engine: Engine, event: ev.Event) -> None:
         """Checks the state of a leader after its core has handled an event."""
-        state, now = engine.core.state, engine.deps.clock()
+        state = engine.core.state
+        now = engine.deps.clock()
         self.sums.on_event(event.keys if isinstance(event, ev.SumStaged) else ())
         if isinstance(event, ev.StepReported):
             key = (state.term, event.learner_id, event.incarnation)
@@ -492,7 +502,8 @@ class Oracle:
         assert pull.fragment == pull.global_step % self._layout.num_fragments
 
     def _check_acceptance(self, engine: Engine, effect: fx.AcceptPush) -> None:
-        key, term = effect.key, engine.core.state.term
+        key = effect.key
+        term = engine.core.state.term
         newest = self._granted.get((term, key.learner_id))
         assert newest == key.incarnation, f"{key} is accepted after {newest} has joined"
         round_ = engine.core.state.round(key.global_step)
@@ -559,7 +570,8 @@ class Oracle:
 
     def _check_publication(self, store_id: str, key: Key) -> None:
         """A published record extends one lineage, and every store that may take over has it."""
-        lineages, newest = self.lineages, self._newest_published
+        lineages = self.lineages
+        newest = self._newest_published
         assert lineages.leads_to(key, lineages.tips.get(store_id)), f"{store_id} lacks {key}"
         if newest is None or lineages.leads_to(newest, key):
             self._newest_published = key

@@ -94,7 +94,8 @@ class Primary:
 
         This node loses its replicas, and what was in flight to them never arrives.
         """
-        replicas, self.replicas = self.replicas, []
+        replicas = self.replicas
+        self.replicas = []
         restore(data, max(replicas, key=lambda replica: replica.offset).snapshot)
         promoted = Primary(data, self._network)
         promoted.add_replicas(len(replicas))
@@ -109,7 +110,8 @@ class Primary:
         if self._network.scheduler.now < replica.stalled_until:
             self._send(_STALL_POLL_S, replica, snapshot, offset)
             return
-        replica.snapshot, replica.offset = snapshot, offset
+        replica.snapshot = snapshot
+        replica.offset = offset
         for on_done in [x for x, wanted in self._waiting.items() if wanted <= offset]:
             self._end_wait(on_done, True)
 

@@ -38,7 +38,8 @@ class SimulatedRelay(Process):
 
     def __init__(self, environment: Environment, site: str, number: int) -> None:
         super().__init__(environment.scheduler, f"{site}-relay{number}")
-        self.environment, self.site = environment, site
+        self.environment = environment
+        self.site = site
         self._session: Session | None = None
 
     @property
@@ -50,8 +51,10 @@ class SimulatedRelay(Process):
 
     async def main(self) -> None:
         """Wires and runs a relay, as `diloco_fleet.relay.process.run_relay` does."""
-        environment, loop = self.environment, self.loop
-        self.runner, self._session = SimulatedRunner(loop, environment), None
+        environment = self.environment
+        loop = self.loop
+        self.runner = SimulatedRunner(loop, environment)
+        self._session = None
         relay = Relay(
             pb.RelayHello(site=self.site, advertise=f"{self.name}:50071"),
             environment.addresses,

@@ -96,7 +96,8 @@ class RelayFaults(Faults):
             relay.on_point = None
 
     async def _inject(self) -> None:
-        rng, draw = self.rng, self.rng.random()
+        rng = self.rng
+        draw = self.rng.random()
         if draw > 0.1:  # or most faults would end before the first round
             await poll(lambda: self.fleet.oracle.num_rounds_published > 0)
         if draw < 0.3 and self.profile is not Profile.RELAYS:
@@ -111,7 +112,8 @@ class RelayFaults(Faults):
 
     def _hit_at(self, where: str, relay: SimulatedRelay) -> None:
         """Hits the relay, or one of its peers, or both."""
-        fleet, rng = self.fleet, self.rng
+        fleet = self.fleet
+        rng = self.rng
         draw = 1.0 if self.profile is Profile.RELAYS else rng.random()
         if draw < 0.5:
             self._hit_peer(where, relay)
@@ -122,12 +124,14 @@ class RelayFaults(Faults):
             hit(fleet, relay, fault, self._duration_s())
 
     def _hit_peer(self, where: str, relay: SimulatedRelay) -> None:
-        rng, leader = self.rng, self.pick_leader()
+        rng = self.rng
+        leader = self.pick_leader()
         peers: dict[str, Sequence[Process]] = {"learner": self.fleet.learners_of(relay.site)}
         if self.profile is not Profile.LEARNERS:
             peers |= {"leader": [leader], "shard": leader.shards}
         kind = rng.choice([kind for kind, x in peers.items() if x])
-        action, peer = rng.choice(("kill", "freeze")), rng.choice(peers[kind])
+        action = rng.choice(("kill", "freeze"))
+        peer = rng.choice(peers[kind])
         self.fleet.counts[f"{action}_{kind}_at_relay_{where}"] += 1
         if action == "kill":
             self.kill_for_a_while(peer)

@@ -84,7 +84,8 @@ class SumOracle:
         """Checks a vector that a leader adds to a round. Returns whether it is a sum."""
         if key not in self._sent:
             return False
-        total, parts = self._latest, [self._sent[key][x.shard] for x in ranges]
+        total = self._latest
+        parts = [self._sent[key][x.shard] for x in ranges]
         assert total is not None, f"{key} is added, and no push was accepted for it"
         assert len(total.pushes) == len(total.keys), f"{key} holds a push that was not accepted"
         total.codec, total.vector = parts[0][0], np.concatenate([x for _, x in parts])

@@ -152,7 +152,8 @@ class _Direction:
             return
         network = self._call.network
         delay_s = network.latency_s() + (network.transfer_s() if is_transfer else 0.0)
-        self._packet, self._packet_leaves_at = [frame], leaves_at
+        self._packet = [frame]
+        self._packet_leaves_at = leaves_at
         self._arrives_at = max(self._arrives_at, leaves_at + delay_s)
         network.scheduler.call_at(self._arrives_at, self._arrive, self._packet)
 
@@ -196,7 +197,8 @@ class Call:
         self._parse = parse
         self._client = client = channel.loop
         self._server: ProcessLoop | None = None
-        self._requests, self._responses = _Inbox(), _Inbox()
+        self._requests = _Inbox()
+        self._responses = _Inbox()
         self._up = _Direction(self, self._on_server_frame)
         self._down = _Direction(self, self._on_client_frame)
         self._handler: asyncio.Task[None] | None = None
@@ -222,7 +224,8 @@ class Call:
 
     def passes_packet(self) -> bool:
         """Decides whether a packet arrives now; if it does not, the call breaks."""
-        network, ends = self.network, (self._client.process.name, self._channel.host)
+        network = self.network
+        ends = (self._client.process.name, self._channel.host)
         is_lost = network.loses(*ends) if self._is_lossy else network.is_cut(*ends)
         if is_lost or (self._is_push and network.happens(network.push_loss)):
             self.break_off()

@@ -142,7 +142,8 @@ def _draw(
         drawn = replace(drawn, **{x: own[x] for x in _INTERVAL if x in own})
     num_shards = 0
     if has_shards:
-        drawn, num_shards = draw_sharded_settings(rng, drawn), rng.choice((2, 2, 3))
+        drawn = draw_sharded_settings(rng, drawn)
+        num_shards = rng.choice((2, 2, 3))
         if not is_hub_lost and rng.random() < 0.3:
             num_synchronizers = 1
     kind = ShardFaults if has_shards else Faults
@@ -150,7 +151,8 @@ def _draw(
     num_relays = 0
     if has_relays:
         kind = RelayAndShardFaults if has_shards else RelayFaults
-        sites, num_relays = rng.choice(_SITES), rng.choice((1, 1, 2))
+        sites = rng.choice(_SITES)
+        num_relays = rng.choice((1, 1, 2))
         drawn = replace(drawn, num_learners=len(sites), quorum=rng.randint(1, len(sites)))
         if not is_hub_lost and rng.random() < 0.3:
             profile, drawn = Profile.RELAYS, replace(drawn, quarantine_after=1)
@@ -224,7 +226,8 @@ def running(fleet: Fleet) -> Iterator[None]:
     would change the order of events. Logging is off too, except that a logged exception fails the
     simulation.
     """
-    level, was_collecting = logging.root.manager.disable, gc.isenabled()
+    level = logging.root.manager.disable
+    was_collecting = gc.isenabled()
     handler = _FailOnLoggedException(fleet.scheduler)
     logging.disable(logging.WARNING)
     logging.root.addHandler(handler)

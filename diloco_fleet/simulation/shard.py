@@ -46,7 +46,8 @@ class SimulatedShard(Machine):
 
     async def main(self) -> None:
         """Wires a shard, as `synchronizer_server.node.shard.ShardProcess` does."""
-        environment, loop = self.environment, self.loop
+        environment = self.environment
+        loop = self.loop
         tensors, store, reads, background = (SimulatedRunner(loop, environment) for _ in range(4))
         self._shard = shard = _ObservedShard(
             self,
@@ -73,7 +74,8 @@ class _ObservedShard(Shard):
 
     def __init__(self, process: SimulatedShard, workers: Workers) -> None:
         environment = process.environment
-        self._loop, self._volume = process.loop, process.volumes[-1]
+        self._loop = process.loop
+        self._volume = process.volumes[-1]
         self._oracle = environment.oracle.shards
         super().__init__(
             RangeStore(self._volume),

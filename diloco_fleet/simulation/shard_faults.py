@@ -176,7 +176,8 @@ class ShardFaults(Faults):
     def _hit_shard(
         self, where: str, owner: SimulatedSynchronizer, shard: SimulatedShard | None
     ) -> None:
-        fleet, rng = self.fleet, self.rng
+        fleet = self.fleet
+        rng = self.rng
         if shard is None or rng.random() < 0.25:
             shard = rng.choice(owner.shards)
         # Without a standby, an empty volume ends the run.

@@ -76,7 +76,8 @@ class ShardOracle:
     """
 
     def __init__(self, layout: Layout, lineages: Lineages) -> None:
-        self._layout, self._lineages = layout, lineages
+        self._layout = layout
+        self._lineages = lineages
         self._shards: dict[str, Sequence[Volumes]] = {}
 
     def on_store_created(self, store_id: str, shards: Sequence[Volumes]) -> None:

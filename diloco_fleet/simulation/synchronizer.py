@@ -146,8 +146,10 @@ class SimulatedSynchronizer(Machine):
 
     async def main(self) -> None:
         """Wires and runs a node, as `synchronizer_server.server.Server` does."""
-        environment, loop = self.environment, self.loop
-        resources, board = self._resources(), _Switchboard()
+        environment = self.environment
+        loop = self.loop
+        resources = self._resources()
+        board = _Switchboard()
         election = self._election(resources) if self._peers else None
         self._node = node = Node(environment.settings, _SERVER_SETTINGS, resources, board, election)
         observe(loop, resources.membership.grant_incarnation, self._on_incarnation_proposed)
@@ -178,7 +180,9 @@ class SimulatedSynchronizer(Machine):
                 self.scheduler.call_later(_RESTART_S, self.start)
 
     def _resources(self) -> Resources:
-        environment, loop, shards = self.environment, self.loop, None
+        environment = self.environment
+        loop = self.loop
+        shards = None
         opener = environment.rpc.open_channel
         if addresses := [x.address for x in self.shards]:
             shards = Shards(addresses, environment.settings, self.process_id, PLAINTEXT, opener)
@@ -196,7 +200,8 @@ class SimulatedSynchronizer(Machine):
         )
 
     def _election(self, resources: Resources) -> Election:
-        environment, loop = self.environment, self.loop
+        environment = self.environment
+        loop = self.loop
         lease_store = LeaseStoreClient(environment.lease_store, MemoryLease, loop)
         election = new_election(
             Candidate(
@@ -235,7 +240,9 @@ class SimulatedSynchronizer(Machine):
     def _on_term_served(self, *_: object) -> None:
         engine = self.engine
         assert engine is not None, "a term is served by an engine"
-        loop, oracle, store_id = self.loop, self.environment.oracle, self.identity.store_id
+        loop = self.loop
+        oracle = self.environment.oracle
+        store_id = self.identity.store_id
         oracle.on_term_served(store_id, self.process_id, engine.deps.claim.term)
         oracle.on_states_taken_over(store_id, engine.updates)
 
@@ -374,7 +381,8 @@ class _Store(MemoryStore):
         fragments: Mapping[int, FragmentState],
     ) -> None:
         def add() -> None:
-            oracle, store_id = self._oracle, self._process.identity.store_id
+            oracle = self._oracle
+            store_id = self._process.identity.store_id
             logs_before = () if self._newest is None else self._newest.logs
             MemoryStore._add_record(self, record, logs, fragments)
             cut = self._logs.cut()
@@ -410,7 +418,9 @@ class _Identity(StoreIdentity):
     """The identity of a store, without its file."""
 
     def __init__(self, process: SimulatedSynchronizer, store_id: str) -> None:
-        self.store_id, self._flags, self._defers_sync = store_id, Flags(), False
+        self.store_id = store_id
+        self._flags = Flags()
+        self._defers_sync = False
         self._process = process
 
     def _write(self, flags: Flags) -> None:

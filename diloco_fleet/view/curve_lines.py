@@ -64,7 +64,8 @@ def _lines(named: Named, *, is_ascii: bool) -> list[str]:
 def _bars(values: Sequence[float]) -> str:
     """Draws one bar for each value, and a question mark for one that is not finite."""
     finite = [x / 2 for x in values if math.isfinite(x)]  # The halves' range cannot overflow.
-    low, high = min(finite, default=0.0), max(finite, default=0.0)
+    low = min(finite, default=0.0)
+    high = max(finite, default=0.0)
     return "".join(
         _BARS[round((x / 2 - low) / (high - low or 1.0) * (len(_BARS) - 1))]
         if math.isfinite(x)

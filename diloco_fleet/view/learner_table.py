@@ -62,7 +62,8 @@ class LearnerTable:
     processes: Mapping[str, tuple[str, int]]
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        shown, leave = list(_NUMBERS), list(_LEAST_FIRST)
+        shown = list(_NUMBERS)
+        leave = list(_LEAST_FIRST)
         if not any(restarts for _, restarts in self.processes.values()):
             leave.sort(key=lambda name: name != "restarts")  # the column is empty
         if not any(x.HasField("merged_share") for x in self.status.learners):

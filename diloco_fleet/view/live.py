@@ -104,7 +104,8 @@ class Eta:
         self._seen.append((now, global_step))
         while now - self._seen[0][0] > _ETA_WINDOW_S and len(self._seen) > 2:
             self._seen.popleft()
-        since_s, num_steps = now - self._seen[0][0], global_step - self._seen[0][1]
+        since_s = now - self._seen[0][0]
+        num_steps = global_step - self._seen[0][1]
         if not total or num_steps <= 0 or since_s <= 0.0:
             return None
         return max(total - global_step, 0) * since_s / num_steps
@@ -167,7 +168,8 @@ def shard_text(shard: admin_pb2.ShardStatus) -> str:
         return f"{shard.reason}: {shard.message}"
     if not shard.connected:
         return "not connected"
-    info, parts = shard.info, [f"{shard.num_parameters:,} parameters"]
+    info = shard.info
+    parts = [f"{shard.num_parameters:,} parameters"]
     if shard.num_rounds or not info.bytes_copied:
         parts += [
             f"{shard.num_rounds} rounds logged",

@@ -36,7 +36,8 @@ class EqualReplicas(IslandGuess):
 
     def judge_step(self, descriptions: Sequence[Any]) -> None:
         """Compares the samples."""
-        check, session = self._check, self.script.session
+        check = self._check
+        session = self.script.session
         assert check is not None, "in an island"
         assert session is not None, "on rank 0"
         with self.naming_switch():

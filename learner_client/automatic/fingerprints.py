@@ -61,8 +61,10 @@ class BatchFingerprints:
     def stop(self) -> None:
         """Stops sampling. Idempotent."""
         self._stop_looking()
-        self._modules, self._is_sampling = set(), False
-        self._inputs, self._yielded = [], []
+        self._modules = set()
+        self._is_sampling = False
+        self._inputs = []
+        self._yielded = []
         self._steps.clear()
 
     def on_batch(self, batch: object) -> None:
@@ -74,7 +76,9 @@ class BatchFingerprints:
         """Ends an inner step, and yields the fingerprints that have become known, in order."""
         self._stop_looking()
         self._num_steps += 1
-        samples, self._inputs, self._yielded = self._inputs or self._yielded, [], []
+        samples = self._inputs or self._yielded
+        self._inputs = []
+        self._yielded = []
         if samples:
             self._steps.append(samples)
         while self._steps and all(isinstance(x, int) or x.is_ready() for x in self._steps[0]):

@@ -65,7 +65,8 @@ class FrozenChanges(Guess):
         self._unread = None
         now = {name: x.float() for name, x in zip(names, copy.result(), strict=True)}
         if changed := [k for k, x in now.items() if _differ(self._first.setdefault(k, x), x)]:
-            self._names, self._first = set(), {}
+            self._names = set()
+            self._first = {}
             self.warn(
                 Reason.STATE_NOT_MERGED,
                 f"the frozen parameters {some_of(changed)} change in training, but the run does "

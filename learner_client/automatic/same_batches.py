@@ -21,7 +21,8 @@ class SameBatches(Guess):
 
     def on_join(self) -> None:
         """Begins to sample. Only an ``nn.Module`` shows its batches."""
-        session, model = self.script.session, self.script.model
+        session = self.script.session
+        model = self.script.model
         if session is None or self.script.options.is_local or not isinstance(model, nn.Module):
             return
         # The leader hands out leased data, and rightly hands out a lost lease again.
@@ -41,7 +42,8 @@ class SameBatches(Guess):
             recorder.observe(fingerprint)
         if recorder.is_done:
             self._fingerprints.stop()
-        position, own = self.script.position, recorder.opening
+        position = self.script.position
+        own = recorder.opening
         if own is not None and position.first_opening in (None, own._replace(recurs=False)):
             position.first_opening = own
         self.script.probe.opening = own

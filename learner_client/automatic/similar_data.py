@@ -42,7 +42,8 @@ class SimilarData(Guess):
 
     def match_share(self, epochs: Epochs[Any], candidate: Candidate) -> Continuation | None:
         """Matches a share whose samples the record cannot know, by the count of all ranks."""
-        start, place = candidate.start, candidate.place
+        start = candidate.start
+        place = candidate.place
         doubt = "the data is divided among other learners, ranks or workers than before"
         ratio = Fraction(start.share[1], epochs.share[1])
         if start.share[0] != epochs.share[0] and not _has_same_seeds(epochs, start):

@@ -68,7 +68,8 @@ class SkippedSteps(Guess):
             self._has_begun = True
             self._begin_step()
         elif self._is_overdue() and self._has_trained():
-            gap_s, self._trained_at_s = self._since_step_s - self._trained_at_s, self._since_step_s
+            gap_s = self._since_step_s - self._trained_at_s
+            self._trained_at_s = self._since_step_s
             self._longest_gap_s = max(self._longest_gap_s, gap_s)
             # A loop that zeroes its gradients in place seems to accumulate them too.
             if self.is_accumulating and self.seconds >= self._read_at_s + _READ_EVERY_S:
@@ -117,7 +118,8 @@ class SkippedSteps(Guess):
             return False
         gradients = (x for p in self._parameters if (x := p.grad) is not None)
         versions = {id(x): local_tensor(x)._version for x in gradients}
-        before, self._signs = self._signs, (self._activity.num_trained, versions)
+        before = self._signs
+        self._signs = (self._activity.num_trained, versions)
         changes = [versions.get(key, -1) - version for key, version in before[1].items()]
         self._has_grown |= any(x > 0 for x in changes)
         self._num_discards += any(x < 0 for x in changes)

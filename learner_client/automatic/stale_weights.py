@@ -107,7 +107,8 @@ class StaleWeights(UpdateGuess):
 
     def distrusts_weights(self) -> bool:
         """Whether the weights have changed since the last step, which a restart must not push."""
-        have_changed, session = self._check.have_changed(), self.script.session
+        have_changed = self._check.have_changed()
+        session = self.script.session
         if have_changed and session is not None and not session.view.finished:
             self.warn(Reason.WEIGHTS_REPLACED, _NOT_SAVED)
         return have_changed
@@ -198,8 +199,10 @@ class ReplacementCheck:
         held = [x for x in held if x.device == held[0].device]
         # An odd stride meets both weights and biases, which tend to alternate.
         self._sampled = held[: -1 : math.ceil(len(held) / _NUM_TENSORS) | 1] + held[-1:]
-        self._frozen, self._frozen_at_join = frozen, b""
-        self._master_of, self._is_strict = master_of, is_strict
+        self._frozen = frozen
+        self._frozen_at_join = b""
+        self._master_of = master_of
+        self._is_strict = is_strict
         self._history = _History()
         self._steps_sample: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
         self._expected: Tensor | None = None

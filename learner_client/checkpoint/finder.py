@@ -86,7 +86,8 @@ class Finder:
         self._learner_id = learner_id
         self._checkpoints = checkpoints
         self._resume_from = resume_from
-        self._run, self._origin = RunFacts(), Origin()
+        self._run = RunFacts()
+        self._origin = Origin()
         self._is_folder_taken = self._may_retry = False
         self._snapshot_folder: Location | None = None
         self._marked: set[tuple[str, int]] = set()
@@ -104,11 +105,13 @@ class Finder:
         With ``may_retry``, all methods raise ``UNAVAILABLE`` if the storage cannot be reached, and
         the search can be repeated.
         """
-        self._may_retry, self.failures = may_retry, []
+        self._may_retry = may_retry
+        self.failures = []
         self._run, self._origin = run, run.origin or Origin()
         if self._checkpoints is None or run.origin is None:
             return
-        uid, plain = run.origin.run_uid, self._in_subfolder("")
+        uid = run.origin.run_uid
+        plain = self._in_subfolder("")
         with self.noting_failure():
             has_moved = bool(uid) and locations.exists(self._in_subfolder(uid))
             first = run.origin if has_moved else read_label(plain).origin
@@ -127,7 +130,8 @@ class Finder:
 
     def candidates(self, snapshots: SnapshotDirectory | None) -> dict[Source, Location]:
         """Returns the files that may exist. For another learner's, it is the own file's place."""
-        found, origin = self._in_snapshot(snapshots), self._origin
+        found = self._in_snapshot(snapshots)
+        origin = self._origin
         if (given := self._given()) is not None and self._is_unused(given):
             found[Source.GIVEN] = given
         elif isinstance(given, Url):
@@ -145,7 +149,8 @@ class Finder:
         Raises:
             DilocoError: it is damaged, or belongs to another run, history or layout.
         """
-        run, is_exact = self._run, source in EXACT
+        run = self._run
+        is_exact = source in EXACT
         if source is Source.OTHER:
             if (newest := self._newest_beside(path)) is None:
                 return None

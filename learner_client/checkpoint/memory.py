@@ -25,7 +25,8 @@ def memory_shortage(needs: Sequence[CopyNeed]) -> str | None:
     Args:
         needs: by rank. The ranks that share a limit count together.
     """
-    copies, sharers = Counter[str](), dict[str, list[int]]()
+    copies = Counter[str]()
+    sharers = dict[str, list[int]]()
     groups = {group.name: group for need in needs for group in need.groups}
     for rank, need in enumerate(needs):
         for group in need.groups:

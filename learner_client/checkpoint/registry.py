@@ -85,7 +85,8 @@ class Registry:
         saved_copies: the published copies of a checkpoint, from `restore` until `finish_restore`.
     """
 
-    _rank, _world_size = 0, 1
+    _rank = 0
+    _world_size = 1
 
     def __init__(
         self,
@@ -96,7 +97,8 @@ class Registry:
         weight_copies: WeightCopiesAdapter | None,
     ) -> None:
         self.can_save = model is not None
-        self._model, self._inner = nn.Module() if model is None else model, inner_state
+        self._model = nn.Module() if model is None else model
+        self._inner = inner_state
         self._optimizer = inner_state if isinstance(inner_state, OptimizerState) else None
         optimizers = () if self._optimizer is None else self._optimizer.optimizers
         self._optimizers = [x for each in optimizers for x in layers_of(each) if not wrapped_by(x)]
@@ -195,7 +197,8 @@ class Registry:
     def finish_restore(self) -> None:
         """Restores the rest, after the join and on the training thread, whose device is current."""
         self.saved_copies.keep({})
-        finish, self._finish = self._finish, None
+        finish = self._finish
+        self._finish = None
         if finish is not None:
             finish()
         if self._frozen is None:
@@ -369,7 +372,9 @@ class Registry:
         saved = reader.shapes
         weights = self.objects.weights_among(saved)
         live = self._tensors(saved) | weights
-        boxes, writes, shards = self._boxes(live), [], {}
+        boxes = self._boxes(live)
+        writes = []
+        shards = {}
         for name, tensor in live.items():
             stored = self._stored_name(name, saved)
             original = live[_original(name)]
@@ -383,16 +388,19 @@ class Registry:
                 shards[name] = TensorShard(stored, shape, boxes[name])
         size = self._world_size
         inner = reader.inner(shards, world_size=size, is_partitioned=self._is_partitioned)
-        restore_inner, own = self._prepared(inner), reader.file()
+        restore_inner = self._prepared(inner)
+        own = reader.file()
         check_rng(own.rng)
         # Copies, because a view would keep the whole file mapped. `TrainingState.capture` saves no
         # objects, so its integers go to the object named "data".
         extra: Tensors = copied(own.extra) or flatten(f"{OBJECT_MARK}data", own.data)
-        rng, num_ranks = copied(own.rng), reader.num_ranks
+        rng = copied(own.rng)
+        num_ranks = reader.num_ranks
 
         def finish() -> None:
             if extent != "optimizer":
-                is_resized, with_data = num_ranks != size, extent == "all"
+                is_resized = num_ranks != size
+                with_data = extent == "all"
                 self.objects.restore(extra | weights, is_resized=is_resized, with_data=with_data)
             # An added rank must not repeat another's random numbers.
             if extent == "all" and self._rank < num_ranks:

@@ -159,7 +159,9 @@ def select(
         UsageError: ``LAYOUT_MISMATCH`` if the layout has changed and the state does not fit it.
     """
     names = names_by_whole(shards)
-    taken, own, differing = {}, {}, []
+    taken = {}
+    own = {}
+    differing = []
     for listed, shape in shapes.items():
         key, _, ending = listed.partition(_OWN)
         writer, _, own_key = ending.partition("/")
@@ -205,7 +207,8 @@ def own_forms(forms: Mapping[str, Any], shards: Mapping[str, TensorShard]) -> di
 
 def merged_notes(notes: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
     """Returns the notes of `OptimizerState.live` that cover the states of several ranks."""
-    keys, forms = defaultdict[str, set[str]](set), dict[str, Any]()
+    keys = defaultdict[str, set[str]](set)
+    forms = dict[str, Any]()
     for each in notes:
         forms |= each.get("forms", {})
         for kind, own in each.get("keys", {}).items():

@@ -210,7 +210,8 @@ class SnapshotExchange:
     def take_missing(self) -> list[tuple[SnapshotName, str]]:
         """Takes the snapshots that this learner will miss, each with the reason."""
         with self._lock:
-            missing, self._missing = self._missing, []
+            missing = self._missing
+            self._missing = []
             return missing
 
     def write(self, learner_id: str) -> None:
@@ -220,7 +221,8 @@ class SnapshotExchange:
         """
         with self._writing:
             with self._lock:
-                captured, self._captured = self._captured, None
+                captured = self._captured
+                self._captured = None
             if captured is not None:
                 self._write(learner_id, *captured)
 

@@ -208,7 +208,8 @@ class _ScheduleOptions:
 
     def applied(self, name: str, state: Any) -> Any:  # noqa: ANN401 - any state
         """Returns a saved state with the script's values for all that training left unchanged."""
-        then, now = self._saved.get(name, {}), self._created.get(name, {})
+        then = self._saved.get(name, {})
+        now = self._created.get(name, {})
         if not then:
             return state
         saved = _plain_values(state)

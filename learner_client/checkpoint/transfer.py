@@ -58,7 +58,8 @@ class OutgoingTensors:
 
     async def describe(self, runtime: Runtime, meter: ProgressMeter, /) -> types_pb2.Encoding:
         """Returns the payload's size and SHA-256, which recipients of every version can check."""
-        digest, views = hashlib.sha256(), self.slices()
+        digest = hashlib.sha256()
+        views = self.slices()
 
         def hash_some() -> bool:
             num_bytes = 0
@@ -88,7 +89,8 @@ class OutgoingTensors:
     def take_chunks(self) -> Iterator[bytes]:
         """Yields the payload once, in chunks of at most ``CHUNK_BYTES``. It may block."""
         while views := self._views:
-            taken, room = [], CHUNK_BYTES
+            taken = []
+            room = CHUNK_BYTES
             while views and len(views[0]) <= room:
                 taken.append(views.popleft())
                 room -= len(taken[-1])
@@ -127,11 +129,13 @@ class IncomingTensors:
             )
         if encoding.payload_bytes > max_bytes:
             raise oversized(encoding.payload_bytes, max_bytes)
-        self.num_bytes, self._digest = encoding.payload_bytes, encoding.digest
+        self.num_bytes = encoding.payload_bytes
+        self._digest = encoding.digest
         xxh3 = xxhash.xxh3_128()
         self._hash = xxh3 if len(self._digest) == xxh3.digest_size else hashlib.sha256()
         self._reader = safetensors_io.Reader(encoding.payload_bytes, allocate)
-        self._position, self.is_verified = 0, False
+        self._position = 0
+        self.is_verified = False
 
     async def take(self, offset: int, data: bytes, runtime: Runtime) -> None:
         """Runs `add` off the event loop."""

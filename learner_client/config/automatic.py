@@ -52,7 +52,8 @@ def select(entries: str | Iterable[str], base: Iterable[str] = _LEVELS["all"]) -
     text = entries if isinstance(entries, str) else ",".join(map(str, entries)) or "none"
     names = set(base)
     for entry in text.lower().replace(",", " ").split():
-        sign, name = entry[0], entry[1:].replace("-", "_")
+        sign = entry[0]
+        name = entry[1:].replace("-", "_")
         if entry in _LEVELS:
             names = set(_LEVELS[entry])
         elif sign == "+" and name in _LEVELS["all"]:

@@ -42,7 +42,8 @@ class Event(StrEnum):
     LEAVE = "leave"
 
 
-_S, _E = State, Event
+_S = State
+_E = Event
 
 TRANSITIONS: Final[dict[tuple[State, Event], State]] = {
     (_S.JOINING, _E.JOINED): _S.SYNCING,
@@ -130,7 +131,8 @@ class Connection:
         if target is None or target is self._state:
             return None
         self._state = target
-        self._reason, self._detail = reason, detail
+        self._reason = reason
+        self._detail = detail
         return self._change()
 
     def up(self) -> Change | None:
@@ -152,14 +154,16 @@ class Connection:
             self._detail = detail
             return None
         self._online = False
-        self._reason, self._detail = str(reason), detail
+        self._reason = str(reason)
+        self._detail = detail
         return self._change()
 
     def waits(self, reason: str, detail: str) -> Change | None:
         """Records what the learner is waiting for while it is connected."""
         if (self._reason, self._detail) == (reason, detail):
             return None
-        self._reason, self._detail = reason, detail
+        self._reason = reason
+        self._detail = detail
         return self._change()
 
     def _change(self) -> Change:

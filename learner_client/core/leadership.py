@@ -113,7 +113,8 @@ class Leadership:
         """Makes the synchronizer that gave this answer the current one."""
         if answer.address != self._current:
             self._is_declined = False
-        self._current, self._term = answer.address, answer.term
+        self._current = answer.address
+        self._term = answer.term
         self.observe(answer.term)
 
     def joined(self, term: int) -> None:
@@ -183,9 +184,11 @@ class Stall:
             online: whether the connection appears to be up.
             num_versions: versions received so far.
         """
-        before, self._looked_at = self._looked_at, now
+        before = self._looked_at
+        self._looked_at = now
         if num_versions != self._num_versions:
-            self._num_versions, self._waited_s = num_versions, 0.0
+            self._num_versions = num_versions
+            self._waited_s = 0.0
         elif online and before is not None:
             self._waited_s += now - before
         if self._waited_s < self._limit_s:

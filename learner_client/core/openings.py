@@ -35,7 +35,8 @@ class OpeningRecorder:
             return
         if self.opening is not None:
             if fingerprint in self._first:
-                self.opening, self.is_done = self.opening._replace(recurs=True), True
+                self.opening = self.opening._replace(recurs=True)
+                self.is_done = True
             return
         self._first.append(fingerprint)
         if len(self._first) < OPENING_STEPS:

@@ -89,7 +89,9 @@ class Watchdog:
 
     def has_expired(self) -> bool:
         """Whether the meter has not advanced for ``limit_s``."""
-        now, count = self._clock(), self._meter.count
+        now = self._clock()
+        count = self._meter.count
         if count != self._count:
-            self._count, self._advanced_at = count, now
+            self._count = count
+            self._advanced_at = now
         return now >= self._advanced_at + self._limit_s

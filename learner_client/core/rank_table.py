@@ -45,7 +45,8 @@ class RankTable(Generic[V]):
     def of(cls, rows: Iterable[Mapping[str, V]]) -> RankTable[V]:
         """Returns the table of each rank's values."""
         numbers: dict[tuple[tuple[str, int], ...], int] = {}
-        pattern_of, values = [], []
+        pattern_of = []
+        values = []
         for pattern, own in map(split_row, rows):
             pattern_of.append(numbers.setdefault(tuple(pattern.items()), len(numbers)))
             values.append(own)

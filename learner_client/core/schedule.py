@@ -86,7 +86,8 @@ class ScheduleClock:
         self._last_seen = state.get("clock_heard", 0) - 1
         self._steps = max(state.get("clock_steps", 0), 0)
 
-    state_dict, load_state_dict = state, restore
+    state_dict = state
+    load_state_dict = restore
 
     def is_at(self, global_step: int) -> bool:
         """Whether the last `read` had this global step."""
@@ -95,7 +96,8 @@ class ScheduleClock:
     def read(self, global_step: int) -> float:
         """Returns the estimate for the inner step that begins; call once per inner step."""
         if not self.is_at(global_step):
-            self._last_seen, self._steps = global_step, 0
+            self._last_seen = global_step
+            self._steps = 0
         ahead = min(self._steps * self._per_step, self._limit)
         self._steps += 1
         return position_of(RunProgress(global_step), round_steps=self._round_steps, ahead=ahead)

@@ -27,7 +27,10 @@ class SnapshotMarks:
         A new term abandons any pending snapshot of the previous term.
         """
         if term != self.term:
-            self.term, self._last_seen, self.due, self.recorded = term, 0, 0, 0
+            self.term = term
+            self._last_seen = 0
+            self.due = 0
+            self.recorded = 0
         self._last_seen = max(self._last_seen, cut)
 
     def observe(self, term: int, cut: int) -> None:

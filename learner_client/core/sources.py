@@ -117,7 +117,8 @@ def best_source(offers: Iterable[Offer], recover: str) -> Choice:
         return Choice(Source.DECLARED, "it has called load_state_dict or assume_restored")
     if exact := next((source for source in EXACT if source in found), None):
         return Choice(exact, "the run continues from there")
-    script, peer = found.get(Source.SCRIPT), found.get(Source.PEER)
+    script = found.get(Source.SCRIPT)
+    peer = found.get(Source.PEER)
     files = [found[source] for source in CHECKPOINTS if source in found]
     if script is not None:
         files = [x for x in files if _beats_script(x, script)]

@@ -185,7 +185,8 @@ def role_of(recorded: Count, start: Start) -> Finding:
 
 def _role_before(recorded: Count, start: Start) -> Finding:
     """The script has begun at its first stage again, or it leaves out the finished ones itself."""
-    own, data = start.own, start.data
+    own = start.own
+    data = start.data
     has_same_limit = own.limit == recorded.limit
     if recorded.is_past(own) and data is Data.EARLIER:
         # Between two stages, the next one may be meant to read earlier data again.
@@ -226,7 +227,8 @@ def continued(recorded: Count, start: Start, role: Role) -> Count:
 
 def begun(recorded: Count | None, start: Start, *, has_own_schedule: bool) -> Count:
     """Returns the count of a trainer that has no record, or only that of its branch's parent."""
-    own, anew = start.own, _anew(recorded, start)
+    own = start.own
+    anew = _anew(recorded, start)
     if has_own_schedule:
         return replace(anew, has_own_schedule=True)
     if recorded is not None:
@@ -250,7 +252,8 @@ def _moved(recorded: Count, start: Start) -> Count:
     )
     if own.step > recorded.step and not (start.may_go_back and start.is_same_data):
         return replace(own, is_shifted=start.is_same_data)
-    step, batch = recorded.step, recorded.batch
+    step = recorded.step
+    batch = recorded.batch
     is_resized = 0 < recorded.epoch_steps != own.epoch_steps > 0
     if is_resized:
         num_done = batch * own.epoch_steps // recorded.epoch_batches

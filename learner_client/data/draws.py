@@ -86,7 +86,8 @@ class Draws:
         try:
             yield
         finally:
-            before, after = own | lent, self._generators.states()
+            before = own | lent
+            after = self._generators.states()
             for name in after.keys() - self.states.keys():
                 if after[name] != before[name]:
                     self.states[name] = base64.b64encode(before[name]).decode()

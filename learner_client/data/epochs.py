@@ -85,7 +85,8 @@ class Epochs(Generic[T]):
             self._is_epoch_over = False
             self.place = Place(self.place.epoch + 1, 0, self.place.num_batches)
         if self._rest is None:
-            lent, self._lent = self._lent, {}
+            lent = self._lent
+            self._lent = {}
             self._rest = self._begin(self._shuffle_seed, lent)
         epoch, num_samples, num_batches = self.place
         for batch, size in self._rest:
@@ -167,7 +168,9 @@ class Epochs(Generic[T]):
 
     def rewind(self) -> None:
         """Forgets the place, so that the loader is started again."""
-        self.place, self.start, self._rest = self._first, None, None
+        self.place = self._first
+        self.start = None
+        self._rest = None
         self.is_approximate = self._is_epoch_over = False
         self._attributes.restore()
 
@@ -184,12 +187,14 @@ class Epochs(Generic[T]):
         That state may lack a shuffle from the global generators, so it gets its ``draws`` again.
         """
         self.loader.load_state_dict(state)
-        self.place, self._rest = place, None
+        self.place = place
+        self._rest = None
         self._lent = {name: x for name, x in draws.items() if name in GLOBAL}
 
     def advance(self, start: EpochStart, place: Place) -> None:
         """Loads and drops the batches up to ``place``. An indexed loader is there already."""
-        first, size = self.place, self.batch_size
+        first = self.place
+        size = self.batch_size
         with self._generators.sparing_global() as has_drawn, contextlib.suppress(StopIteration):
             while not self.is_indexed and (self.place[0], self.place[1] + size) <= place[:2]:
                 next(self)
@@ -199,7 +204,8 @@ class Epochs(Generic[T]):
             self.start = replace(start, seeds=self.seeds)
 
     def _seek(self, start: EpochStart, place: Place, *, is_forced: bool) -> bool | None:
-        loader, sampler = self.loader, self._sampler()
+        loader = self.loader
+        sampler = self._sampler()
         is_regrouped = type(loader.batch_sampler) is BatchSampler
         is_batched = loaders.has_own_batches(loader)
         draws = Draws(self._generators, start.draws)
@@ -301,7 +307,8 @@ class Epochs(Generic[T]):
 
     def _open_sampler(self, epoch: int) -> Iterable[Any]:
         """Sets the epoch, and returns the indices of its batches if the loader is indexed."""
-        unused, self._unused = self._unused, None
+        unused = self._unused
+        self._unused = None
         if unused is None or epoch != self._first.epoch:
             self.set_epoch(epoch)
             return self._sampler() if self.is_indexed else ()
@@ -377,7 +384,9 @@ class _Tap:
     def __init__(
         self, sampler: Iterable[Any], draws: Draws | None = None, num_skipped: int = 0
     ) -> None:
-        self._sampler, self._draws, self._num_skipped = sampler, draws, num_skipped
+        self._sampler = sampler
+        self._draws = draws
+        self._num_skipped = num_skipped
         self._sizes: deque[int] = deque()
         self._is_batched = False
         self.first: list[Any] = []
@@ -414,7 +423,8 @@ class _Sized:
     """Pairs each batch with its number of samples, and those of failed batches before it."""
 
     def __init__(self, batches: Iterator[Any], sizes: deque[int]) -> None:
-        self._batches, self._sizes = batches, sizes
+        self._batches = batches
+        self._sizes = sizes
         self._num_asked = 0
 
     def __iter__(self) -> Iterator[tuple[Any, int]]:
@@ -424,7 +434,8 @@ class _Sized:
         self._num_asked += 1
         batch = next(self._batches)
         # Sizes are missing if the script has restarted persistent workers, as for an evaluation.
-        count, self._num_asked = min(self._num_asked, len(self._sizes)), 0
+        count = min(self._num_asked, len(self._sizes))
+        self._num_asked = 0
         return batch, sum(self._sizes.popleft() for _ in range(count))
 
 

@@ -212,7 +212,8 @@ class LeaseQueue:
         leases = self.claims
         first = min(x.epoch * self.length + x.start for x in leases)
         last = max(x.epoch * self.length + x.stop for x in leases)
-        num_own, num_remaining = sum(x.stop - x.start for x in leases), -last % self.length
+        num_own = sum(x.stop - x.start for x in leases)
+        num_remaining = -last % self.length
         margin = 1 if self.name == UNNAMED else _SHARE_MARGIN
         return num_remaining * num_own // (margin * (last - first))
 

@@ -200,7 +200,8 @@ class LeasedData:
             return None
         finally:
             with self._lock:
-                self._wait_s, self._waits_since = self._waited_s(), None
+                self._wait_s = self._waited_s()
+                self._waits_since = None
 
     def take(
         self,

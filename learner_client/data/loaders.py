@@ -100,7 +100,8 @@ def length_of(value: Any) -> int:  # noqa: ANN401 - it may have no length
 
 def kind_of(loader: object) -> LoaderKind:
     """Returns a loader's classes and numbers of samples."""
-    parts, num_workers = [loader], None
+    parts = [loader]
+    num_workers = None
     if isinstance(loader, DataLoader):
         parts = [loader.dataset, getattr(loader.batch_sampler, "sampler", loader.sampler)]
         num_workers = loader.num_workers if isinstance(loader.dataset, IterableDataset) else None

@@ -167,7 +167,8 @@ def _undo_swaps(places: _Numbers, first: int, partners: _Numbers) -> None:
     by_partner = partners * count + np.arange(count)
     by_partner.sort()
     for group in np.array_split(touched, 1 + len(touched) // (1 << 16)):
-        moving, before = group, np.full(len(group), count)
+        moving = group
+        before = np.full(len(group), count)
         while len(moving):
             # Each place finds the last swap before `before` that has it at either end, or else -1.
             place = places[moving]
@@ -177,5 +178,6 @@ def _undo_swaps(places: _Numbers, first: int, partners: _Numbers) -> None:
                 for swap in (found - place * count, place - first)
             )
             last = np.maximum(as_partner, as_step)
-            moving, before = moving[last >= 0], last[last >= 0]
+            moving = moving[last >= 0]
+            before = last[last >= 0]
             places[moving] = first + before + partners[before] - places[moving]

@@ -32,9 +32,12 @@ class Permutation:
     def __getitem__(self, position: int) -> int:
         if not 0 <= position < self._length:
             raise IndexError(position)
-        bits, mask, value = self._half_bits, (1 << self._half_bits) - 1, int(position)
+        bits = self._half_bits
+        mask = (1 << self._half_bits) - 1
+        value = int(position)
         while True:
-            left, right = value >> bits, value & mask
+            left = value >> bits
+            right = value & mask
             for seed in self._seeds:
                 noise = xxh3_64_intdigest(right.to_bytes(8, "little"), seed)
                 left, right = right, (left + noise) & mask

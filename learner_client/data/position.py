@@ -213,7 +213,8 @@ class DataPosition:
             return
         older = self._unclaimed
         marks = []
-        self._local_step, self._of_0_3_0 = local_step, {}
+        self._local_step = local_step
+        self._of_0_3_0 = {}
         for mark in record.marks:
             same = next((x for x in older if x.start.loader == mark.start.loader), None)
             older = [x for x in older if x is not same]
@@ -228,7 +229,8 @@ class DataPosition:
         self._load_sources()
 
     def _load_sources(self) -> None:
-        local_step, counts = self.joined.local_step, self._found.sources
+        local_step = self.joined.local_step
+        counts = self._found.sources
         self.sources.load(
             [x.after(local_step - self._local_step) for x in counts or ()],
             unrecorded_steps=local_step if counts is None else 0,
@@ -330,7 +332,8 @@ class DataPosition:
 
     def _resume_as_0_3_0(self, readers: Sequence[Reader[Any]]) -> None:
         """Continues by the count that 0.3.0 kept of its first loader, in that epoch's order."""
-        saved, self._of_0_3_0 = self._of_0_3_0, {}
+        saved = self._of_0_3_0
+        self._of_0_3_0 = {}
         count = saved["batches"] + self._num_later_steps
         _announce(f"batches() continues after {count} batches; to begin anew, pass start=0")
         first = readers[0].epochs

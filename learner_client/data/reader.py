@@ -161,7 +161,8 @@ class Reader(Generic[T]):
 
 def _meter_of(loader: object) -> tuple[SourceMeter | None, int]:
     """Returns the meter of the source that a loader reads directly, and the samples per batch."""
-    parts, group = [loader], 1
+    parts = [loader]
+    group = 1
     # Accelerate's loaders have this attribute, and may cut or join the batches.
     if isinstance(loader, DataLoader) and not hasattr(loader, "base_dataloader"):
         parts = [loader.dataset, loader.batch_sampler, loader.sampler]

@@ -40,7 +40,8 @@ class LoaderKind:
         """Reads the description that releases 0.4.0 and 0.5.0 stored instead of these fields."""
         parts = re.findall(r"(?:^| with )(.+?) of (?:(\d+)|any length)", text)
         workers = re.search(r" and (\d+) workers$", text)
-        classes, lengths = [name for name, _ in parts], [int(x or 0) for _, x in parts]
+        classes = [name for name, _ in parts]
+        lengths = [int(x or 0) for _, x in parts]
         return cls(classes, lengths, int(workers[1]) if workers else None)
 
     def has_classes_of(self, other: LoaderKind) -> bool:
@@ -204,7 +205,8 @@ class NoteWriter:
 
 def _encode_starts(record: Record) -> str:
     """Release 0.5.0 refuses unknown fields in a mark, so newer ones lie beside the marks."""
-    marks, details = [], []
+    marks = []
+    details = []
     for position in record.marks:
         fields = asdict(position.start)
         details.append({name: fields.pop(name) for name in ("loader", "batch")})

@@ -68,7 +68,9 @@ class SourceMeter:
         contents: int = 0,
         is_shared: bool = False,
     ) -> None:
-        self.name, self.contents, self.per_step = name, contents, per_step
+        self.name = name
+        self.contents = contents
+        self.per_step = per_step
         self.locate = locate
         self.num_ahead = self.usual = 0
         self.is_unobserved = False
@@ -100,7 +102,8 @@ class SourceMeter:
 
         Persistent workers need that count, because their copy of the learner is an old one.
         """
-        slots, slot = self._slots.numpy(), _slot()
+        slots = self._slots.numpy()
+        slot = _slot()
         slots[slot] = self._num_drawn_here = 0
         slots[_ITERATION] += not slot
         slots[_WORKER_PID] = 0 if get_worker_info() is None else os.getpid()
@@ -124,11 +127,14 @@ class SourceMeter:
             self._iteration = int(slots[_ITERATION])
             self._begin_iteration()
             self._giving_thread = self._giving_thread if self._num_given else None
-        before, self._num_drawn = self._num_drawn, int(slots[:_NUM_SLOTS].sum())
-        num_drawn, self._num_drawn_here = self._num_drawn_here, 0
+        before = self._num_drawn
+        self._num_drawn = int(slots[:_NUM_SLOTS].sum())
+        num_drawn = self._num_drawn_here
+        self._num_drawn_here = 0
         num_given = max(self._num_given - self.num_ahead, 0)
         self._num_given -= num_given
-        is_first, num_late = not self._num_counted, 0
+        is_first = not self._num_counted
+        num_late = 0
         drawing_thread = None if slots[_WORKER_PID] else self._drawing_thread
         self.is_unobserved = threading.get_ident() not in (drawing_thread, self._giving_thread)
         if self.is_unobserved:
@@ -219,7 +225,8 @@ class SourceCounts:
                 new.append(SourceCount(meter.name, meter.contents, num_shares, count, meter.usual))
                 self.counts = [x for x in self.counts if not _is_of(x, meter)]
         self.counts = [*(x._replace(per_step=0) for x in self.counts), *new][-_MAX_SOURCES:]
-        self._unrecorded_steps, self._is_first_step = 0, False
+        self._unrecorded_steps = 0
+        self._is_first_step = False
         for _, meter, num_shares in steps:
             meter.publish(self.samples_before(meter, num_shares))
         self._opened.clear()

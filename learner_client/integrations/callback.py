@@ -494,7 +494,9 @@ class LearnerCallback:
         return count
 
     def _decide(self, start: Start) -> Count:
-        learner, own, recorded = self.learner, start.own, self._recorded
+        learner = self.learner
+        own = start.own
+        recorded = self._recorded
         stages = None if start.is_stage_stated else self._trainer_record.guess(TrainerStages)
         if stages and not (recorded or own.step or learner.finished) and learner.local_step:
             recorded = stages.count_without_record(start, learner.local_step)
@@ -515,7 +517,8 @@ class LearnerCallback:
 
     def _begin_count(self, of_parent: Count | None, start: Start) -> Count:
         """Returns the count of a data shard's first trainer in this run."""
-        choice, is_own = self._branch_schedule, self._branch_schedule == "own"
+        choice = self._branch_schedule
+        is_own = self._branch_schedule == "own"
         if choice == "auto" and (guess := self._trainer_record.guess(FineTuning)):
             is_own = guess.restarts_trainer(of_parent, start)
         count = begun(of_parent, start, has_own_schedule=is_own)

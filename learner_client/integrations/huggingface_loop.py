@@ -54,8 +54,10 @@ class TrainerLoop:
 
     def move_to(self, count: Count) -> None:
         """Sets the Trainer's counters, including those by which it averages its logs."""
-        trainer, state = self._trainer, self._trainer.state
-        self._epoch, self._batch = count.epoch, count.batch
+        trainer = self._trainer
+        state = self._trainer.state
+        self._epoch = count.epoch
+        self._batch = count.batch
         self._is_moved = count.step > 0
         self._is_complete = count.is_complete
         state.global_step = count.step
@@ -71,7 +73,8 @@ class TrainerLoop:
 
     def adding_epochs(self, num_epochs: int) -> contextlib.AbstractContextManager[None]:
         """Makes the Trainer run epochs that it has left out because of its checkpoint."""
-        trainer, extra = self._trainer, iter(range(num_epochs))
+        trainer = self._trainer
+        extra = iter(range(num_epochs))
 
         def run_epochs(run_epoch: Callable[..., None], **arguments: Any) -> None:
             run_epoch(**arguments)

@@ -46,7 +46,8 @@ class LeasedEpochs:
                 f"its loader is a {type(loader).__name__}",
                 "use its own loader, without dispatch_batches",
             )
-        batches, num_parts = loader.batch_sampler, 1
+        batches = loader.batch_sampler
+        num_parts = 1
         if isinstance(batches, BatchSamplerShard):
             num_parts = batches.num_processes if batches.split_batches else 1
             batches = batches.batch_sampler

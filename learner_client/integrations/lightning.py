@@ -65,7 +65,8 @@ class DilocoCallback(LearnerCallback, Callback):
         Raises:
             UsageError: ``CONFIG_CONFLICT``.
         """
-        strategy, kinds = trainer.strategy, self._module("strategies")
+        strategy = trainer.strategy
+        kinds = self._module("strategies")
         supported = kinds.SingleDeviceStrategy, kinds.DDPStrategy, kinds.ModelParallelStrategy
         is_supported = isinstance(strategy, supported)
         if stage == "fit" and (not is_supported or isinstance(strategy, kinds.DeepSpeedStrategy)):
@@ -223,7 +224,8 @@ class DilocoCallback(LearnerCallback, Callback):
 
     def _split_loaders_of(self, trainer: Trainer) -> None:
         """Splits each training loader last, because Lightning rebuilds it for several ranks."""
-        learner, strategy = self.learner, trainer.strategy
+        learner = self.learner
+        strategy = trainer.strategy
         if learner.settings.data_mode == "leases":
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
@@ -243,7 +245,8 @@ class DilocoCallback(LearnerCallback, Callback):
 
     def _continue(self, trainer: Trainer, own: Count, lengths: Sequence[float]) -> None:
         """Takes the trainer and its data to where this data shard was."""
-        loop, recorded = self._loop, self._recorded
+        loop = self._loop
+        recorded = self._recorded
         is_reloaded = trainer.reload_dataloaders_every_n_epochs > 0
         counts_epochs = own.limit != trainer.max_steps
         if recorded is not None:

@@ -144,7 +144,8 @@ class FitLoop:
     def count(self) -> Count:
         """Returns the loop's plan and place before its first batch."""
         trainer = self._trainer
-        limit, length = trainer.estimated_stepping_batches, trainer.num_training_batches
+        limit = trainer.estimated_stepping_batches
+        length = trainer.num_training_batches
         return Count(
             step=self.num_steps,
             epoch=trainer.current_epoch,

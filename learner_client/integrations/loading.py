@@ -253,10 +253,13 @@ class ShardedStream(IterableDataset[Any]):
         )
 
     def __iter__(self) -> Iterator[Any]:
-        place, worker = self._place(), get_worker_info()
+        place = self._place()
+        worker = get_worker_info()
         check_enough(self._source.num_shards, "files", place)
-        loaded, self._loaded = self._loaded, {}
-        num_trained, newest = place.num_trained, self._meter.restart()
+        loaded = self._loaded
+        self._loaded = {}
+        num_trained = place.num_trained
+        newest = self._meter.restart()
         if worker is not None:  # Workers beyond the number of files get no data.
             num_readers = min(worker.num_workers, self._files(place).num_shards)
             num_trained = max(num_trained, newest) // num_readers
@@ -275,7 +278,8 @@ class ShardedStream(IterableDataset[Any]):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Makes the next iteration resume from the position that `state_dict` returned."""
-        self._loaded, self._pass = dict(state), None
+        self._loaded = dict(state)
+        self._pass = None
 
     def _place(self) -> SharePlace:
         if isinstance(self._reader, SharePlace):

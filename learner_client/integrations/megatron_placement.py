@@ -166,7 +166,8 @@ def _placement_of(
             "build that layer from ColumnParallelLinear and RowParallelLinear, or their "
             "counterparts in Transformer Engine",
         )
-    first, axes = pieces[0], pieces[0].prepend_axis_num
+    first = pieces[0]
+    axes = pieces[0].prepend_axis_num
     blocks = [
         [(at, at + size) for at, size in zip(x.global_offset[axes:], x.local_shape, strict=True)]
         for x in pieces

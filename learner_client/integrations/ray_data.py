@@ -111,7 +111,8 @@ class ShardedDataset:
         try:
             for number, (index, following) in enumerate(itertools.pairwise(_epochs_of(own))):
                 self._check_rows(own)
-                opening, ahead = ahead, None
+                opening = ahead
+                ahead = None
                 if index in self._lengths and self._lengths[index] <= num_skipped:
                     num_skipped -= self._lengths[index]
                     continue

@@ -103,7 +103,8 @@ def _worker_variables(config: RunConfig) -> dict[str, str]:
     # Ray may import grpc before this library can turn off its fork handlers.
     variables = {_FORK_SUPPORT: os.environ.get(_FORK_SUPPORT, "0")}
     for field in settings_of(ScriptSettings):
-        name, value = ENV_PREFIX + field.name.upper(), getattr(settings, field.name)
+        name = ENV_PREFIX + field.name.upper()
+        value = getattr(settings, field.name)
         if name in os.environ:
             variables[name] = str(value.absolute()) if isinstance(value, Path) else os.environ[name]
     variables |= config.worker_runtime_env.get("env_vars", {})

@@ -81,7 +81,8 @@ def loader_of_share(loader: Any, shard: int, num_shards: int) -> Any:
 
 def _split(data: Any, sampler: Any, shard: int, num_shards: int) -> tuple[Any, Any]:
     """Returns the data set and the sampler of one share."""
-    kind, own = type(sampler), copy.copy(sampler)
+    kind = type(sampler)
+    own = copy.copy(sampler)
     if kind is BatchSampler:
         data, own.sampler = _split(data, sampler.sampler, shard, num_shards)
         return data, own

@@ -138,8 +138,12 @@ class _Membership(LearnerCallback):
 
     def after_step(self) -> None:
         """Ends an inner step. After the last, torchtitan saves the published weights."""
-        trainer, training = self._trainer, self._trainer.config.training
-        num_tokens, loss, self.num_tokens, self._loss = self.num_tokens, self._loss, 0, None
+        trainer = self._trainer
+        training = self._trainer.config.training
+        num_tokens = self.num_tokens
+        loss = self._loss
+        self.num_tokens = 0
+        self._loss = None
         self.is_over = self.end_step(num_tokens, loss, is_last=trainer.step >= training.steps)
         if self.is_over and self.learner.finished:
             training.steps = trainer.step
@@ -185,7 +189,8 @@ class _Membership(LearnerCallback):
             trainer.dataloader = batches  # The checkpointer keeps the loader itself.
 
     def _replace_loader(self, batches_per_step: int) -> None:
-        trainer, config = self._trainer, self._trainer.config
+        trainer = self._trainer
+        config = self._trainer.config
         index, count = self.learner.rank_shard if self.split_data else self._data_parallel
         batch_size = config.training.local_batch_size // trainer.num_pipeline_parallel_microbatches
         interval = config.checkpoint.interval * batches_per_step
@@ -208,13 +213,15 @@ class _Membership(LearnerCallback):
         if not checkpointer.enable:
             yield
             return
-        states, excluded = checkpointer.states, checkpointer.exclude_from_loading
+        states = checkpointer.states
+        excluded = checkpointer.exclude_from_loading
         checkpointer.states = {k: x for k, x in states.items() if is_wanted(k)}
         checkpointer.exclude_from_loading = [k for k in excluded if is_wanted(k)]
         try:
             yield
         finally:
-            checkpointer.states, checkpointer.exclude_from_loading = states, excluded
+            checkpointer.states = states
+            checkpointer.exclude_from_loading = excluded
 
     def _follow_run(self) -> None:
         """Fits the schedule to the run, whose end replaces ``training.steps`` if it has one."""
@@ -248,7 +255,8 @@ def _splitting_in_two_levels(index: int, count: int, num_shards: int) -> Iterato
     By itself it cuts contiguous blocks, and switches between files and samples according to the
     number of ranks. Islands of different sizes would then train on the same data.
     """
-    original, name = distributed.split_dataset_by_node, "split_dataset_by_node"
+    original = distributed.split_dataset_by_node
+    name = "split_dataset_by_node"
     own_rank, shard = divmod(index, num_shards)
 
     def split(dataset: Any, rank: int, world_size: int) -> Any:

@@ -46,7 +46,8 @@ class Figures:
 
     def read(self) -> dict[str, float]:
         """Returns the values listed in docs/integrations.md, without a network call."""
-        first, now = self._first, self._learner.status
+        first = self._first
+        now = self._learner.status
         figures: dict[str, float] = {
             "global_step": now.global_step,
             "online": now.online,

@@ -39,7 +39,8 @@ def own_folder(folder: str | os.PathLike[str]) -> str:
 
 def writable_folder(folder: str) -> str:
     """Moves a folder from a read-only working directory, as in a container, to the run's."""
-    run_dir, path = os.environ.get(f"{ENV_PREFIX}RUN_DIR"), Path(os.path.abspath(folder))
+    run_dir = os.environ.get(f"{ENV_PREFIX}RUN_DIR")
+    path = Path(os.path.abspath(folder))
     if not run_dir or "://" in folder or not path.is_relative_to(Path.cwd()):
         return folder
     if os.access(next(filter(os.path.exists, (path, *path.parents))), os.W_OK):

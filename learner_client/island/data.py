@@ -32,7 +32,8 @@ class IslandData:
         leased: Callable[[], LeasedData],
         on_end: Callable[[], object],
     ) -> None:
-        self._ranks, self._batches = ranks, batches
+        self._ranks = ranks
+        self._batches = batches
         self._leased = leased
         self._on_end = on_end
         self.ignores_epochs = False

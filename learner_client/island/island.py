@@ -240,7 +240,8 @@ class Island(Participant):
     @property
     def status(self) -> LearnerStatus:
         """The island's state and counters as of the last call."""
-        _, values = self._view, self._status
+        _ = self._view
+        values = self._status
         return LearnerStatus(
             **values | {"state": State(values["state"]), "versions": dict(self._versions)}
         )
@@ -356,7 +357,8 @@ class Island(Participant):
         """Returns what rank 0 broadcasts after every call, without what the ranks know already."""
         if self._root.exchange.grant is None:
             return None
-        view, status = self._root.view, self._root.status
+        view = self._root.view
+        status = self._root.status
         values = {field.name: getattr(status, field.name) for field in fields(status)}
         changed = (x for x in status.versions.items() if x[1] != self._versions.get(x[0]))
         values["versions"] = [(p, x.term, x.global_step, x.digest.hex()) for p, x in changed]
@@ -374,7 +376,8 @@ class Island(Participant):
         """Takes the result of `_state`, and returns whether the job got SIGTERM."""
         if state is None:
             return False
-        view, self._status = state["view"], state["status"]
+        view = state["view"]
+        self._status = state["status"]
         if view["settings"] is None:
             settings = self._view.settings
         else:

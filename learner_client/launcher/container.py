@@ -82,7 +82,8 @@ def _run_here(
     command = split_command(settings.command)
     process = _start(command, variables | machines.variables)
     code, output = _supervise(process, settings.stop_timeout_s, machines, stopped)
-    has_remote_ranks, progress = spans_machines(command, variables), attempt.progress()
+    has_remote_ranks = spans_machines(command, variables)
+    progress = attempt.progress()
     failure = failure_in(output, has_remote_ranks=has_remote_ranks, was_ended=code is None)
     verdict = judge(1 if code is None else code, failure, progress, is_stopped=stopped.is_set())
     if verdict.error is not None:

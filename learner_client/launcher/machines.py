@@ -142,7 +142,8 @@ class Machines:
 
     def _on_rank(self, rank: socket.socket) -> None:
         message, descriptors, *_ = socket.recv_fds(rank, len(self._token) + 1, 1)
-        token, kind = message[:-1], message[-1:]
+        token = message[:-1]
+        kind = message[-1:]
         if not secrets.compare_digest(token, self._token.encode()):  # Also once it has exited.
             for descriptor in descriptors:
                 socket.close(descriptor)
@@ -159,7 +160,8 @@ class Machines:
             self._selector.register(connection, selectors.EVENT_READ, self._on_machine)
 
     def _on_machine(self, connection: socket.socket) -> None:
-        link, message = self._links[connection], b""
+        link = self._links[connection]
+        message = b""
         with contextlib.suppress(OSError):
             message = connection.recv(1)
         if message:

@@ -26,7 +26,8 @@ _POLL_S: Final = 1.0
 
 def wait_for_old_island(environ: Mapping[str, str]) -> None:
     """Returns once the rendezvous in torchrun's variables is not that of a running island."""
-    host, port = environ.get("PET_MASTER_ADDR"), environ.get("PET_MASTER_PORT", _DEFAULT_PORT)
+    host = environ.get("PET_MASTER_ADDR")
+    port = environ.get("PET_MASTER_PORT", _DEFAULT_PORT)
     if not host or environ.get("PET_NODE_RANK", "0") == "0":
         return
     with contextlib.suppress(OSError, ValueError):  # Usually nothing listens yet.

@@ -68,8 +68,10 @@ def boxes_between(shape: Sequence[int], start: int, stop: int) -> Iterator[Box]:
     if not shape:
         yield ()
         return
-    inner, row = shape[1:], prod(shape[1:])
-    first, last = -(-start // row), stop // row
+    inner = shape[1:]
+    row = prod(shape[1:])
+    first = -(-start // row)
+    last = stop // row
 
     def within(number: int) -> Iterator[Box]:
         at = number * row

@@ -125,7 +125,8 @@ def _check_without_engine(parts: Sequence[nn.Module]) -> None:
 
 def _unsupported(engine: Any) -> Iterator[str]:
     """Yields the names of the features that keep weights or state where no placement has them."""
-    classes, optimizer = _deepspeed_classes(engine), type(engine.optimizer).__name__
+    classes = _deepspeed_classes(engine)
+    optimizer = type(engine.optimizer).__name__
     offloads = engine.zero_offload_optimizer(), engine.zero_offload_param()
     features = {
         "the pipeline engine": "PipelineEngine" in classes,
@@ -164,13 +165,15 @@ def _masters_in(optimizer: Any) -> Iterator[tuple[Tensor, Tensor | FlatRange]]:
             for parameter in group:
                 # DeepSpeed's own `_hp_mapping` ignores the order of `round_robin_gradients`.
                 at = parameter.storage_offset() - flat.storage_offset() - first
-                start, stop = max(-at, 0), max(len(master) - at, 0)
+                start = max(-at, 0)
+                stop = max(len(master) - at, 0)
                 yield parameter, FlatRange(master, start, stop, max(at, 0))
 
 
 def _partition_of(parameter: Any) -> tuple[int, int]:
     """Returns the elements of a parameter that this rank has under ZeRO 3, with their padding."""
-    size, rank = parameter.ds_tensor.numel(), dist.get_rank(parameter.ds_process_group)
+    size = parameter.ds_tensor.numel()
+    rank = dist.get_rank(parameter.ds_process_group)
     return rank * size, (rank + 1) * size
 
 

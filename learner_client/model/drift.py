@@ -66,7 +66,8 @@ class DriftCheck:
         for name in self._trends.keys() & own.keys() & tensors.keys():
             # The run's set may be this learner's own, which says nothing.
             if distance := _squared_distance(own[name], _sample(tensors[name])):
-                trend, least = self._trends[name], _MIN_DISTANCE**2 * _squared_scale(name, own)
+                trend = self._trends[name]
+                least = _MIN_DISTANCE**2 * _squared_scale(name, own)
                 is_far = distance > max(least, _MIN_CHANGES**2 * trend.change)
                 trend.streak = trend.streak + 1 if is_far else 0
         return [name for name, trend in self._trends.items() if trend.streak >= _MIN_STREAK]

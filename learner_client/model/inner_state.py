@@ -94,7 +94,8 @@ class OptimizerState:
         weight_copies: WeightCopiesAdapter | None = None,
         placement: PlacementProvider | None = None,
     ) -> None:
-        self._model, self.placement = placed(model, placement), placement
+        self._model = placed(model, placement)
+        self.placement = placement
         self.optimizers = tuple(optimizer) if isinstance(optimizer, Sequence) else (optimizer,)
         self.weight_copies = weight_copies
         if not self.optimizers:
@@ -145,7 +146,9 @@ class OptimizerState:
                     f"{type(optimizer).__name__} keeps state that belongs to no parameter; "
                     "inner state is moved by parameter name only"
                 )
-        state, forms, keys = NotedTensors(), Forms(), dict[str, set[str]]()
+        state = NotedTensors()
+        forms = Forms()
+        keys = dict[str, set[str]]()
         for name, stepped in local.items():
             tensors, own_forms = _flat(stepped)
             state |= {f"{PREFIX}{name}.{key}": x for key, x in tensors.items()}
@@ -167,7 +170,8 @@ class OptimizerState:
         """Raises as `restore` and changes nothing. It returns the function that restores."""
         # A restarted script may not have added a parameter group yet; its state starts fresh.
         known = {plain_name(name) for name, _ in self._model.named_parameters()}
-        local, notes = self._local_parameters(), notes_of(state)
+        local = self._local_parameters()
+        notes = notes_of(state)
         given, forms = _by_parameter(state), _by_parameter(notes.get("forms", {}))
         removed = prefixes_in(given, known).removed
         given = {removed(name): tensors for name, tensors in given.items()}
@@ -185,7 +189,8 @@ class OptimizerState:
         writes = []
         probe = None if "keys" in notes else ScalarProbe()
         for tensor, names in by_tensor.items():
-            first, stepped = given[names[0]], local[names[0]]
+            first = given[names[0]]
+            stepped = local[names[0]]
             own_forms = forms.get(names[0]) or _released_forms(first, stepped, probe)
             if stepped.view is None:
                 built[tensor], more = slots.unflatten(first, own_forms, stepped, may_keep=may_keep)
@@ -271,7 +276,8 @@ class OptimizerState:
                     "give each parameter to one, tied ones too"
                 )
             held |= own
-        named, unused = {}, held.keys() - self._memories
+        named = {}
+        unused = held.keys() - self._memories
         for name, parameter in self._model.named_parameters():
             view = parameter if isinstance(parameter, View) else None
             if (own_tensor := parameter if view is None else view.stepped) is None:
@@ -417,7 +423,8 @@ def _check_fits(
     Only what is known counts: the keys of Adam and SGD, the class that saved the state, or else
     the keys that this optimizer already has.
     """
-    kind, known = type(stepped.optimizer).__name__, _known_keys(stepped)
+    kind = type(stepped.optimizer).__name__
+    known = _known_keys(stepped)
     held, _ = _flat(stepped)
     # A wrapper such as Lookahead may add its copy of the weights later.
     given, live = ({*map(_root, x)} - KNOWN_KEYS for x in (tensors, held))

@@ -115,9 +115,11 @@ class ModuleBuffers:
 
     def write(self, tensors: Mapping[str, torch.Tensor]) -> None:
         """Overwrites the buffers of these names in place; those that do not fit are reported."""
-        buffers, unfit = persistent_buffers(self.module), []
+        buffers = persistent_buffers(self.module)
+        unfit = []
         self._started = None
-        targets, sources = [], []
+        targets = []
+        sources = []
         for name, values in tensors.items():
             buffer = buffers.get(name)
             if buffer is None or not _is_plain(buffer) or buffer.shape != values.shape:

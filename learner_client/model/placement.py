@@ -80,13 +80,16 @@ def default_placement(name: str, tensor: Tensor) -> Placement:
 
 
 def _box_on_mesh(name: str, tensor: Any) -> Box:  # noqa: ANN401 - a DTensor
-    mesh, box = tensor.device_mesh, list(whole_box(tensor.shape))
-    coordinate, num_cuts = mesh.get_coordinate(), [1] * tensor.ndim
+    mesh = tensor.device_mesh
+    box = list(whole_box(tensor.shape))
+    coordinate = mesh.get_coordinate()
+    num_cuts = [1] * tensor.ndim
     if coordinate is None:
         return ((0, 0),) * len(box)
     left = {i: x for i, x in enumerate(tensor.placements) if not x.is_replicate()}
     while cuts := [i for i, x in left.items() if _is_next(x, num_cuts)]:
-        dim, count = left.pop(cuts[0]).dim, mesh.size(cuts[0])
+        dim = left.pop(cuts[0]).dim
+        count = mesh.size(cuts[0])
         start, stop = box[dim]
         size = -(-(stop - start) // count)  # as torch.chunk, which may leave the last ones empty
         at = start + size * coordinate[cuts[0]]

@@ -110,7 +110,8 @@ def unpack(packed: Mapping[str, str]) -> dict[str, bytes]:
     Raises:
         ValueError: one is damaged, or they are too large.
     """
-    files, room = {}, MAX_FILE_BYTES
+    files = {}
+    room = MAX_FILE_BYTES
     for name in sorted(packed.keys() & {CONFIG_FILE, GENERATION_FILE, *TOKENIZER_FILES}):
         frame = base64.b85decode(packed[name])
         try:

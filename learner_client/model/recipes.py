@@ -68,7 +68,8 @@ def evaluate(recipe: Recipe, load: Callable[[str], Tensor], *, casts: bool = Tru
         case {"cat": [*parts], "dim": int(dim)}:
             return torch.cat([evaluate(part, load, casts=casts) for part in parts], dim)
         case {"cast": inner, "dtype": str(name)}:
-            whole, dtype = evaluate(inner, load, casts=casts), vars(torch).get(name)
+            whole = evaluate(inner, load, casts=casts)
+            dtype = vars(torch).get(name)
             if not isinstance(dtype, torch.dtype):
                 raise TypeError(f"unknown dtype {name[:80]!r}")
             is_skipped = not casts and dtype.is_floating_point and whole.is_floating_point()
@@ -106,7 +107,8 @@ class RecipeRecorder:
         offset = tensor.storage_offset()
         if tensor.shape == origin.tensor.shape and tensor.is_contiguous() and not offset:
             return origin.recipe
-        shape, strides = list(tensor.shape), list(tensor.stride())
+        shape = list(tensor.shape)
+        strides = list(tensor.stride())
         return {"view": origin.recipe, "shape": shape, "strides": strides, "offset": offset}
 
     def sources_of(self, *values: object) -> frozenset[str]:

@@ -250,7 +250,8 @@ def _read_header(header: Mapping[str, Any], data_bytes: int) -> list[Spec]:
     specs: list[Spec] = []
     position = 0
     for name, entry in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):
-        shape, dtype = list(entry["shape"]), _dtypes_by_code()[entry["dtype"]]
+        shape = list(entry["shape"])
+        dtype = _dtypes_by_code()[entry["dtype"]]
         if len(shape) > _MAX_DIMENSIONS or not all(type(n) is int and n >= 0 for n in shape):
             raise ValueError(f"{name[:80]!r} has an invalid shape")
         end = position + prod(shape) * dtype.itemsize

@@ -129,7 +129,8 @@ def _customizes_state_dict(module: nn.Module) -> bool:
 
 
 def _describe_state_dict(model: nn.Module, shapes: Shapes) -> ExportNames:
-    recorder, tensors = RecipeRecorder(), _tensors_of(model)
+    recorder = RecipeRecorder()
+    tensors = _tensors_of(model)
     with (
         _standing_in(model, _stand_ins(recorder, tensors, shapes)),
         torch.no_grad(),
@@ -137,7 +138,8 @@ def _describe_state_dict(model: nn.Module, shapes: Shapes) -> ExportNames:
     ):
         state = model.state_dict()
     kept: set[str] = set()
-    added, computed = {}, []
+    added = {}
+    computed = []
     for key, value in state.items():
         if not isinstance(value, Tensor):
             continue

@@ -106,7 +106,8 @@ def unflatten(
                 return tuple(build(f"{key}:{index}") for index in range(length))
             case {"dict": names}:
                 return {name: build(f"{key}:{index}") for index, name in enumerate(names)}
-        values, target = tensors[key], live.get(key)
+        values = tensors[key]
+        target = live.get(key)
         if form.get("number", seems_number(values, parameter)):
             return values.item()
         if target is None or kind_of(target) != kind_of(values):
@@ -127,7 +128,8 @@ def unflatten_views(
     states: Sequence[tuple[Stepped, Mapping[str, Tensor]]], forms: Forms
 ) -> tuple[Slots, list[tuple[Tensor, Tensor]]]:
     """Like `unflatten`, for the states of the views of one tensor. What no view has becomes 0."""
-    stepped, whole = states[0][0], dict[str, Tensor]()
+    stepped = states[0][0]
+    whole = dict[str, Tensor]()
     cut_keys = {key for x, own in states for key in own if key != "step"} - {
         key for x, own in states for key in own if x.view is None or own[key].shape != x.view.shape
     }
@@ -198,7 +200,9 @@ def _blank(values: Tensor, parameter: Any, form: Mapping[str, Any], device: torc
         return blank
     from torch.distributed import tensor as dt  # noqa: PLC0415 - slow, and rarely needed
 
-    mesh, placements, whole = parameter.device_mesh, parameter.placements, parameter
+    mesh = parameter.device_mesh
+    placements = parameter.placements
+    whole = parameter
     if "shards" in form or not is_like_parameter:
         dims = form.get("shards", [None] * mesh.ndim)
         placements = [dt.Replicate() if dim is None else dt.Shard(dim) for dim in dims]

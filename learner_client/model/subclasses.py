@@ -60,7 +60,8 @@ def write_values(target: Tensor, values: Tensor) -> None:
         target: a plain or encoded tensor.
         values: a scalar or a tensor of the same local shape, on any device.
     """
-    local, values = local_tensor(target), decoded(local_tensor(values))
+    local = local_tensor(target)
+    values = decoded(local_tensor(values))
     if is_encoded(local):
         # An encoder neither broadcasts nor converts its input, nor moves it between devices.
         values = values.to(local.device, local.dtype).expand(local.shape).contiguous()

@@ -116,8 +116,10 @@ def views_of(parameter: nn.Parameter, placement: Placement) -> list[View]:
             view = View(read(), requires_grad=parameter.requires_grad)
             corners = zip(index_within(both, place), block, strict=True)
             view.box = tuple((at + x.start, at + x.stop) for x, (at, _) in corners)
-            view.whole_shape, view.weights = tuple(placement.shape), read
-            view.stepped, view.has_master = stepped.tensor if is_stepped else None, has_master
+            view.whole_shape = tuple(placement.shape)
+            view.weights = read
+            view.stepped = stepped.tensor if is_stepped else None
+            view.has_master = has_master
             view.cut = _cut_for(stepped, shape, span, both)
             views.append(view)
     return views
@@ -143,7 +145,8 @@ def _concatenate(placement: Placement, blocks: Sequence[Box]) -> tuple[tuple[int
             f"they are concatenated; they are {blocks}",
             placement.name,
         )
-    places, at = [], 0
+    places = []
+    at = 0
     for block in blocks:
         place = [(0, stop - start) for start, stop in block]
         for dim in differing:
@@ -154,15 +157,19 @@ def _concatenate(placement: Placement, blocks: Sequence[Box]) -> tuple[tuple[int
 
 def _range_of(name: str, memory: Tensor | FlatRange, shape: tuple[int, ...]) -> FlatRange:
     """Returns the range without its padding, and checks that its tensor holds it."""
-    local, size = local_tensor(tensor_in(memory)), prod(shape)
+    local = local_tensor(tensor_in(memory))
+    size = prod(shape)
     if isinstance(memory, FlatRange):
         tensor, start, stop, at = memory
-        start, stop = min(start, size), min(stop, size)
+        start = min(start, size)
+        stop = min(stop, size)
         fits = start == stop or (0 <= start < stop and 0 <= at <= local.numel() - (stop - start))
-        memory, wanted = FlatRange(tensor, start, stop, at), f"{stop - start} elements from {at} on"
+        memory = FlatRange(tensor, start, stop, at)
+        wanted = f"{stop - start} elements from {at} on"
     else:
         fits = local.shape in (shape, (size,))
-        memory, wanted = FlatRange(memory, 0, size), f"blocks of shape {shape}"
+        memory = FlatRange(memory, 0, size)
+        wanted = f"blocks of shape {shape}"
     if not fits or not (local.is_contiguous() or _is_whole(memory, shape)):
         raise impossible(
             f"the placement of {name!r} describes {wanted}, but its tensor has shape "
@@ -192,6 +199,8 @@ def _cut_for(memory: FlatRange, shape: tuple[int, ...], span: Box, box: Box) -> 
         index = index_within(box, whole_box(shape))
         return lambda tensor: local_tensor(tensor)[index]
     first = sum(start * prod(shape[dim + 1 :]) for dim, (start, _) in enumerate(span))
-    at, size = memory.at + first - memory.start, volume(span)
-    sizes, index = [stop - start for start, stop in span], index_within(box, span)
+    at = memory.at + first - memory.start
+    size = volume(span)
+    sizes = [stop - start for start, stop in span]
+    index = index_within(box, span)
     return lambda tensor: local_tensor(tensor).view(-1)[at : at + size].view(sizes)[index]

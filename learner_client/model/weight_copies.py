@@ -99,7 +99,8 @@ class WeightCopies:
         # By address: a wrapper may share its state, and an fp32 parameter may be its own master.
         distinct = {local_tensor(x).data_ptr(): (x, is_master) for x, is_master in found}
         distinct.pop(local.data_ptr(), None)
-        master, others = None, []
+        master = None
+        others = []
         for copy, is_master in distinct.values():
             shaped = local_tensor(copy).view(local.shape)
             if is_master and master is None:
@@ -245,5 +246,6 @@ def fits(value: object, parameter: Tensor) -> bool:
     """Whether a value could hold this rank's weights of a parameter."""
     if not isinstance(value, Tensor) or not value.is_floating_point():
         return False
-    copy, local = local_tensor(value), local_tensor(parameter)
+    copy = local_tensor(value)
+    local = local_tensor(parameter)
     return copy.shape == local.shape or (copy.numel() == local.numel() and copy.is_contiguous())

@@ -91,7 +91,8 @@ class LearnerJournal(Journal):
             return
         assert exchange.grant is not None, "joined"
         core = exchange.core
-        before, self._versions = self._versions, core.versions
+        before = self._versions
+        self._versions = core.versions
         self.write(
             "step",
             local_step=core.local_step,

@@ -123,8 +123,10 @@ class LearnerCollector(Collector):
         sheet = self._sheet()
         sheet.build_info("learner")
         _CERTIFICATES.put(sheet, self._security.look())
-        exchange, meter = self._exchange, self._meter
-        status, counts = status_of(exchange, ""), exchange.counts
+        exchange = self._exchange
+        meter = self._meter
+        status = status_of(exchange, "")
+        counts = exchange.counts
         for state in State:
             sheet.put("diloco_learner_state", state is status.state, state=str(state))
         sheet.put("diloco_learner_online", status.online)

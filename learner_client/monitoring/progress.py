@@ -38,12 +38,15 @@ class ProgressLines:
             return
         num_tokens = exchange.counts.num_tokens
         line = _describe(exchange, (num_tokens - self._num_tokens) / (now - self._since))
-        self._since, self._num_tokens, self._due_at = now, num_tokens, now + _EVERY_S
+        self._since = now
+        self._num_tokens = num_tokens
+        self._due_at = now + _EVERY_S
         self._spool.submit(partial(_log, line))
 
 
 def _describe(exchange: Exchange, tokens_per_second: float) -> str:
-    progress, loss = exchange.run_progress, exchange.counts.loss
+    progress = exchange.run_progress
+    loss = exchange.counts.loss
     share = f" ({progress.share:.0%})" if progress.share else ""
     parts = [f"diloco: global step {progress.global_step}{share}"]
     if loss is not None:

@@ -64,7 +64,9 @@ def status_of(exchange: Exchange, address: str, source: Choice | None = None) ->
         address: address of the current synchronizer.
         source: where the inner state came from, once that is decided.
     """
-    connection, counts, grant = exchange.connection, exchange.counts, exchange.grant
+    connection = exchange.connection
+    counts = exchange.counts
+    grant = exchange.grant
     return LearnerStatus(
         state=connection.state,
         online=connection.online,

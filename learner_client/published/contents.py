@@ -77,7 +77,8 @@ def contents_of(
 
 def _add_files(forms: list[Contents], described: ExportNames, *, as_float32: bool) -> None:
     """Gives the tokenizer to the first form in each folder, and the configuration to the model."""
-    files, last = unpack(described.files), forms[-1]
+    files = unpack(described.files)
+    last = forms[-1]
     tokenizer = {name: files.pop(name) for name in files.keys() & TOKENIZER_FILES}
     for contents in {x.folder: x for x in reversed(forms)}.values():
         contents.files.update(tokenizer)
@@ -112,7 +113,8 @@ class _Tensors:
 
     def entries(self, recipes: Mapping[str, Recipe]) -> tuple[list[Entry], list[str]]:
         """Returns the entries that can be made, and the names of those that lack a source."""
-        entries, lacking = [], []
+        entries = []
+        lacking = []
         for name, recipe in recipes.items():
             if all(source in self.held for source in sources_of(recipe)):
                 blank = evaluate(recipe, self._blank, casts=self._casts)
@@ -141,7 +143,8 @@ def _whole_model(
 ) -> Contents:
     gone = {*described.removed, *described.added}
     added, unmade = tensors.entries(described.added)
-    lacking, notes = [], []
+    lacking = []
+    notes = []
     for kind, names in (
         ("frozen parameters", [name for name in model.unshared if name not in gone]),
         ("buffers", [name for name in model.omitted_buffers if name not in gone]),

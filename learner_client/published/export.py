@@ -68,7 +68,8 @@ def write_export(
         DilocoError: DISK_FULL, STORAGE_FAILED, an error of object storage or of `contents_of`.
     """
     export = Export([], contents_of(model, names, as_float32=as_float32))
-    first, last = export.forms[0], export.forms[-1]
+    first = export.forms[0]
+    last = export.forms[-1]
     if first.adapter_config and not last.adapter_config and _holds_another_model(directory, last):
         export.forms.pop()
         first.notes.append(

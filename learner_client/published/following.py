@@ -244,7 +244,8 @@ class Follower:
 
     async def _retried(self, call: Callable[[GrpcTransport], Awaitable[T]]) -> T:
         """Repeats a call until the leader has answered it, or is unlikely to return."""
-        backoff, reminder = Backoff(), Reminder(time.monotonic)
+        backoff = Backoff()
+        reminder = Reminder(time.monotonic)
         while True:
             try:
                 await self._calls.settle()
@@ -270,7 +271,8 @@ class Follower:
     async def _connected(self) -> GrpcTransport:
         address = self._calls.transport.address
         if self._leader is None or self._leader[0] != address:
-            left, self._leader = self._leader, (address, GrpcTransport(address, self._security))
+            left = self._leader
+            self._leader = (address, GrpcTransport(address, self._security))
             if left is not None:
                 await left[1].aclose()
         return self._leader[1]

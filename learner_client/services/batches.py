@@ -30,8 +30,10 @@ class Batches(Generator[T, None, None]):
         may_go_on: Callable[[Reader[T]], bool],
         on_batch: Callable[[T], None],
     ) -> None:
-        self._position, self._reader = position, reader
-        self._may_go_on, self._on_batch = may_go_on, on_batch
+        self._position = position
+        self._reader = reader
+        self._may_go_on = may_go_on
+        self._on_batch = on_batch
 
     def send(self, _value: None) -> T:
         """Returns the next batch."""

@@ -130,7 +130,8 @@ def finish_rounds(session: Session) -> None:
     In a run without a length, one of them may be the last. With a higher quorum, such a round may
     wait for a learner that has ended, and never commit.
     """
-    run, exchange = session.view.settings, session.exchange
+    run = session.view.settings
+    exchange = session.exchange
     if run.has_end or run.quorum > 1 or not exchange.connection.online:
         return
     session.discard_progress()

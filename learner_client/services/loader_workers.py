@@ -80,7 +80,8 @@ class SignalCount:
         if signal.getsignal(signal.SIGTERM) is _let_pass:  # A worker has forked it.
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        parents, self._memory = self._memory, mmap.mmap(-1, 2)
+        parents = self._memory
+        self._memory = mmap.mmap(-1, 2)
         self._for_spawned = None
         if self._set_handlers is not None:  # The parent keeps the original.
             shield = functools.partial(_shield, self._set_handlers, parents, parents[1])

@@ -60,7 +60,8 @@ class Script:
 
     def take_unsent(self) -> list[ScriptWarning]:
         """Removes and returns the warnings that this rank has yet to send to rank 0."""
-        unsent, self._unsent = self._unsent, []
+        unsent = self._unsent
+        self._unsent = []
         return unsent
 
     def relay(self, warnings: Iterable[ScriptWarning]) -> None:

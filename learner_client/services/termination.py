@@ -55,7 +55,8 @@ class Termination:
     def __init__(
         self, drain: Callable[[], None] = lambda: None, leave: Callable[[], None] = lambda: None
     ) -> None:
-        self.drain, self.leave = drain, leave
+        self.drain = drain
+        self.leave = leave
         self.timeout_s = 0.0
         self.exits = True
         self.is_noticed = False

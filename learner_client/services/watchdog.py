@@ -109,8 +109,10 @@ class Watchdog:
         may_idle: Callable[[], bool],
         warn: Warn = log_warning,
     ) -> None:
-        self._name, self._timeout_s = name, timeout_s
-        self._may_idle, self._warn = may_idle, warn
+        self._name = name
+        self._timeout_s = timeout_s
+        self._may_idle = may_idle
+        self._warn = warn
         self.activity = Activity()
         self.skips: SkipTimer | None = None
         self._module_call: CodeType | None = None
@@ -124,7 +126,8 @@ class Watchdog:
 
     def on_step(self) -> None:
         """Records an inner step of the calling thread."""
-        self._thread_id, self._has_stepped = threading.get_ident(), True
+        self._thread_id = threading.get_ident()
+        self._has_stepped = True
         self.activity.loss = 0.0
 
     @contextlib.contextmanager
@@ -161,7 +164,8 @@ class Watchdog:
         while (has_worked := self._watch_tick(done, idle_s)) is not None:
             self.is_excused = is_excused = self._num_pauses > 0 or self._may_idle()
             self._set_backstop(is_on=not is_excused)
-            has_stepped, self._has_stepped = self._has_stepped, False
+            has_stepped = self._has_stepped
+            self._has_stepped = False
             idle_s = 0.0 if has_stepped or is_excused or has_worked else idle_s + _TICK_S
             skipped_s = self._time_skips(has_stepped=has_stepped)
             self.idle_s = max(idle_s, skipped_s)
@@ -191,12 +195,14 @@ class Watchdog:
 
     def _watch_tick(self, done: threading.Event, idle_s: float) -> bool | None:
         """Waits for one tick. Returns whether the thread has worked, or None once it is done."""
-        end, has_run = time.monotonic() + _TICK_S, False
+        end = time.monotonic() + _TICK_S
+        has_run = False
         while (left_s := end - time.monotonic()) > 0:
             if done.wait(_IDLE_LOOK_S if idle_s >= _IDLE_AFTER_S and not has_run else left_s):
                 return None
             has_run = has_run or self._has_stepped or self._runs_model()
-        before, self._num_iterations = self._num_iterations, self.activity.num_iterations
+        before = self._num_iterations
+        self._num_iterations = self.activity.num_iterations
         return has_run or before != self._num_iterations
 
     def _set_backstop(self, *, is_on: bool) -> None:
@@ -212,13 +218,15 @@ class Watchdog:
         """Whether the thread is inside a forward pass, and has moved since the last look."""
         top = sys._current_frames().get(self._thread_id)
         frames = [frame for frame, _ in traceback.walk_stack(top)] if top else []
-        before, self._position = self._position, [(id(x), x.f_lasti) for x in frames]
+        before = self._position
+        self._position = [(id(x), x.f_lasti) for x in frames]
         call = next((x for x in frames if x.f_code is self._module_call), None)
         if call is None:
             return False
         # The next pass may reuse the addresses of these frames, and holding them would keep their
         # tensors alive. A flag that only debuggers read therefore marks this call as seen.
-        is_new, call.f_trace_lines = call.f_trace_lines, False
+        is_new = call.f_trace_lines
+        call.f_trace_lines = False
         return is_new or before != self._position
 
     def _log_stacks(self, idle_s: float) -> None:

@@ -25,7 +25,8 @@ class OfflineTime:
         with self._lock:
             self._was_online = self._was_online or online
             if online:
-                self._seconds, self._since = self._until_now(), None
+                self._seconds = self._until_now()
+                self._since = None
             elif self._was_online and self._since is None:
                 self._since = time.monotonic()
 

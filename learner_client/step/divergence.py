@@ -49,7 +49,8 @@ class DivergenceGuard:
                 "learning rate, and give the Learner the optimizer so that its state is reset too",
             )
         self._num_restores += 1
-        self._restored_at_step, self._accepted_at_restore = exchange.core.local_step, accepted
+        self._restored_at_step = exchange.core.local_step
+        self._accepted_at_restore = accepted
         _LOG.warning(
             "%s: the parameters are NaN or infinite; restoring the published copy",
             self._learner_id,

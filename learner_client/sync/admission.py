@@ -63,7 +63,8 @@ class Admission:
         The synchronizer may lead a later term by the time the request arrives. The request is
         therefore marked as a relay, and never counts as a join.
         """
-        link, supported = self._link, ours()
+        link = self._link
+        supported = ours()
         request = synchronizer_pb2.JoinRequest(
             protocol_version=supported.oldest,
             newest_protocol_version=supported.newest_on_wire,
@@ -145,8 +146,10 @@ class Admission:
         return link.identity.run_id or ("" if before is None else before.settings.run_id)
 
     def _request(self, held: dict[int, Version]) -> synchronizer_pb2.JoinRequest:
-        link, supported = self._link, ours()
-        before, layout = link.exchange.grant, link.exchange.layout
+        link = self._link
+        supported = ours()
+        before = link.exchange.grant
+        layout = link.exchange.layout
         # Once the layout is known, the frozen tensors in it count like any other.
         tensors = link.carrier.tensors if layout is None else layout.tensors
         names = {spec.name for spec in tensors}
@@ -159,12 +162,14 @@ class Admission:
         # Only a new run reads the description, which may have megabytes of a tokenizer.
         has_merged = before is not None and any(x.global_step for x in held.values())
         claims = link.exchange.data.list_claims()
-        snapshot, previous = "", None if before is None else before.incarnation
+        snapshot = ""
+        previous = None if before is None else before.incarnation
         saved = self._saved
         if before is None and saved is not None and claims:
             assert saved.cut is not None, "restored from a part of a snapshot"
             assert saved.leases is not None, "it has them"
-            snapshot, previous = str(saved.cut.name), saved.leases.incarnation
+            snapshot = str(saved.cut.name)
+            previous = saved.leases.incarnation
         return synchronizer_pb2.JoinRequest(
             protocol_version=supported.oldest,
             newest_protocol_version=supported.newest_on_wire,

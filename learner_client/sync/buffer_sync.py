@@ -147,7 +147,8 @@ class BufferSync:
             self._finish()
             return
         if self._review is not None and self._review.done():
-            review, self._review = self._review, None
+            review = self._review
+            self._review = None
             if review.exception() is None:
                 self._take(review.result())
         is_due = (full_sync := self._current_full_sync()) != self._full_sync
@@ -212,7 +213,8 @@ class BufferSync:
         """Queues an offer, and returns its tensors."""
         tensors = self._copy_if_sound(was_started=not is_last) if self._has_trained else None
         weight = max(self._num_tokens, 1) if self._merged and tensors else 0
-        self._has_trained, self._num_tokens = False, 0
+        self._has_trained = False
+        self._num_tokens = 0
         if tensors is not None or is_last:
             with self._lock:
                 self._pending = _Offer(
@@ -223,8 +225,10 @@ class BufferSync:
 
     def _ask_for_review(self, offered: Tensors) -> None:
         """Fetches the run's set if it has a mean to take, or is due for a comparison."""
-        now, is_due = time.monotonic(), bool(self._merged)
-        sync_s, self._offered_at = now - self._offered_at, now
+        now = time.monotonic()
+        is_due = bool(self._merged)
+        sync_s = now - self._offered_at
+        self._offered_at = now
         if self._drift is not None:
             merged = set(self._merged)
             unmerged = {name: x for name, x in offered.items() if name not in merged}
@@ -308,13 +312,16 @@ class BufferSync:
         """Sends offers and serves fetches, across connections, until it is cancelled."""
         if self._buffers is None:
             return
-        loop, work, backoff = asyncio.get_running_loop(), asyncio.Event(), Backoff()
+        loop = asyncio.get_running_loop()
+        work = asyncio.Event()
+        backoff = Backoff()
         self._wake = lambda: loop.call_soon_threadsafe(work.set)
         try:
             while True:
                 work.clear()
                 with self._lock:
-                    offer, has_fetch = self._pending, bool(self._fetches)
+                    offer = self._pending
+                    has_fetch = bool(self._fetches)
                 if offer is None and not has_fetch:
                     await work.wait()
                 elif await self._attempt(link, offer):
@@ -363,10 +370,12 @@ class BufferSync:
         return True
 
     async def _send(self, link: LearnerLink, offer: _Offer) -> None:
-        header, payload = buffers_pb2.BufferHeader(global_step=offer.global_step), b""
+        header = buffers_pb2.BufferHeader(global_step=offer.global_step)
+        payload = b""
         if (tensors := offer.tensors) is not None:
             encoded = await link.runtime.offload(lambda: self._encode(tensors, offer.global_step))
-            header, payload = encoded.header(), encoded.payload
+            header = encoded.header()
+            payload = encoded.payload
         assert self._exchange.grant is not None, "joined"
         message = buffers_pb2.BufferOffer(
             learner_id=self._learner_id,
@@ -395,7 +404,8 @@ class BufferSync:
 
     async def _receive(self, link: LearnerLink, merge_wait_s: float) -> Fetched:
         assert self._exchange.grant is not None, "joined"
-        run_id, found = self._exchange.grant.settings.run_id, None
+        run_id = self._exchange.grant.settings.run_id
+        found = None
         with if_implemented(self._warn_unimplemented):
             found = await download_buffers(link.transport, run_id, self._learner_id, merge_wait_s)
         if found is None:

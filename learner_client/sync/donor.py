@@ -36,7 +36,8 @@ class Donor:
     """
 
     def __init__(self, link: LearnerLink, registry: Registry | None) -> None:
-        self._link, self._registry = link, registry
+        self._link = link
+        self._registry = registry
         self._task: asyncio.Task[None] | None = None
         self._donation: _Donation | None = None
 
@@ -49,10 +50,12 @@ class Donor:
 
     def serve(self, core: LearnerCore, fresh_at: int, make_room: Callable[[], None]) -> None:
         """Makes the requested copy once its versions are applied. A failure costs only the peer."""
-        donation, registry = self._donation, self._registry
+        donation = self._donation
+        registry = self._registry
         if donation is None or registry is None or donation.copied.done():
             return
-        known, applied = donation.donate.known_global_steps, core.known_global_steps
+        known = donation.donate.known_global_steps
+        applied = core.known_global_steps
         if len(applied) != len(known) or any(a < k for a, k in zip(applied, known, strict=True)):
             return
         if not donation.copied.set_running_or_notify_cancel():
@@ -126,7 +129,9 @@ class _Donation:
     """
 
     def __init__(self, link: LearnerLink, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
-        self._link, self.donate, self._grant = link, donate, grant
+        self._link = link
+        self.donate = donate
+        self._grant = grant
         self.state: OutgoingTensors | None = None
         self.copied: Future[tuple[int, int, tuple[int, ...]] | None] = Future()
         self.meter = ProgressMeter()
@@ -141,7 +146,8 @@ class _Donation:
 
     def take(self, state: OutgoingTensors) -> None:
         """Takes the copy. In a site, it uses a lane that is on offer even without ranks to send."""
-        link, donate = self._link, self.donate
+        link = self._link
+        donate = self.donate
         is_single = state.lanes is None and donate.max_lanes and link.identity.site
         self.state = OutgoingInLane(state, link, self._grant, donate) if is_single else state
 
@@ -169,7 +175,8 @@ class _Donation:
 
     async def _prepare(self) -> synchronizer_pb2.RecoverHello:
         """Waits for the copy and returns its hello. A hello without an encoding declines."""
-        link, hello = self._link, self._hello()
+        link = self._link
+        hello = self._hello()
         try:
             if (copied := await asyncio.wrap_future(self.copied)) is None:
                 return hello
@@ -211,7 +218,8 @@ class _Donation:
         The notices stop if the copy stands still for ``push_timeout_s``, so that the leader
         replaces a donor whose training thread hangs.
         """
-        settings, runtime = self._grant.settings, self._link.runtime
+        settings = self._grant.settings
+        runtime = self._link.runtime
         either: list[asyncio.Future[Any]] = [asyncio.wrap_future(self._begun), self._preparing]
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
         watchdog = Watchdog(self.meter, settings.push_timeout_s, runtime.clock)

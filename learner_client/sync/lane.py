@@ -32,7 +32,9 @@ class Lane:
     """
 
     def __init__(self, routes: Routes, address: str, hello: pb.RecoverHello) -> None:
-        self._routes, self._address, self._hello = routes, address, hello
+        self._routes = routes
+        self._address = address
+        self._hello = hello
 
     async def send(self, window: Payload) -> None:
         """Sends a window. The leader ends a donation that stalls, and that cancels this."""
@@ -53,7 +55,8 @@ class Lane:
         async def requests() -> AsyncIterator[pb.RecoverRequest]:
             yield pb.RecoverRequest(hello=self._hello)
 
-        window, at = memory.empty(num_bytes, np.uint8).data, 0
+        window = memory.empty(num_bytes, np.uint8).data
+        at = 0
         async with self._call(requests()) as responses:
             while (response := await _next(responses)) is not None:
                 data = response.chunk.data[: num_bytes - at]

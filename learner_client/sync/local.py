@@ -93,8 +93,10 @@ class LocalRun:
 
     def publish_due(self, num_tokens: int) -> None:
         """Publishes the global steps that fall within the inner step about to be counted."""
-        core, settings = self._exchange.core, self._settings
-        num_fragments, interval = self._layout.num_fragments, settings.sync_interval
+        core = self._exchange.core
+        settings = self._settings
+        num_fragments = self._layout.num_fragments
+        interval = settings.sync_interval
         before, after = ((core.local_step + n) * num_fragments // interval for n in (0, 1))
         last = core.global_step + after - before
         self._num_tokens += num_tokens

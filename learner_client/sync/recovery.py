@@ -74,8 +74,11 @@ class Recoverer:
         self.choice: Choice | None = None
         self.fresh_at: int | None = None
         self.mismatch: DilocoError | None = None
-        self._link, self._registry, self._rank = link, registry, rank
-        self._watcher, self._expected_bytes = watcher, expected_bytes
+        self._link = link
+        self._registry = registry
+        self._rank = rank
+        self._watcher = watcher
+        self._expected_bytes = expected_bytes
         self._download = Download()
         self._held = asyncio.Event()
         self._is_over = False
@@ -112,17 +115,21 @@ class Recoverer:
     async def _catch_up(self) -> None:
         """Waits until every fragment is held, and measures the link by their download."""
         counts = self._link.exchange.counts
-        measure, before = self._stopwatch(), counts.bytes_down
+        measure = self._stopwatch()
+        before = counts.bytes_down
         await self._held.wait()
         self._download = measure(counts.bytes_down - before)
 
     def _stopwatch(self) -> Callable[[int], Download]:
         """Returns a function that describes the download of so many bytes since this call."""
-        clock, exchange = self._link.runtime.clock, self._link.exchange
+        clock = self._link.runtime.clock
+        exchange = self._link.exchange
         assert exchange.layout is not None, "joined"
-        due, num_fragments = exchange.core.due, exchange.layout.num_fragments
+        due = exchange.core.due
+        num_fragments = exchange.layout.num_fragments
         # The first round may have been about to end, so it does not count.
-        began, first = clock(), due.global_step + 1
+        began = clock()
+        first = due.global_step + 1
         return lambda num_bytes: Download(
             num_bytes, clock() - began, max(due.global_step - first, 0) / num_fragments
         )
@@ -198,7 +205,8 @@ class Recoverer:
         """
         if before is not None:
             await asyncio.gather(before, return_exceptions=True)
-        link, layout = self._link, self._link.exchange.layout
+        link = self._link
+        layout = self._link.exchange.layout
         assert layout is not None, "joined"
         for fragment in layout.fragments:
             if (vector := self._watcher.vector(fragment.index)) is not None:
@@ -212,7 +220,8 @@ class Recoverer:
             with self._link.exchange.join_progress.tracking():
                 self._registry.take(state)
 
-        writing, self._writing = self._writing, None
+        writing = self._writing
+        self._writing = None
         assert writing is not None, "a header has arrived"
         try:
             await writing
@@ -234,7 +243,9 @@ class Recoverer:
         Raises:
             DilocoError: the transfer failed.
         """
-        link, layout, settings = self._link, self._link.exchange.layout, grant.settings
+        link = self._link
+        layout = self._link.exchange.layout
+        settings = grant.settings
         assert layout is not None, "joined"
         header, incoming = synchronizer_pb2.RecoverHeader(), None
         measure = self._stopwatch()
@@ -294,7 +305,8 @@ class Recoverer:
 
     def _check_donor(self, header: synchronizer_pb2.RecoverHeader, missing_bytes: int) -> None:
         """Raises ``NO_DONOR`` if the checkpoint's state is better than the one on offer."""
-        fresh_at, now = header.clock.fresh_at, max(header.clock.known_global_steps, default=0)
+        fresh_at = header.clock.fresh_at
+        now = max(header.clock.known_global_steps, default=0)
         wait = self._download.wait_for(missing_bytes)
         if not self._wins(Offer(Source.PEER, num_global_steps=now - fresh_at, wait=wait)):
             raise DilocoError(Reason.NO_DONOR, f"{header.donor_id} loses against {self.choice}")

@@ -111,8 +111,11 @@ class StateManager:
         resume_point: Callable[[], ResumePoint],
     ) -> None:
         options.check(registry)
-        self._learner_id, self._exchange, self._options = learner_id, exchange, options
-        self._registry, self._resume_point = registry, resume_point
+        self._learner_id = learner_id
+        self._exchange = exchange
+        self._options = options
+        self._registry = registry
+        self._resume_point = resume_point
         if not isinstance(snapshots := options.snapshots, SnapshotDirectory):
             snapshots = SnapshotDirectory(snapshots) if snapshots else None
         exchange.keep_snapshots_in(snapshots)
@@ -239,7 +242,9 @@ class StateManager:
             return
         extent: Final = "optimizer" if source is Source.OTHER else "all"
         self._states.restore(found.main, found.path, extent)
-        self._held, self._path, self._versions = offer, found.path, saved.versions
+        self._held = offer
+        self._path = found.path
+        self._versions = saved.versions
         self._num_inner_bytes = sum(x.nbytes for x in found.main.inner.values())
         self._checkpoint_id = checkpoint_id_of(found.main)
         if source is Source.OTHER:
@@ -249,7 +254,8 @@ class StateManager:
             self._resume(saved)
 
     def _resume(self, saved: ResumePoint) -> None:
-        self.saved, self._fresh_at = saved, saved.fresh_at
+        self.saved = saved
+        self._fresh_at = saved.fresh_at
         if self._exchange.is_divided:  # Its ranks take their ranges through `saved_copy`.
             saved.drop_copies()
 
@@ -300,7 +306,8 @@ class StateManager:
 
     def begin(self, journal: Journal, *, is_finished: bool) -> None:
         """Completes the restore after the join, and reports the source of the optimizer state."""
-        exchange, saved = self._exchange, self.saved
+        exchange = self._exchange
+        saved = self.saved
         assert exchange.grant is not None, "joined"
         self._origin = origin = exchange.grant.origin
         self.source = choice = (self._recoverer and self._recoverer.choice) or self._best()
@@ -346,7 +353,8 @@ class StateManager:
         if not self._is_discarded:
             return
         assert self._exchange.grant is not None, "joined"
-        finder, origin = self._finder, self._exchange.grant.origin
+        finder = self._finder
+        origin = self._exchange.grant.origin
         if finder is not None and (self._is_trainers or self._held != Offer(Source.DECLARED)):
             if self._going_back is None:
                 pool = thread_pool(1, "checkpoint")
@@ -355,7 +363,8 @@ class StateManager:
                 pool.shutdown(wait=False)
             if not self._going_back.done():
                 return
-            found, self._going_back = self._going_back.result(), None
+            found = self._going_back.result()
+            self._going_back = None
             with finder.noting_failure():
                 self._go_back(found, origin.restored_snapshot)
             self._warn_of_damage(finder)
@@ -365,7 +374,8 @@ class StateManager:
 
     def capture_for_snapshot(self) -> TrainingState:
         """Copies the state for the snapshot whose cut the step boundary has reached."""
-        directory, cut = self._exchange.snapshots.directory, self._resume_point().cut
+        directory = self._exchange.snapshots.directory
+        cut = self._resume_point().cut
         assert directory is not None, "the learner takes part in snapshots"
         assert cut is not None, "called by the boundary"
         if self._donor is not None and self._donor.holds_copy:
@@ -382,7 +392,8 @@ class StateManager:
 
     def after_step(self) -> None:
         """Copies the state if a peer waits for it or a checkpoint is due. It never waits."""
-        exchange, donor = self._exchange, self._donor
+        exchange = self._exchange
+        donor = self._donor
         self._last_step = exchange.core.counters.totals.num_steps
         if self._registry is not None and (warning := self._registry.objects.rates.after_step()):
             exchange.warn(Reason.FRESH_STATE, warning)
@@ -408,7 +419,9 @@ class StateManager:
             have_weights_changed: whether the script has changed the weights since its last step,
                 for example to save averaged ones. A restart must not push that change.
         """
-        exchange, last_step, self._last_step = self._exchange, self._last_step, None
+        exchange = self._exchange
+        last_step = self._last_step
+        self._last_step = None
         if self._writer is None or last_step is None or exchange.failure or self._is_discarded:
             return
         if self._states.can_capture:
@@ -481,7 +494,8 @@ class StateManager:
         return replace(state, learner=state.learner | own.to_dict(copy=False))
 
     def _record_file(self, finder: Finder, journal: Journal) -> None:
-        source, path = self._held and self._held.source, self._path
+        source = self._held and self._held.source
+        path = self._path
         if path is not None:
             whose = "another learner's" if source is Source.OTHER else "its"
             _LOG.info("%s: resuming from %s checkpoint %s", self._learner_id, whose, path)
@@ -501,7 +515,9 @@ class StateManager:
                 )
 
     def _warn_if_state_is_lost(self) -> None:
-        core, registry, folder = self._exchange.core, self._registry, self._options.checkpoints
+        core = self._exchange.core
+        registry = self._registry
+        folder = self._options.checkpoints
         # A learner that is merely slow to start with the others has lost nothing.
         is_mid_run = core.global_step >= (1 if core.local_step else len(core.versions))
         if not is_mid_run or (registry is not None and registry.is_stateless):

@@ -165,7 +165,8 @@ def write_corpus(
         parts += run_tasks(tasks, reading, scratch, on_progress or (lambda *_: None))
         _summarize(plan, parts, names, options.max_bad_fraction)
         vocab_size = used.vocab_size if used else 1 + max(x.highest for x in parts)
-        dtype, fraction = dtype_for(vocab_size), options.held_out_fraction
+        dtype = dtype_for(vocab_size)
+        fraction = options.held_out_fraction
         sizes = assemble(plan, parts, scratch, building, dtype=dtype, fraction=fraction)
         _check_length(*sizes, sequence_length)
         _check_sources(plan, building, sequence_length)

@@ -123,7 +123,8 @@ class ShardedBatches:
 
 def _too_short(corpus: Corpus, length: int, batch_size: int, num_shards: int) -> UsageError:
     """Returns the error for a corpus in which some shard has no full batch."""
-    num_all, num_tokens = corpus.info.num_samples(length), len(corpus.train)
+    num_all = corpus.info.num_samples(length)
+    num_tokens = len(corpus.train)
     if corpus.info.images:
         return UsageError(
             Reason.DATA_EMPTY,
@@ -220,7 +221,8 @@ def batch_of(corpus: Corpus, windows: list[int], length: int) -> tuple[Tensor, T
 def _batch_unless(
     corpus: Corpus, windows: list[int], length: int, give_up: Callable[[], bool]
 ) -> tuple[Tensor, Tensor] | None:
-    tokens, spans = corpus.train, [range(w * length, w * length + length + 1) for w in windows]
+    tokens = corpus.train
+    spans = [range(w * length, w * length + length + 1) for w in windows]
     if isinstance(tokens, CachedTokens):
         if (ids := tokens.read(spans, give_up)) is None:
             return None

@@ -68,7 +68,8 @@ def evaluate(
         batch_size = max(
             1, min(batch_size, _MAX_LOGITS // (sequence_length * model.config.vocab_size))
         )
-    total, num_right = 0.0, 0
+    total = 0.0
+    num_right = 0
     with evaluating(model) as device:
         for first in range(0, len(inputs), batch_size):
             logits = model(inputs[first : first + batch_size].to(device)).flatten(0, -2).float()

@@ -70,7 +70,8 @@ class _Command:
             ) from error
 
     def supervise(self, process: subprocess.Popen[bytes]) -> None:
-        pause_s, is_last_try = _FIRST_PAUSE_S, False
+        pause_s = _FIRST_PAUSE_S
+        is_last_try = False
         while (code := self._wait(process)) != EXIT_OK and not self._stop.is_set():
             if is_last_try:
                 raise DilocoError(

@@ -100,7 +100,8 @@ def export_trained(
 ) -> None:
     """Like `export_model`, for a preset or a Hugging Face model."""
     if not isinstance(model, HFModel):
-        state, config = model.state_dict(), model.config
+        state = model.state_dict()
+        config = model.config
         export_model(state, config, directory, tokenizer=tokenizer, metadata=metadata)
         return
     with storage_errors(directory, "creating"):

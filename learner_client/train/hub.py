@@ -42,7 +42,8 @@ def find_files(setting: str, source: str, names: Iterable[str]) -> dict[str, Pat
         raise invalid_source(
             setting, source, "is not a folder; to download it, pip install huggingface_hub"
         ) from error
-    found, failure = {}, None
+    found = {}
+    failure = None
     for name in names:
         try:
             found[name] = Path(huggingface_hub.hf_hub_download(source, name))

@@ -91,7 +91,8 @@ def _read_file(source: DataFile) -> Labelled:
             source.open(seekable=True) as raw,
             np.lib.npyio.NpzFile(raw, allow_pickle=False) as file,
         ):
-            images, labels = np.asarray(file["images"]), np.asarray(file["labels"])
+            images = np.asarray(file["images"])
+            labels = np.asarray(file["labels"])
     except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile, zlib.error) as error:
         raise _unfit(path, str(error)) from error
     if images.dtype != np.uint8 or images.ndim not in {3, 4} or not images.size:

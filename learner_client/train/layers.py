@@ -115,7 +115,8 @@ class MixtureOfExperts(nn.Module):
                 over experts of share of assignments times mean probability (Switch Transformer,
                 arXiv 2101.03961, Eq. 4). It is 1 at an even load, E / k where k experts get all.
         """
-        x_ND, E = x_BTD.flatten(0, 1), len(self.experts)
+        x_ND = x_BTD.flatten(0, 1)
+        E = len(self.experts)
         with torch.autocast(x_ND.device.type, enabled=False):  # bf16 would tie close scores
             scores_NE = self.gate(x_ND.float()).softmax(-1)
         top_NK, chosen_NK = scores_NE.topk(self.k)

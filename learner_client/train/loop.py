@@ -104,12 +104,14 @@ class Trainer:
         run = self._setup.run
         learner.trace.trainer(self._device.type, self._clock.state(), run, learner.branch_step)
         self._schedule = RunSchedule(self._setup.trainer, run, learner.branch_step)
-        next_batch, shard = self._batches(learner), learner.shard
+        next_batch = self._batches(learner)
+        shard = learner.shard
         self._stop.defer_exit()
         while not (learner.finished or learner.draining or self._stop.is_set()):
             began = time.perf_counter()
             if learner.shard != shard:  # A new leader has reassigned the old shard.
-                next_batch, shard = self._batches(learner), learner.shard
+                next_batch = self._batches(learner)
+                shard = learner.shard
             batch = next_batch()
             if batch is None:
                 break
@@ -121,7 +123,8 @@ class Trainer:
 
     def _batches(self, learner: Learner) -> Callable[[], Batch | None]:
         """Returns a function for the next batch, which returns None when the data ends."""
-        trainer, run = self._setup.trainer, self._setup.run
+        trainer = self._setup.trainer
+        run = self._setup.run
         if run.data_mode == "leases":
             leased = LeasedBatches(
                 self._setup.corpus,

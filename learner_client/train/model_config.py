@@ -86,7 +86,9 @@ class ModelConfig:
             value = getattr(self, name)
             if type(value) is not int or not 0 <= value <= 1024:
                 raise _invalid(f"{name} {value!r} is not a whole number from 0 to 1024")
-        k, side, images = self.experts_per_token, self.patches_per_side, self.images
+        k = self.experts_per_token
+        side = self.patches_per_side
+        images = self.images
         if (k or self.num_experts) and not 2 <= k <= self.num_experts:
             raise _invalid(f"experts_per_token {k} is not from 2 to {self.num_experts} experts")
         if bool(side) != bool(images):

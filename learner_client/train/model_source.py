@@ -38,7 +38,8 @@ class ModelSource:
         from learner_client.train import hf_model  # noqa: PLC0415 - imports torch
 
         self._trainer = trainer
-        setting, source = "model" if trainer.model else "init_from", trainer.architecture
+        setting = "model" if trainer.model else "init_from"
+        source = trainer.architecture
         path = Path(source).expanduser()
         if source.lower() in PRESETS and not path.exists():
             raise invalid_source(setting, source, f"is a preset; give --preset {source} instead")
@@ -74,7 +75,9 @@ class ModelSource:
 
     def save(self, data: Path, corpus: CorpusInfo, tokenizer: Tokenizer | None) -> None:
         """Writes the model into a data folder. Without weights, its vocabulary is the corpus's."""
-        trainer, text, files = self._trainer, self._text, dict(self._files)
+        trainer = self._trainer
+        text = self._text
+        files = dict(self._files)
         if not (self.has_own_tokenizer and tokenizer):
             self.check_vocabulary(corpus.vocab_size)
         if not trainer.init_from:

@@ -81,7 +81,8 @@ def adopt_corpus(
         except UsageError as error:
             raise UsageError(error.reason, error.message.replace(str(building), name)) from error
         if info.format_version == INDEXED:
-            index, root = ShardIndex.load(building), _root(name)
+            index = ShardIndex.load(building)
+            root = _root(name)
             shards = [
                 dataclasses.replace(x, location=f"{root}/{x.location}") if x.is_in_folder else x
                 for x in index.shards

@@ -151,7 +151,8 @@ class TrainSettings:
 
     def to_json(self) -> str:
         """Returns the settings as a JSON object. Newer settings are omitted at their defaults."""
-        values, usual = dataclasses.asdict(self), TrainSettings()
+        values = dataclasses.asdict(self)
+        usual = TrainSettings()
         for name in (*_SINCE_PROTOCOL_2, *newer_defaults(TrainSettings)):
             if values[name] == getattr(usual, name):
                 del values[name]

@@ -63,7 +63,8 @@ async def download_buffers(
     request = pb.FetchBuffersRequest(
         run_id=run_id, learner_id=learner_id, merge_wait_seconds=merge_wait_s
     )
-    receiver, buffers = None, None
+    receiver = None
+    buffers = None
     async with contextlib.aclosing(buffer_calls(transport).fetch_buffers(request)) as responses:
         async for response in responses:
             if response.WhichOneof("kind") == "header":

@@ -301,7 +301,8 @@ class LeaderSearch:
             )
 
     async def _switch_to(self, best: Answer, calls: Transport) -> None:
-        leadership, left = self.leadership, self.leadership.current
+        leadership = self.leadership
+        left = self.leadership.current
         is_move = leadership.term > 0 and best.address != left
         leadership.chosen(best)
         await self.transport.switch(best.address, calls)

@@ -64,7 +64,8 @@ async def _wait(
     address: str | Sequence[str], timeout_s: float | None, *, security: Security
 ) -> RunSettings:
     search = LeaderSearch(address, name="settings", security=security)
-    backoff, last = Backoff(), None
+    backoff = Backoff()
+    last = None
     try:
         async with asyncio.timeout(timeout_s) as deadline:
             search.loads.on_advance = partial(_extend, deadline, timeout_s)

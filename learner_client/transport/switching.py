@@ -44,7 +44,9 @@ class SwitchingTransport:
             address: the new address.
             calls: an open transport to that address. This object takes ownership of it.
         """
-        left, self._calls, self._address = self._calls, calls, address
+        left = self._calls
+        self._calls = calls
+        self._address = address
         if left is not None:
             await left.aclose()
 
@@ -104,7 +106,8 @@ class SwitchingTransport:
 
     async def aclose(self) -> None:
         """See ``Transport``."""
-        left, self._calls = self._calls, None
+        left = self._calls
+        self._calls = None
         if left is not None:
             await left.aclose()
 

@@ -112,7 +112,8 @@ class _Model:
         return [self._need(*x) for x in costs.shares(self.layout, num_shards)]
 
     def _need(self, num_parameters: int, largest_range: int) -> _Need:
-        run, on_disk = self.run, float(costs.state_bytes(self.run))
+        run = self.run
+        on_disk = float(costs.state_bytes(self.run))
         if run.total_global_steps:  # a short run gets by with its seed and its log
             num_syncs = run.total_global_steps // self.layout.num_fragments
             on_disk = min(on_disk, costs.FP32_BYTES + num_syncs * costs.entry_bytes(run))

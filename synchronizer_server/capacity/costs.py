@@ -52,7 +52,8 @@ def entry_bytes(run: RunSettings) -> float:
 
 def memory_bytes(run: RunSettings) -> float:
     """Returns the usual peak memory of a process that holds state, without `PROCESS_BYTES`."""
-    update, pushes = wire_bytes(run.codec_down), run.num_learners * _held_push_bytes(run)
+    update = wire_bytes(run.codec_down)
+    pushes = run.num_learners * _held_push_bytes(run)
     of_round = (pushes + entry_bytes(run) + state_bytes(run) + update) / run.num_fragments
     work_vectors = OuterOptimizer.named(run.outer_optimizer).work_vectors
     of_round += work_vectors * FP32_BYTES / run.num_fragments

@@ -140,7 +140,8 @@ class Account:
         own.continues = is_rejoin and (own.has_reported or own.continues)
         own.has_reported = False
         if not ((event.claims or event.sources) and rules.returns_discarded_data):
-            own.coverage, own.marks = Coverage(), ()
+            own.coverage = Coverage()
+            own.marks = ()
             own.covered_since = event.incarnation
 
     def on_stream_opened(self, learner_id: str) -> None:

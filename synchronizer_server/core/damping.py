@@ -83,7 +83,8 @@ class Damper:
 
         The push says at which local and global step it began, so the estimate excludes the outage.
         """
-        state, lengths = self._state, _PushLengths()
+        state = self._state
+        lengths = _PushLengths()
         if state.first_step > max(first.base.global_step, 1):
             num_syncs = max(first.base.global_step / state.num_fragments, 1.0)
             mean = (first.local_step - first.num_steps) / num_syncs

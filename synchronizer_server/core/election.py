@@ -335,11 +335,14 @@ class LeaseCore:
         self.highest = Holder(term=0, leader_id="")
         self.held_until = self._next_at = now
         self.why_waiting = "waiting for the first answer from Redis"
-        self.store_id, self.leader_id, self.timeout_s = store_id, leader_id, timeout_s
+        self.store_id = store_id
+        self.leader_id = leader_id
+        self.timeout_s = timeout_s
         self._num_peers = num_peers
         self._empty_since: float | None = None
         self._peers: tuple[Peer, ...] | None = None
-        self._defer_until, self._defer_reason = now, ""
+        self._defer_until = now
+        self._defer_reason = ""
         self._has_polled = self.is_alone = self._is_asking_peers = False
         self._asking_since: float | None = None
         self.promotion = ForcedPromotion(forced_term)
@@ -468,7 +471,8 @@ class LeaseCore:
     def defer_to_peers(self, reason: str, now: float) -> None:
         """Lets other in-sync stores acquire the lease first, for one lease timeout."""
         if self._num_peers:
-            self._defer_until, self._defer_reason = now + self.timeout_s, reason
+            self._defer_until = now + self.timeout_s
+            self._defer_reason = reason
 
     def step_down(self, reason: str, *, forget: bool = False) -> list[Effect]:
         """Stops leading. With ``forget``, retries clearing the in-sync set until confirmed."""
@@ -616,7 +620,8 @@ class LeaseCore:
     def _wait_as_unknown(self, now: float) -> list[Effect]:
         """Waits for a leader that fills our empty store, unless no peer can become one."""
         self.why_waiting = UNKNOWN_STORE
-        num_unknown, self._peers = sum(peer.is_unknown for peer in self._peers or ()), None
+        num_unknown = sum(peer.is_unknown for peer in self._peers or ())
+        self._peers = None
         # The verdict outlasts the peers' answers, because they end for the same reason.
         if Reason.STORE_LOST in self._excluded_since or num_unknown >= max(self._num_peers, 1):
             self._refuse_in_time(Reason.STORE_LOST, _NO_KNOWN_STORE, now)
@@ -641,14 +646,16 @@ class LeaseCore:
     def _acquire_on_empty(self, now: float) -> list[Effect]:
         """Handles a lease store without state for this run: it is new, or it lost its data."""
         if self._empty_since is None:
-            self._empty_since, self._peers = now, None
+            self._empty_since = now
+            self._peers = None
         if now < self._empty_since + self.timeout_s:
             self.why_waiting = (
                 "Redis has no state for this run; waiting one lease timeout for a running "
                 "leader to restore it"
             )
             return [AskPeers()] if self._peers is None else []
-        peers, replica = self._peers or (), self.replica
+        peers = self._peers or ()
+        replica = self.replica
         own_term = max(replica.position[0], replica.begun_term)
         may_miss = not replica.in_sync or self.highest.term >= own_term + TERM_GAP
         if any(peer.position > replica.position for peer in peers):
@@ -681,7 +688,8 @@ class LeaseCore:
                 f"term {reading.holder.term} is over; waiting for its lease to expire"
             )
             return []
-        self.role, self.term = Role.LEADING, reading.holder.term
+        self.role = Role.LEADING
+        self.term = reading.holder.term
         self.is_alone = reading.in_sync == frozenset({self.store_id})
         self.why_waiting = f"starting term {self.term}"
         self._led_term = self.term
@@ -717,7 +725,8 @@ class LeaseCore:
         return [*self._step_down(reason), *self.promotion.void()]
 
     def _step_down(self, reason: str) -> list[Effect]:
-        self.role, self.why_waiting = Role.FOLLOWING, reason
+        self.role = Role.FOLLOWING
+        self.why_waiting = reason
         return [StepDown(reason)]
 
     # -- polling -----------------------------------------------------------------------------------

@@ -67,7 +67,8 @@ class SlowLinks:
     """
 
     def __init__(self, pace: Pace, roster: Roster) -> None:
-        self._pace, self._roster = pace, roster
+        self._pace = pace
+        self._roster = roster
         self.slow: set[str] = set()
         self._links: dict[str, _Link] = defaultdict(_Link)
         self._on_time_s = 0.0
@@ -114,7 +115,8 @@ class SlowLinks:
 
     def behind(self, rounds: Sequence[Round], committed: int, now: float) -> list[str]:
         """Returns the ids of the learners that usually keep up, but now push or update late."""
-        on_time_s, round_s = self._pace.on_time_s(self._on_time_s), self._pace.opening_interval_s()
+        on_time_s = self._pace.on_time_s(self._on_time_s)
+        round_s = self._pace.opening_interval_s()
         late = {k for r in rounds for k, x in r.pending.items() if x.took_s(now) > on_time_s}
 
         def lacks_updates(learner: Learner) -> bool:
@@ -138,7 +140,8 @@ class SlowLinks:
         self, round_: Round, learner_id: str, pending: Pending, now: float, *, is_needed: bool
     ) -> None:
         """Records an accepted push. One that the quorum needed is always on time."""
-        link, took_s = self._links[learner_id], pending.took_s(now)
+        link = self._links[learner_id]
+        took_s = pending.took_s(now)
         on_time_s = self._pace.on_time_s(round_.on_time_s)
         if is_needed or took_s <= on_time_s:
             if is_needed or learner_id not in self.slow:  # or slow links would excuse each other
@@ -193,7 +196,9 @@ class SlowLinks:
             self._rest(link, min(grown_s, most_s), now)
 
     def _rest(self, link: _Link, seconds: float, now: float) -> None:
-        link.rest_s, link.turn_at, link.tried_at = seconds, now + seconds, now
+        link.rest_s = seconds
+        link.turn_at = now + seconds
+        link.tried_at = now
 
     def _rest_for(self, delay_s: float) -> float:
         """The rest that earns a turn with this delay, seconds."""

@@ -211,7 +211,8 @@ class ReplicationCore:
         assert self._waiting is None, "rounds commit one after the other"
         assert global_step >= self.position, "rounds commit in order"
         self.position = global_step
-        self._waiting, self._waiting_since = global_step, now
+        self._waiting = global_step
+        self._waiting_since = now
         return self.advance(lease_held=lease_held, now=now)
 
     def on_written(
@@ -375,7 +376,8 @@ class ReplicationCore:
             return [hold] if changed else []
         safe = hold is None and (self.mode != "off" or not missing)
         release = Release(self._waiting, safe, bool(acked))
-        self.published, self._waiting = self._waiting, None
+        self.published = self._waiting
+        self._waiting = None
         self.num_unsafe += not safe
         effects: list[Effect] = [Hold("", "")] if self._hold else []
         self._hold = ""

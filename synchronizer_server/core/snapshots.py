@@ -87,7 +87,8 @@ class Snapshots:
 
     def on_published(self, now: float) -> None:
         """Begins a snapshot at the round just published, if one is due or requested."""
-        state, step = self._state, self._state.committed
+        state = self._state
+        step = self._state.committed
         due = self._next_due is not None and step >= self._next_due
         self._has_tried = False
         self._is_final_due = state.finished and self._next_due is not None
@@ -112,9 +113,11 @@ class Snapshots:
             self._begin((), now)
 
     def _begin(self, live: Sequence[Learner], now: float) -> None:
-        state, step = self._state, self._state.committed
+        state = self._state
+        step = self._state.committed
         self._next_due = self._due_after(step)
-        self.wanted, self._has_tried = False, True
+        self.wanted = False
+        self._has_tried = True
         self.cut = step
         awaited = {x.learner_id: x.incarnation for x in live if x.records_parts}
         self.pending = PendingSnapshot(

@@ -245,7 +245,8 @@ def new_state(
     settings: RunSettings, *, term: int, num_fragments: int, restored: Restored | None, now: float
 ) -> CoreState:
     """Returns the initial state, for a new run or one restored from a store."""
-    roster, pace = Roster(), Pace(settings, max(num_fragments, 1))
+    roster = Roster()
+    pace = Pace(settings, max(num_fragments, 1))
     state = CoreState(
         settings=settings,
         term=term,

@@ -102,7 +102,8 @@ def form_of(kind: object) -> JsonForm:
     ``tuple[X, ...]``, a ``Mapping[str, X]``, an ``X | None``, or one of the `_SIMPLE` types.
     A class with the methods ``read_json`` and ``write_json`` has its own form.
     """
-    origin, arguments = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    arguments = get_args(kind)
     if origin is tuple:
         return _list_of(form_of(arguments[0]))
     if origin is Mapping:

@@ -127,7 +127,8 @@ class Waits:
             )
         if state.seeder is None:
             return "waiting for a learner to upload the initial weights"
-        done, total = len(state.seeded_fragments), state.num_fragments
+        done = len(state.seeded_fragments)
+        total = state.num_fragments
         return f"{state.seeder[0]} is uploading the initial weights ({done}/{total})"
 
     def _round_reason(self, round_: Round) -> str:
@@ -261,7 +262,8 @@ class WaitLog:
 
     def observe(self, now: float) -> list[WaitChanged]:
         """Returns the changes to log."""
-        before, patience_s = self._since, self._patience_s()
+        before = self._since
+        patience_s = self._patience_s()
         self._since = {}
         changes: list[WaitChanged] = []
         for key in self._waits.keys(now):
@@ -301,7 +303,8 @@ class WaitLog:
 
     def next_at(self, now: float) -> float | None:
         """When the next wait becomes long enough to log; None if none will."""
-        patience_s, first = self._patience_s(), math.inf
+        patience_s = self._patience_s()
+        first = math.inf
         for (_, reason), since in self._since.items():
             if now < since + patience_s < first and reason not in _NEVER_LOGGED:
                 first = since + patience_s
@@ -309,7 +312,8 @@ class WaitLog:
 
     def first_news_at(self, now: float) -> float:
         """Like `next_at`, but includes unlogged waits that are overdue at the current pace."""
-        patience_s, first = self._patience_s(), math.inf
+        patience_s = self._patience_s()
+        first = math.inf
         for (global_step, reason), since in self._since.items():
             at = since + patience_s
             if reason not in _NEVER_LOGGED and (

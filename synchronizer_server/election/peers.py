@@ -70,7 +70,8 @@ class PeerClient:
             if status is None:
                 continue
             leads = None
-            claim, is_leading = claim_from(status.claim), status.role == "leading"
+            claim = claim_from(status.claim)
+            is_leading = status.role == "leading"
             # A standby's claim counts too: it may know a term that no other process does, and
             # that term must not be reused.
             if self._on_claim(claim, address if is_leading else "") and is_leading:
@@ -82,7 +83,8 @@ class PeerClient:
 
     async def _status(self, address: str) -> admin_pb2.GetStatusResponse | None:
         channel = self._opener(address, "peers", self._security)
-        nonce, claim = new_nonce(), self._known()
+        nonce = new_nonce()
+        claim = self._known()
         try:
             stub = admin_pb2_grpc.AdminServiceStub(channel)
             request = admin_pb2.GetStatusRequest(

@@ -60,12 +60,17 @@ def sample(sources: Sources) -> Callable[[], bytes]:
         A function that encodes the sample as one line of JSON. Call it in a thread: it queries the
         file system.
     """
-    source, now, remembered = sources.source, wall(), sources.history.view()
-    status, engine = source.status(), source.engine()
+    source = sources.source
+    now = wall()
+    remembered = sources.history.view()
+    status = source.status()
+    engine = source.engine()
     curves = Curves() if engine is None else engine.curves.current
     leader = _leader(sources, status)
     redis = None if sources.redis is None else _redis(sources.redis, source, engine)
-    store_state, store_failure, published_s = "unknown", "", None
+    store_state = "unknown"
+    store_failure = ""
+    published_s = None
     if engine is not None:
         timings = engine.timings
         store_failure = str(timings.store_failure or "")
@@ -99,7 +104,8 @@ def sample(sources: Sources) -> Callable[[], bytes]:
 
 def _leader(sources: Sources, status: admin_pb2.GetStatusResponse) -> dict[str, Any] | None:
     """Returns the leader as far as this process knows, or None. An unknown address is empty."""
-    claim, address = status.claim, sources.address
+    claim = status.claim
+    address = sources.address
     if not claim.term:
         return None
     if status.role != "leading":

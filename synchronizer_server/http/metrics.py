@@ -142,7 +142,8 @@ class Metrics:
         Returns:
             A function that renders the response. It may run in a thread, but only one at a time.
         """
-        source, sheet = self._source, Sheet(TABLE)
+        source = self._source
+        sheet = Sheet(TABLE)
         sheet.build_info("synchronizer")
         if source.run_id:
             sheet.put("diloco_run_info", 1, run_id=source.run_id)
@@ -155,7 +156,8 @@ class Metrics:
         if source.loop_delay is not None:
             sheet.histogram(LOOP_DELAY.name, source.loop_delay.histogram)
         CERTIFICATES.put(sheet, source.security.look())
-        status, engine = source.status(), source.engine()
+        status = source.status()
+        engine = source.engine()
         before = Baseline()
         if engine is not None:
             before = engine.timings.before
@@ -235,7 +237,9 @@ def _put_process(sheet: Sheet, status: pb.GetStatusResponse) -> None:
 def _put_shards(sheet: Sheet, shards: Sequence[pb.ShardStatus]) -> None:
     sheet.put("diloco_shards", len(shards))
     for number, shard in enumerate(shards):
-        name, info, is_up = str(number), shard.info, shard.connected and not shard.reason
+        name = str(number)
+        info = shard.info
+        is_up = shard.connected and not shard.reason
         sheet.put("diloco_shard_up", is_up, shard=name, address=shard.address)
         sheet.put("diloco_shard_parameters", shard.num_parameters, shard=name)
         sheet.put("diloco_shard_rounds_total", shard.num_rounds, shard=name)
@@ -255,7 +259,8 @@ def _put_shards(sheet: Sheet, shards: Sequence[pb.ShardStatus]) -> None:
 
 
 def _put_rounds(sheet: Sheet, status: pb.GetStatusResponse, before: Baseline) -> None:
-    totals, pace = status.totals, status.pace
+    totals = status.totals
+    pace = status.pace
     sheet.put("diloco_rounds_total", totals.rounds)
     sheet.put("diloco_rounds_in_flight", len(status.rounds))
     sheet.put("diloco_round_contributions_total", totals.contributions)
@@ -368,7 +373,9 @@ def _put_engine(sheet: Sheet, engine: Engine) -> None:
     if losses := engine.curves.current.losses:
         sheet.put("diloco_training_loss", losses[-1].value)
     """Adds the counters, histograms and health values that the status message lacks."""
-    totals, timings, state = engine.totals, engine.timings, engine.core.state
+    totals = engine.totals
+    timings = engine.timings
+    state = engine.core.state
     now = engine.deps.clock()
     for (outcome, reason), number in totals.answers.items():
         sheet.put("diloco_pushes_total", number, outcome=str(outcome), reason=reason)
@@ -409,7 +416,8 @@ def _put_warnings(sheet: Sheet, warnings: RunWarnings) -> None:
 
 
 def _put_snapshots(sheet: Sheet, engine: Engine, now: float) -> None:
-    snapshots, core = engine.snapshots, engine.core
+    snapshots = engine.snapshots
+    core = engine.core
     sheet.put("diloco_snapshots_total", snapshots.num_complete, result="complete")
     sheet.put("diloco_snapshots_total", snapshots.num_failed, result="failed")
     sheet.put("diloco_snapshot_pending", core.snapshots.pending is not None)

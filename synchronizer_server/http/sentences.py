@@ -38,7 +38,8 @@ def _wait(fields: Fields) -> Sentence:
 
 
 def _learner(fields: Fields) -> Sentence:
-    state, reason = fields["state"], fields["reason"]
+    state = fields["state"]
+    reason = fields["reason"]
     text = state if state in {"joined", "left"} else f"is {state}"
     return fields["learner_id"], _because(text, "" if reason == state else reason)
 

@@ -26,7 +26,8 @@ async def handle_offer(
     """Handles an offer whose header has been read. Returns True if its payload is needed."""
     buffers = engine.buffers
     require_current(engine, offer.learner_id, offer.incarnation)
-    digest, current = header.buffers.digest, buffers.current
+    digest = header.buffers.digest
+    current = buffers.current
     is_awaited = buffers.awaits(offer)
     is_known = current is not None and digest == current.digest
     if not digest or is_known or (is_awaited and not offer.num_tokens):
@@ -39,7 +40,8 @@ async def handle_offer(
         return False
     if not header.has_payload:
         return True
-    receiver, upload = BufferReceiver(header.buffers), (offer, header.buffers.payload_bytes)
+    receiver = BufferReceiver(header.buffers)
+    upload = (offer, header.buffers.payload_bytes)
     with engine.limits.hold("offer", offer.learner_id, 1):
         if sum(num_bytes for _, num_bytes in (*buffers.uploads, upload)) > MAX_UPLOAD_BYTES:
             raise DilocoError(

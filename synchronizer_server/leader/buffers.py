@@ -82,7 +82,8 @@ class PublishedBuffers:
 
     def wants(self, offer: Offer) -> bool:
         """Whether an offer would replace the current set. The first offer for a step wins."""
-        state, current = self._deps.core.state, self.current
+        state = self._deps.core.state
+        current = self.current
         if not state.seeded:
             return state.seeder == (offer.learner_id, offer.incarnation)
         if offer.global_step > state.committed:
@@ -96,10 +97,12 @@ class PublishedBuffers:
 
     def awaits(self, offer: Offer) -> bool:
         """Whether a mean is waiting for this offer."""
-        merge, state = self._merge, self._deps.core.state
+        merge = self._merge
+        state = self._deps.core.state
         if merge is None or offer.learner_id in merge.learners:
             return False
-        steps, total = (merge.global_step, offer.global_step), state.last_step or 0
+        steps = (merge.global_step, offer.global_step)
+        total = state.last_step or 0
         # The final set is a mean of its own, even if the run ends within a full sync.
         periods = {(self._full_syncs(step), 0 < total <= step) for step in steps}
         return len(periods) == 1 and offer.global_step <= state.committed

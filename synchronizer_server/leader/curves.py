@@ -94,7 +94,8 @@ class RunCurves:
         Raises:
             DilocoError: MALFORMED for a copy that was not published; CONFIG_INVALID for names.
         """
-        state, step = self._deps.core.state, request.global_step
+        state = self._deps.core.state
+        step = request.global_step
         if 0 < request.term < state.term and (
             step > self._first_step or request.term < self.current.restored_term
         ):

@@ -26,7 +26,8 @@ def assign_shard(core: SynchronizerCore, learner_id: str, claimed: int | None) -
         DilocoError: NO_SHARD_LEFT.
     """
     roster = core.state.roster
-    known, shard = roster.find(learner_id), core.shard_for(learner_id, claimed)
+    known = roster.find(learner_id)
+    shard = core.shard_for(learner_id, claimed)
     if shard is not None and (known is None or known.state is not LearnerState.DRAINED):
         return shard
     holders = {x.shard: x for x in roster if x.state is not LearnerState.DRAINED}

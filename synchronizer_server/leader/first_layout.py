@@ -47,7 +47,8 @@ def first_layout(
             "steps; give the length as total_tokens to keep the lower H"
         )
     elif not has_room(layout, settings):
-        why, level = "the hub has too little memory for the larger fragments", logging.WARNING
+        why = "the hub has too little memory for the larger fragments"
+        level = logging.WARNING
     else:
         text = "the run has %d fragments and takes H = %d"
         logger.info(text, layout.num_fragments, settings.sync_interval)

@@ -322,7 +322,8 @@ class JoinHandler:
         shared = shared_specs(frozen, engine.layout)
         tensors = trainable + shared
         if engine.layout is None:
-            settings, replicas = engine.deps.settings, engine.deps.replicas
+            settings = engine.deps.settings
+            replicas = engine.deps.replicas
             if replicas is not None and replicas.leader.has_old_standby:
                 # It computes the layout from its own settings, which the handshake has compared.
                 settings = settings.resolved()
@@ -367,7 +368,8 @@ class JoinHandler:
         frozen: list[FrozenTensor],
         request: pb.JoinRequest,
     ) -> None:
-        engine, names = self._engine, request.export_names_json
+        engine = self._engine
+        names = request.export_names_json
         if self._check_snapshots is not None:
             await self._check_snapshots()
         self.origin.run_uid = self.origin.run_uid or new_uid()
@@ -404,7 +406,8 @@ class JoinHandler:
 
         This is no event, because the tape's header is written later and gives a replay the values.
         """
-        engine, state = self._engine, self._engine.core.state
+        engine = self._engine
+        state = self._engine.core.state
         engine.deps.settings = state.settings = state.pace.settings = settings
         state.length = RunLength(settings)
         engine.health = HealthMonitor(engine.deps, engine.handle)
@@ -413,7 +416,8 @@ class JoinHandler:
         engine = self._engine
         inherited = self._inherited_shard(learner_id)
         shard = self._shard(learner_id, request.shard if request.HasField("shard") else inherited)
-        previous, claims = previous_from(request), leases_from(request.leases)
+        previous = previous_from(request)
+        claims = leases_from(request.leases)
         sources = source_claims_from(request.source_leases)
         self._check_leases(request, previous, claims, sources)  # a refused join must change nothing
         incarnation = await self._grant_incarnation(learner_id)
@@ -443,7 +447,8 @@ class JoinHandler:
         claims: tuple[DataLease, ...],
         sources: tuple[SourceClaims, ...],
     ) -> None:
-        engine, learner_id = self._engine, request.learner_id
+        engine = self._engine
+        learner_id = request.learner_id
         stated = (x.source for x in sources)
         check_sources(engine.core.state, stated, knows_sources=request.knows_sources)
         why = engine.core.lease_refusal(

@@ -180,7 +180,8 @@ class LocalFragments:
         """See `Fragments`."""
         base = self._updates.version(fragment)
         state = self._updates.state(fragment)
-        merger, clock = self._committer.merger, self._deps.clock
+        merger = self._committer.merger
+        clock = self._deps.clock
 
         def merge() -> Merged:
             began = clock()

@@ -37,7 +37,8 @@ class OperatorHandler:
             UsageError: CONFIG_INVALID if the quorum is out of range; QUORUM_ABOVE_LEARNERS if it
                 exceeds the number of fixed shards.
         """
-        engine, quorum = self._engine, request.quorum
+        engine = self._engine
+        quorum = request.quorum
         if not 1 <= quorum <= MAX_QUORUM:
             raise UsageError(
                 Reason.CONFIG_INVALID,
@@ -79,7 +80,8 @@ class OperatorHandler:
             DilocoError: UNKNOWN_LEARNER for one that never joined, UNAVAILABLE for one that is not
                 connected.
         """
-        engine, learner_id = self._engine, request.learner_id
+        engine = self._engine
+        learner_id = request.learner_id
         learner = engine.core.state.roster.find(learner_id)
         stream = engine.streams.get(learner_id)
         if learner is None:
@@ -108,7 +110,8 @@ class OperatorHandler:
         Raises:
             DilocoError: the fragment cannot be rolled back.
         """
-        engine, fragment = self._engine, request.fragment
+        engine = self._engine
+        fragment = request.fragment
         reason = one_line(request.reason)
         if not reason:
             raise UsageError(

@@ -85,7 +85,8 @@ class RecoveryBuffer:
         self.recovery_id = recovery_id
         self.learner_id = learner_id
         self.donation: Donation | None = None
-        self.num_bytes, self.lanes = 0, LaneOffer()
+        self.num_bytes = 0
+        self.lanes = LaneOffer()
         self.lanes_for: Callable[[str], LaneOffer] = lambda _: LaneOffer()
         self._waiting: deque[pb.RecoverResponse] = deque()
         self.is_whole = False

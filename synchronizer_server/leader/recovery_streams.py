@@ -144,7 +144,8 @@ async def _pass_on(
         header.lanes.CopyFrom(hello.lanes)
         header.lanes.shard_addresses[:] = recovery.lanes.addresses
     await _offer(engine, recovery, donation, pb.RecoverResponse(header=header))
-    expected, num_bytes = hello.encoding.payload_bytes, 0
+    expected = hello.encoding.payload_bytes
+    num_bytes = 0
     yielder = Yielder(engine.core.state, engine.deps.clock)
     while num_bytes < expected:
         request = await _next_request(iterator, donation)
@@ -226,7 +227,8 @@ async def _final_hello(
 
 def _check(engine: Engine, donation: Donation, hello: pb.RecoverHello) -> None:
     """Refuses a donor that has no inner state, or not the requested one."""
-    encoding, known = hello.encoding, tuple(hello.clock.known_global_steps)
+    encoding = hello.encoding
+    known = tuple(hello.clock.known_global_steps)
     if not encoding.payload_bytes:
         raise DilocoError(Reason.NO_DONOR, "the donor has no inner state")
     if len(known) != len(donation.known) or any(

@@ -135,7 +135,8 @@ class RoundWork:
         if self._budget is None:
             layout = deps.committer.merger.layout
             self._budget = FlatteningBudget(layout, deps.settings, len(hub.memory))
-        before, period_s = self._budget.problem, deps.core.state.pace.opening_interval_s()
+        before = self._budget.problem
+        period_s = deps.core.state.pace.opening_interval_s()
         skips = self._budget.skips(effect.global_step, effect.fragment, hub, period_s)
         if (problem := self._budget.problem) != before:
             message = _PLAIN_STEPS.format(problem) if problem else ""

@@ -54,7 +54,9 @@ class ShardPushes:
         connected: Callable[[], Group],
         handle: Callable[[ev.Event], object],
     ) -> None:
-        self._deps, self._connected, self._handle = deps, connected, handle
+        self._deps = deps
+        self._connected = connected
+        self._handle = handle
         self.expected: dict[PendingPush, RangedPush] = {}
 
     def link_to(self, shard: int) -> ShardLink:
@@ -118,7 +120,8 @@ class ShardPushes:
         Raises:
             DilocoError: the payload is invalid or stalls; UNAVAILABLE if a shard is lost.
         """
-        group, limit_s = self._connected(), self._deps.settings.push_timeout_s
+        group = self._connected()
+        limit_s = self._deps.settings.push_timeout_s
         with contextlib.ExitStack() as expecting:
             async with seed_deadline(key, limit_s, self._handle) as progressed:
                 push = group.expect(key, encodings, progressed)
@@ -175,7 +178,9 @@ async def relay_range(
 
 
 def _cut(name: str, payload: Payload, ranges: Sequence[Range]) -> Parts:
-    codec, encodings, payloads = get_codec(name), [], []
+    codec = get_codec(name)
+    encodings = []
+    payloads = []
     whole = codec.view(payload, ranges[-1].stop)
     for part in ranges:
         data = cut_payload(codec, whole.within(part.start, part.stop))

@@ -47,8 +47,10 @@ async def whole_update(
     Raises:
         DilocoError: a shard is missing or has moved on.
     """
-    updates, gather = committer.updates, partial(_gather, group, committer.tensors_runner, codecs)
-    version, newest = updates.version(fragment), updates.newest_update(fragment)
+    updates = committer.updates
+    gather = partial(_gather, group, committer.tensors_runner, codecs)
+    version = updates.version(fragment)
+    newest = updates.newest_update(fragment)
     digests = updates.state(fragment).digests
     delta = full = None
     if newest is not None and held is not None and newest.base == updates.resolve(fragment, held):
@@ -80,7 +82,8 @@ async def _gather(
     group: Group, runner: Runner, codecs: AutoCodecs, update: Update
 ) -> Update | None:
     """Returns an update with its payload, or None if a shard no longer has it in that form."""
-    codec, size = get_codec(update.codec), update.num_elements
+    codec = get_codec(update.codec)
+    size = update.num_elements
     plain = memory.empty(codec.format.num_bytes(size), np.uint8).data
     whole = Coded.of(codec.format, size, plain)
     for part in group.ranges(update.fragment):
@@ -105,5 +108,6 @@ def _put(received: RangeUpdate, whole: Coded) -> bool:
     target = whole.within(received.part.start, received.part.stop).buffers
     if others or (source.kind, source.block) != (target.kind, target.block):
         return False
-    target.scales[:], target.codes[:] = source.scales, source.codes
+    target.scales[:] = source.scales
+    target.codes[:] = source.codes
     return True

@@ -86,8 +86,11 @@ class ShardedFragments:
         stripes: StripedPushes,
     ) -> None:
         self._stripes = stripes
-        self._deps, self._shards, self._codecs = deps, shards, codecs
-        self._handle, self._spawn = handle, spawn
+        self._deps = deps
+        self._shards = shards
+        self._codecs = codecs
+        self._handle = handle
+        self._spawn = spawn
         self.group: Group | None = None
         self.ranges = ShardPushes(deps, self.connected, handle)
         self.must_step_down = asyncio.Event()
@@ -167,7 +170,8 @@ class ShardedFragments:
         self._handle(ev.ShardsChanged(problem=_CONNECTING))
         self._spawn(self._stay_connected())
         for view in self._shards.views:
-            subject, view.damage = f"shard {view.number}", ""
+            subject = f"shard {view.number}"
+            view.damage = ""
             view.on_damage = partial(self._deps.warnings.set, Reason.STORE_CORRUPT, subject)
 
     def check_serving(self) -> None:
@@ -198,7 +202,8 @@ class ShardedFragments:
         for view in self._shards.views:
             view.on_damage = lambda _: None
         if self.group is not None:
-            self.group.on_lost, self.group = lambda _: None, None
+            self.group.on_lost = lambda _: None
+            self.group = None
         while self._outcomes:
             self._outcomes.popitem()[1].set_result(False)
 
@@ -262,7 +267,8 @@ class ShardedFragments:
 
     def _pause(self, error: DilocoError) -> None:
         """Stops pulling, and has every round that is not logged collect its pushes again."""
-        was_serving, self.group = self.group is not None, None
+        was_serving = self.group is not None
+        self.group = None
         is_news = was_serving or self._deps.committer.cut is not None or error.reason in LOST
         self._log_change(error.reason, error.message, logging.WARNING if is_news else logging.INFO)
         self._handle(ev.ShardsChanged(problem=error.message))
@@ -310,7 +316,8 @@ class ShardedFragments:
 
     async def stage(self, transfer: PendingPush, payload: memoryview) -> None:
         """See `Fragments`."""
-        fragment, codec = transfer.key.fragment, transfer.encoding.codec
+        fragment = transfer.key.fragment
+        codec = transfer.encoding.codec
         encodings, payloads = await self.ranges.cut(fragment, codec, payload)
         self._spawn(self.ranges.validate(transfer, encodings, lambda _: None, payloads))
 
@@ -329,7 +336,8 @@ class ShardedFragments:
         age: int,
     ) -> None:
         """See `Fragments`."""
-        key, order = transfer.key, pb.AddRange(weight=weight, age=age)
+        key = transfer.key
+        order = pb.AddRange(weight=weight, age=age)
         assert key.global_step in self._outcomes, "the round has pulled"
         if base is not None:
             order.base.CopyFrom(version_to(self._deps.core.state.lineage.own(key.fragment, base)))
@@ -396,7 +404,8 @@ class ShardedFragments:
         return merged
 
     async def _prepare(self, group: Group, order: pb.PrepareRange) -> Merged | None:
-        prepared, fragment = await group.prepare(order), order.fragment
+        prepared = await group.prepare(order)
+        fragment = order.fragment
         if prepared is None or group is not self.group:
             return None  # the group has ended, which paused the rounds
         self._update_bytes[fragment] = prepared.update_bytes
@@ -479,8 +488,11 @@ class ShardedFragments:
             self._saving.cancel()
 
     async def _save(self, cut: Cut, on_copied: Callable[[], None]) -> None:
-        committer, uploads, record = self._deps.committer, self._deps.uploads, cut.record
-        name, runner = SnapshotName(record.term, record.global_step), committer.snapshot_runner
+        committer = self._deps.committer
+        uploads = self._deps.uploads
+        record = cut.record
+        name = SnapshotName(record.term, record.global_step)
+        runner = committer.snapshot_runner
         try:
             if (folder := self._shards.snapshots) is None:
                 raise DilocoError(Reason.SNAPSHOT_FAILED, "the shards have no folder for snapshots")

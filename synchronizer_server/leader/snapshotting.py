@@ -85,7 +85,8 @@ class SnapshotCoordinator:
         self._spawn(self._find_complete())
 
     async def _find_complete(self) -> None:
-        deps, store = self._deps, self._deps.committer.store
+        deps = self._deps
+        store = self._deps.committer.store
         submit = deps.committer.snapshot_runner.submit
         try:
             await submit(partial(store.clean_snapshots, deps.claim.term))
@@ -161,7 +162,8 @@ class SnapshotCoordinator:
 
     def status(self) -> admin_pb2.SnapshotStatus:
         """Returns the status of the newest snapshots."""
-        pending, last = self._deps.core.snapshots.pending, self._last
+        pending = self._deps.core.snapshots.pending
+        last = self._last
         return admin_pb2.SnapshotStatus(
             complete=str(self.complete or ""),
             pending=str(self._name(pending.global_step)) if pending is not None else "",
@@ -219,7 +221,8 @@ class SnapshotCoordinator:
 
     async def _fail(self, global_step: int, error: DilocoError) -> None:
         """Ends a snapshot. One that has met damage is repeated, once the store is repaired."""
-        message, scrub = error.message, self._deps.scrub
+        message = error.message
+        scrub = self._deps.scrub
         if error.reason in DAMAGE and scrub is not None and self._num_repeats < _MAX_REPEATS:
             self._num_repeats += 1
             await scrub()
@@ -230,7 +233,8 @@ class SnapshotCoordinator:
         self._handle(ev.SnapshotFailed(global_step=global_step, message=message))
 
     async def _keep(self, effect: fx.KeepSnapshot) -> None:
-        settings, committer = self._deps.settings, self._deps.committer
+        settings = self._deps.settings
+        committer = self._deps.committer
         manifest = Manifest(
             name=self._name(effect.global_step),
             run_id=settings.run_id,

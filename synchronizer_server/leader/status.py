@@ -287,7 +287,8 @@ def _versions_behind(published: Sequence[int], learner: Learner) -> int:
 
 def _owners(engine: Engine) -> list[pb.OwnerStatus]:
     """Describes the connected shards for clients of release 0.1.0."""
-    shards, layout = engine.deps.shards, engine.layout
+    shards = engine.deps.shards
+    layout = engine.layout
     if shards is None or layout is None:
         return []
     fragments = range(layout.num_fragments)

@@ -27,7 +27,8 @@ class Yielder:
     """
 
     def __init__(self, state: CoreState, clock: Callable[[], float]) -> None:
-        self._state, self._clock = state, clock
+        self._state = state
+        self._clock = clock
         self._behind_since: dict[str, float] = {}
         self._looked_at = self._harmed_at = self._sent_at = -math.inf
 
@@ -46,7 +47,8 @@ class Yielder:
         self._sent_at = self._clock()
 
     def _due_at(self, num_rounds: float) -> float:
-        state, now = self._state, self._clock()
+        state = self._state
+        now = self._clock()
         if not (round_s := state.pace.opening_interval_s()):
             return now
         if now >= self._looked_at + round_s:  # A look costs O(M P).

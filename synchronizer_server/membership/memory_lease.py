@@ -67,7 +67,9 @@ class MemoryLease:
         if is_ours:
             server.lease = None
         if forget and (is_ours or is_last):
-            server.term, server.in_sync, server.in_sync_revision = claim.term + 1, None, 0
+            server.term = claim.term + 1
+            server.in_sync = None
+            server.in_sync_revision = 0
 
 
 def _take(server: MemoryLeaseServer, claim: Claim, address: str, timeout_s: float) -> None:

@@ -57,7 +57,9 @@ def parse_redis_address(text: str) -> RedisAddress:
     match = _URL.fullmatch(text.strip())
     if match is None:
         raise _invalid()
-    kind, service, database = (match["kind"] or "").lower(), "", match["path"] or ""
+    kind = (match["kind"] or "").lower()
+    service = ""
+    database = match["path"] or ""
     if kind == "sentinel":
         service, _, database = database.partition("/")
     port = _SENTINEL_PORT if kind == "sentinel" else _REDIS_PORT

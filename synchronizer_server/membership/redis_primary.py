@@ -56,7 +56,8 @@ class PrimaryLocator:
     def on_failed(self, node: Address) -> None:
         """Records that a call to this node failed."""
         if node == self._current:
-            self._current, self._failed = None, node
+            self._current = None
+            self._failed = node
 
     def on_moved(self, node: Address, target: str) -> None:
         """Follows a cluster node's redirection to ``host:port``. An empty host means its own.

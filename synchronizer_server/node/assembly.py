@@ -213,11 +213,13 @@ async def _begin_serving(
 
 
 def _join_handler(engine: Engine, resources: Resources, loaded: Loaded | None) -> JoinHandler:
-    store, origin = resources.store, RunOrigin()
+    store = resources.store
+    origin = RunOrigin()
     if (description := store.read_run()) is not None:
         origin.run_uid = uid_of(engine.deps.settings.run_id, description)
     if (went_back := _last_restore(loaded)) is not None:
-        origin.restored_snapshot, origin.restored_term = went_back.snapshot, went_back.term
+        origin.restored_snapshot = went_back.snapshot
+        origin.restored_term = went_back.term
     if resources.uploads is not None:
         origin.snapshots_url = str(resources.uploads.remote.url)
     if (parent := parent_of(description)) is not None:
@@ -313,7 +315,8 @@ def _begin_term(engine: Engine, store: RoundStore, loaded: Loaded | None) -> Non
 
 async def _open_term(engine: Engine, resources: Resources, loaded: Loaded | None) -> None:
     """Begins the term in the store, and hands the store's content to the engine."""
-    store, runner = resources.store, resources.store_runner
+    store = resources.store
+    runner = resources.store_runner
     await runner.submit(lambda: _begin_term(engine, store, loaded))
     _start(engine, store, loaded)
     await engine.buffers.load()

@@ -65,8 +65,10 @@ class Node:
         if election is not None:
             self._copy = StandbyCopy(run, resources, election)
             self._promotion = PromotionHandler(election.leadership, self._copy)
-            board.not_leading, board.follower_status = self.not_leading, self._copy.status
-            board.promote, board.on_claim = self._promotion.promote, election.leadership.on_claim
+            board.not_leading = self.not_leading
+            board.follower_status = self._copy.status
+            board.promote = self._promotion.promote
+            board.on_claim = election.leadership.on_claim
             board.key = election.key
         else:
             board.not_leading = self._starting
@@ -288,7 +290,8 @@ class Node:
             engine.deps.tape.close()
         engine.deps.journal.close()
         logger.info("stopped at global step %d", self.ended_at)
-        self.assembled, self._ended = None, engine
+        self.assembled = None
+        self._ended = engine
 
     # -- errors for callers ----------------------------------------------------------------------
 
@@ -296,7 +299,8 @@ class Node:
         """Returns the NOT_LEADING error, with the known leader and the addresses to try."""
         assert self._election is not None, "a synchronizer without peers never follows"
         leadership = self._election.leadership
-        claim, address = leadership.highest_claim, leadership.leader_address()
+        claim = leadership.highest_claim
+        address = leadership.leader_address()
         addresses = list(dict.fromkeys(x for x in (address, *self._election.peers) if x))
         known = claim.text if claim else "no leader is known"
         return DilocoError(

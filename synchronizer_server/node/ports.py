@@ -129,7 +129,8 @@ class Ports:
 
     def _check_open_files(self) -> None:
         """Logs why connections are refused, because gRPC closes them without giving a reason."""
-        num_open, was_full = open_files.num_open(), self._is_full
+        num_open = open_files.num_open()
+        was_full = self._is_full
         self._is_full = num_open >= self._max_connections
         if self._is_full and not was_full:
             logger.warning(

@@ -154,7 +154,8 @@ class PromotionHandler:
             (term, global_step), tokens = copy.position, copy.tokens_merged()
         else:
             state = engine.core.state
-            term, global_step = state.term, state.committed
+            term = state.term
+            global_step = state.committed
             tokens = {name: x.merged for name, x in state.account.items()}
         return pb.PromoteResponse(
             record_term=term,

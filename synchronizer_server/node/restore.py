@@ -123,7 +123,8 @@ class RestoreResult:
 
 
 def _describe_shards(skipped_steps: Mapping[int, int], unrecorded: Sequence[int]) -> str:
-    fewest, most = min(skipped_steps.values(), default=0), max(skipped_steps.values(), default=0)
+    fewest = min(skipped_steps.values(), default=0)
+    most = max(skipped_steps.values(), default=0)
     steps = str(most) if fewest == most else f"{fewest} to {most}"
     text = f"Each data shard skips the data of its {steps} discarded inner steps"
     if not unrecorded:
@@ -220,7 +221,8 @@ def _plan(manifests: Sequence[Manifest], choice: str, highest_term: int) -> tupl
 
 
 def _newest_in(store: RoundStore, manifest: Manifest) -> _Newest:
-    record, positions = None, None
+    record = None
+    positions = None
     try:
         record, _ = store.load() or (None, None)
         positions = store.read_positions()
@@ -261,7 +263,8 @@ def _restore(
         first = _with_successions(first, last)
     if last is not None and skip_data is not None and not cut.has_leased:
         before = _steps_by_shard(cut, shards)
-        first, shards = _at_newest_data(first, last), _skipped(shards, newest.shards)
+        first = _at_newest_data(first, last)
+        shards = _skipped(shards, newest.shards)
         steps = {k: x - before.get(k, 0) for k, x in _steps_by_shard(first, shards).items()}
         unrecorded = tuple(k for k, x in steps.items() if x and k not in shards)
         result = dataclasses.replace(result, skipped_steps=steps, unrecorded=unrecorded)
@@ -374,7 +377,8 @@ def was_restored(path: Path, snapshots: Path | Url | None, name: SnapshotName) -
     new standby does not set back a run that has continued.
     """
     paths = StorePaths(path, 0)
-    position, location = SnapshotName(*paths.newest()), snapshots or paths.snapshots
+    position = SnapshotName(*paths.newest())
+    location = snapshots or paths.snapshots
     if position.term and _descends_from(newest_record(paths), name):
         return True
     newest = max((x.name for x in complete_snapshots(location)), default=name)

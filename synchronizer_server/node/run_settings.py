@@ -167,7 +167,8 @@ def _kept_in_listing(
 def _notes(
     stored: Mapping[str, Any], run: RunSettings, given: frozenset[str], dropped: Mapping[str, str]
 ) -> Iterator[tuple[int, str]]:
-    kept, defaults = [], _DEFAULTS | RunSettings.defaults_of(run.recipe)
+    kept = []
+    defaults = _DEFAULTS | RunSettings.defaults_of(run.recipe)
     for name, before in stored.items():
         now = getattr(run, name)
         if name in _OPEN_DEFAULTS and now == _DEFAULTS[name]:

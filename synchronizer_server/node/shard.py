@@ -52,7 +52,8 @@ class ShardProcess:
     """
 
     def __init__(self, settings: ServerSettings) -> None:
-        security, refusals = settings.security(), Refusals()
+        security = settings.security()
+        refusals = Refusals()
         check_target(settings.address, security)
         _check_advertised(settings.advertise)
         with contextlib.ExitStack() as stack:
@@ -83,7 +84,8 @@ class ShardProcess:
             )
             self._ports = Ports(settings, PORT_SIZING, security, refusals, is_shard=True)
             self._resources = stack.pop_all()
-        server, self.port = self._ports.server, self._ports.port
+        server = self._ports.server
+        self.port = self._ports.port
         shard_pb2_grpc.add_ShardServiceServicer_to_server(
             ShardService(self.shard, refusals), server
         )
@@ -132,11 +134,13 @@ class _Meter:
 
     def __init__(self, settings: ServerSettings) -> None:
         self._settings = settings
-        self._memory_limit, self._limit_read_at = 0, -math.inf
+        self._memory_limit = 0
+        self._limit_read_at = -math.inf
 
     def measure(self) -> shard_pb2.ShardInfo:
         if (now := time.monotonic()) > self._limit_read_at + _LIMIT_INTERVAL_S:
-            self._memory_limit, self._limit_read_at = machine.memory_limit() or 0, now
+            self._memory_limit = machine.memory_limit() or 0
+            self._limit_read_at = now
         return shard_pb2.ShardInfo(
             advertise=self._settings.advertise,
             memory_limit_bytes=self._memory_limit,

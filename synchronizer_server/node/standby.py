@@ -159,7 +159,8 @@ class StandbyCopy:
         self._election.leadership.core.on_replica_changed(shards_problem=problem)
 
     def _changed(self) -> None:
-        follower, identity = self._follower, self._election.identity
+        follower = self._follower
+        identity = self._election.identity
         core = self._election.leadership.core
         self._check_for_lost_rounds()
         if follower.streaming:
@@ -177,7 +178,8 @@ class StandbyCopy:
         )
 
     def _check_for_lost_rounds(self) -> None:
-        identity, has_caught_up = self._election.identity, self._follower.has_caught_up
+        identity = self._election.identity
+        has_caught_up = self._follower.has_caught_up
         self._election.leadership.core.on_replica_changed(
             may_have_lost_rounds=identity.may_have_lost_rounds and not has_caught_up
         )
@@ -232,7 +234,8 @@ class StandbyCopy:
     def status(self) -> pb.GetStatusResponse:
         """Returns the status of this process while it does not lead."""
         leadership = self._election.leadership
-        claim, record = leadership.highest_claim, self._follower.record
+        claim = leadership.highest_claim
+        record = self._follower.record
         term, global_step = self.position
         is_following = leadership.core.role is Role.FOLLOWING
         return pb.GetStatusResponse(

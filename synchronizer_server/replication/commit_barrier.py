@@ -125,7 +125,8 @@ class CommitBarrier:
 
     def shards_changed(self, *, are_serving: bool) -> None:
         """Records that the leader's shards began or ceased to serve."""
-        held, now = self._held(), self._clock()
+        held = self._held()
+        now = self._clock()
         self._do(self.core.on_shards_changed(are_serving=are_serving, lease_held=held, now=now))
 
     # -- from the replication streams ------------------------------------------------------------

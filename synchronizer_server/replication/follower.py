@@ -147,7 +147,8 @@ class Follower:
         self._curves: Curves | None = None
         self._has_curves = asyncio.Event()
         self._curve_writer = CurveWriter(store)
-        self._progress, self._writing = ProgressReporter(), asyncio.Lock()
+        self._progress = ProgressReporter()
+        self._writing = asyncio.Lock()
         self._stripes = DownloadStripes(STANDBY)
         self._large_tensor = asyncio.Event()
         self.streaming = False
@@ -184,7 +185,8 @@ class Follower:
 
     def hand_over(self) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
         """Returns what `RoundStore.load` would, but from memory. Call it in the runner."""
-        states, self._states = self._load(), None
+        states = self._load()
+        self._states = None
         if self.record is None:
             return None
         return self.record, self._fragments.hand_over(self.record, states)
@@ -221,7 +223,9 @@ class Follower:
         finally:
             if self._stager is not None:
                 self._stager.close()
-            self.streaming, self._stager, self._buffers = False, None, None
+            self.streaming = False
+            self._stager = None
+            self._buffers = None
             self._file.clear()
             await channel.close()
             self._on_change()
@@ -361,7 +365,8 @@ class Follower:
     def _hello(self, handshake: Handshake, highest: Claim | None) -> pb.ReplicateHello:
         """Returns the hello. A stale leader also gets one, so that it learns of the later term."""
         assert self._states is not None, "the store is loaded"
-        spoken, versions = ours(), self.record.versions if self.record else ()
+        spoken = ours()
+        versions = self.record.versions if self.record else ()
         return pb.ReplicateHello(
             run_id=self._settings.run_id,
             standby_id=self._standby_id,
@@ -407,7 +412,9 @@ class Follower:
         settings = with_settled_interval(description_from(run.description_json), self._settings)
         check_settings(run.settings_json, settings, leader)
         check_num_shards(len(run.shard_addresses), self._fragments.num_shards)
-        self.claim, self.streaming, self.in_sync = claim, True, False
+        self.claim = claim
+        self.streaming = True
+        self.in_sync = False
         logger.info(
             "following %s, term %d, protocol %d", claim.leader_id, claim.term, support.protocol
         )

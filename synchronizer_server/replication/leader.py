@@ -164,7 +164,8 @@ class ReplicationLeader:
         nonce = new_nonce()
         yield challenge_message(self._claim, nonce)
         hello = (await self._limits.opening("replicate", requests, "a replication stream")).hello
-        handshake, support = self._authenticate(hello, nonce), StandbySupport.of(hello)
+        handshake = self._authenticate(hello, nonce)
+        support = StandbySupport.of(hello)
         outbox = self._open(hello, support)
         reader = asyncio.ensure_future(self._read(outbox, requests))
         try:
@@ -207,7 +208,8 @@ class ReplicationLeader:
         return handshake
 
     def _open(self, hello: pb.ReplicateHello, support: StandbySupport) -> Outbox:
-        standby_id, protocol = hello.standby_id, support.protocol
+        standby_id = hello.standby_id
+        protocol = support.protocol
         self._changes.log(standby_id, "protocol", f"{standby_id}: protocol {protocol}")
         self._check_claim(claim_from(hello.claim))
         if self._error is not None:
@@ -229,7 +231,8 @@ class ReplicationLeader:
         outbox = Outbox(
             standby_id, held, behind=self._newest is not None, applies_log=support.applies_log
         )
-        self._outboxes[standby_id], self.protocols[standby_id] = outbox, protocol
+        self._outboxes[standby_id] = outbox
+        self.protocols[standby_id] = protocol
         self.has_old_standby |= not support.keeps_buffers
         self._events.connected(standby_id)
         return outbox
@@ -275,7 +278,8 @@ class ReplicationLeader:
     async def _messages(
         self, outbox: Outbox, handshake: Handshake, support: StandbySupport
     ) -> AsyncGenerator[pb.ReplicateResponse, None]:
-        described, protocol = self._description, support.protocol
+        described = self._description
+        protocol = support.protocol
         describe_run = functools.partial(
             run_message,
             self._claim,

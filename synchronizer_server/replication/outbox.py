@@ -81,7 +81,8 @@ class Outbox:
     def close(self, error: Exception | None = None) -> None:
         """Ends the stream and drops the queued records."""
         if not self._closed:
-            self._closed, self._error = True, error
+            self._closed = True
+            self._error = error
             self._waiting.clear()
             self.wake()
 
@@ -122,7 +123,8 @@ class Outbox:
             self._catch_up = (newest.record.term, newest.record.global_step)
             versions = enumerate(() if newest.num_shards > 1 else newest.record.versions)
             lacks = tuple(p for p, x in versions if not x.may_equal(self._held.get(p)))
-            shipment, self._behind = Shipment(cut=newest, fragments=lacks, held=self._held), False
+            shipment = Shipment(cut=newest, fragments=lacks, held=self._held)
+            self._behind = False
         else:
             shipment = self._waiting.popleft()
         record = shipment.cut.record
@@ -151,5 +153,6 @@ class Outbox:
 
     def take_state(self) -> bool | None:
         """Returns the queued in-sync notice and clears it."""
-        state, self._in_sync = self._in_sync, None
+        state = self._in_sync
+        self._in_sync = None
         return state

@@ -43,7 +43,9 @@ class ShardedStandbyFragments(StandbyFragments):
     def __init__(
         self, shards: Shards, settings: RunSettings, on_problem: Callable[[str], None]
     ) -> None:
-        self._shards, self._settings, self._on_problem = shards, settings, on_problem
+        self._shards = shards
+        self._settings = settings
+        self._on_problem = on_problem
         self.num_shards = len(shards)
         self._sources: Sequence[str] = ()
         self._changes = ChangeLogger(logger)
@@ -96,7 +98,8 @@ class ShardedStandbyFragments(StandbyFragments):
         While one of those is unreachable, it keeps trying instead of ending the replication stream.
         The standby then stays in sync, and can take over when the leader notices the loss too.
         """
-        record, self._group.on_copied = transfer.record, on_progress
+        record = transfer.record
+        self._group.on_copied = on_progress
         while True:
             try:
                 await self._group.load(record.versions, self._sources)

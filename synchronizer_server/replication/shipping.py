@@ -141,7 +141,8 @@ class Shipper:
         state = self._in_memory(shipment, fragment)
         if state is None:  # it has been merged again since the shipment began
             state = await self._read(fragment, partial(shipment.cut.state, fragment))
-        vectors, is_fresh = state.all_named(), plan.names != TENSOR_NAMES
+        vectors = state.all_named()
+        is_fresh = plan.names != TENSOR_NAMES
         names = [*plan.names[:-1], *state.extra, plan.names[-1]]
         return [
             partial(encode_tensor, fragment, name, vectors[name], self._protocol, is_fresh=is_fresh)

@@ -111,10 +111,13 @@ class RecordStager:
                 ) from error
             raise malformed(f"a record that cannot be read: {error.message}") from error
         self._check_record(message, record)
-        count, most = message.num_tensors, _MAX_ENTRIES if message.is_compact else len(TENSOR_NAMES)
+        count = message.num_tensors
+        most = _MAX_ENTRIES if message.is_compact else len(TENSOR_NAMES)
         if count > most * self._layout.num_fragments or (count % most and not message.is_compact):
             raise malformed(f"a record with {count} tensors")
-        self._record, self._num_due, self._is_compact = record, count, message.is_compact
+        self._record = record
+        self._num_due = count
+        self._is_compact = message.is_compact
         return self._complete()
 
     def _check_record(self, message: pb.ReplicateRecord, record: RoundRecord) -> None:
@@ -142,7 +145,8 @@ class RecordStager:
             raise DilocoError(
                 Reason.TRUNCATED, "a tensor started before the one before it was complete"
             )
-        fragment, encoding = message.fragment, message.encoding
+        fragment = message.fragment
+        encoding = message.encoding
         if fragment >= self._layout.num_fragments:
             raise DilocoError(
                 Reason.UNKNOWN_FRAGMENT,
@@ -202,7 +206,8 @@ class RecordStager:
         """
         assert self._stager is not None, "complete"
         assert self._header is not None, "complete"
-        header, payload = self._header, self._stager.finish()
+        header = self._header
+        payload = self._stager.finish()
         self._header = self._stager = None
         self._num_due -= header.name in (*TENSOR_NAMES, GRADIENT)
         if header.name == GRADIENT:
@@ -213,7 +218,8 @@ class RecordStager:
 
     def _apply(self, header: pb.ReplicateTensor, payload: memoryview) -> None:
         assert self._record is not None, "under way"
-        fragment, entry = header.fragment, _entry_of(header, payload)
+        fragment = header.fragment
+        entry = _entry_of(header, payload)
         try:
             state = entry.apply(self._states.get(fragment, entry.base))
         except MissingOptimizerError:
@@ -222,22 +228,26 @@ class RecordStager:
             self._states.distrust(fragment)
             why = error.message if isinstance(error, DilocoError) else str(error)
             raise _mismatch(fragment, why) from error
-        is_first, self._current = self._current is None, fragment
+        is_first = self._current is None
+        self._current = fragment
         self._keep(fragment, entry.result, state)
         if entry.result == self._record.versions[fragment]:
-            self._fragments[fragment], self._current = state, None
+            self._fragments[fragment] = state
+            self._current = None
             if is_first:
                 self._entries[fragment] = entry
 
     def _collect(self, header: pb.ReplicateTensor, payload: memoryview) -> None:
         assert self._record is not None, "under way"
-        fragment, encoding = header.fragment, header.encoding
+        fragment = header.fragment
+        encoding = header.encoding
         vector = get_codec(encoding.codec).decode(payload, encoding.num_elements)
         if not np.isfinite(Sum(vector).norms()).all():
             raise DilocoError(
                 Reason.NON_FINITE, f"{header.name} of fragment {fragment} holds NaN or infinity"
             )
-        self._current, self._vectors[header.name] = fragment, vector
+        self._current = fragment
+        self._vectors[header.name] = vector
         if header.is_fresh:
             state = FragmentState.seeded(vector)
         elif header.name == TENSOR_NAMES[-1]:
@@ -248,7 +258,9 @@ class RecordStager:
         if not state.is_version(version):
             raise _mismatch(fragment, f"its published copy is not version {version}")
         self._keep(fragment, version, state)
-        self._fragments[fragment], self._current, self._vectors = state, None, {}
+        self._fragments[fragment] = state
+        self._current = None
+        self._vectors = {}
 
     def _keep(self, fragment: int, version: Version, state: FragmentState) -> None:
         if not self._is_closed:
@@ -262,7 +274,9 @@ class RecordStager:
                 Reason.TRUNCATED, f"a record ended before fragment {self._current} was complete"
             )
         transfer = Transfer(record=self._record, fragments=self._fragments, entries=self._entries)
-        self._record, self._fragments, self._entries = None, {}, {}
+        self._record = None
+        self._fragments = {}
+        self._entries = {}
         return transfer
 
 

@@ -30,7 +30,8 @@ async def refuse(context: Context, error: Exception) -> NoReturn:
         answer = DilocoError(Reason.INTERNAL, "the synchronizer failed; see its log")
     # The traceback would keep the failed call's messages in memory. It is detached first, because
     # one error may end many streams, whose frames are still running and must not be cleared.
-    frames, error.__traceback__ = error.__traceback__, None
+    frames = error.__traceback__
+    error.__traceback__ = None
     traceback.clear_frames(frames)
     assert isinstance(answer, DilocoError), "one of the three"
     await abort(context, answer)

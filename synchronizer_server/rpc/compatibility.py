@@ -197,7 +197,8 @@ def comparable_settings(
     """
     newest = ours().newest
     omitted = {name: str(value) for name, value in newer_defaults(RunSettings).items()}
-    mine, theirs = omitted | settings_as_text(settings, newest), omitted | received
+    mine = omitted | settings_as_text(settings, newest)
+    theirs = omitted | received
     if leader.newest > newest:
         theirs = {name: value for name, value in theirs.items() if name in mine}
     elif leader.newest < newest:

@@ -159,7 +159,8 @@ class Guard(grpc.aio.ServerInterceptor):
         method = handler_call_details.method
         if handler is None or method.startswith(PUBLIC):
             return handler
-        rule, name = self._rules.get(method, DENY_ALL), method.rpartition("/")[2]
+        rule = self._rules.get(method, DENY_ALL)
+        name = method.rpartition("/")[2]
         serve = (
             handler.stream_stream
             or handler.unary_stream
@@ -281,7 +282,8 @@ class Guard(grpc.aio.ServerInterceptor):
             DilocoError: IDENTITY_MISMATCH, OVERSIZED; PERMISSION_DENIED for a denied peer.
             DecodeError: a message is not valid protobuf.
         """
-        rule, stream = call.rule, aiter(requests)
+        rule = call.rule
+        stream = aiter(requests)
         # gRPC never frees the message that comes for a read that was cancelled. The shield lets
         # each read finish, at the latest when the call ends.
         while (data := await asyncio.shield(_next_bytes(stream))) is not None:

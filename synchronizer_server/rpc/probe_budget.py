@@ -27,7 +27,8 @@ class ProbeBudget:
     """
 
     def __init__(self, refusals: Refusals, clock: Callable[[], float]) -> None:
-        self._refusals, self._clock = refusals, clock
+        self._refusals = refusals
+        self._clock = clock
         self._spent: Counter[str] = Counter()
         self._window_ends = clock()
 

@@ -65,7 +65,8 @@ class Refusals:
         self._log(method, "too fast", peer, f"its messages are read at {per_s:g} per second")
 
     def _log(self, method: str, reason: str, peer: str, detail: str) -> None:
-        now, key = self._clock(), (method, reason, peer)
+        now = self._clock()
+        key = (method, reason, peer)
         logged = self._logged.get(key)
         if logged is not None and now - logged.at < SAME_S:
             logged.since += 1
@@ -99,6 +100,7 @@ class Refusals:
 
     def _has_room(self, now: float) -> bool:
         if now - self._window_at >= SAME_S:
-            self._window_at, self._num_lines = now, 0
+            self._window_at = now
+            self._num_lines = 0
         self._num_lines += 1
         return self._num_lines <= MOST_LINES

@@ -63,7 +63,8 @@ class Rendezvous(Generic[T]):
     async def find(self, key: Hashable, limit_s: float) -> T | None:
         """Returns a main stream, or None if it is not offered within ``limit_s`` seconds."""
         if key not in self._open:
-            offered, waiting = asyncio.Event(), self._waiting.setdefault(key, set())
+            offered = asyncio.Event()
+            waiting = self._waiting.setdefault(key, set())
             waiting.add(offered)
             try:
                 with suppress(TimeoutError):

@@ -114,7 +114,8 @@ class AdminService(rpc.AdminServiceServicer):
     async def _get_run(self, request: pb.GetRunRequest) -> pb.GetRunResponse:
         theirs = protocol_range(request.protocol_version, request.newest_protocol_version)
         protocol = agree(theirs, us="the synchronizer", them="the caller")
-        engine, listing = self._engine, await self._listing(is_full=request.lists_unshared)
+        engine = self._engine
+        listing = await self._listing(is_full=request.lists_unshared)
         response = pb.GetRunResponse(
             settings=settings_to_proto(engine.deps.settings),
             seeded=engine.core.state.seeded,
@@ -128,7 +129,8 @@ class AdminService(rpc.AdminServiceServicer):
 
     async def _listing(self, *, is_full: bool) -> pb.GetRunResponse:
         """Returns the lists of tensors. The usual one is kept, because every leader probe asks."""
-        layout, committer = self._engine.layout, self._engine.deps.committer
+        layout = self._engine.layout
+        committer = self._engine.deps.committer
         if is_full:
             run = committer.store.read_run
             return await committer.store_runner.submit(lambda: _listing_of(layout, run() or {}))

@@ -43,7 +43,8 @@ class ProbeService(rpc.ProbeServiceServicer):
         *,
         is_shard: bool = False,
     ) -> None:
-        self._identify, self._is_shard = identify, is_shard
+        self._identify = identify
+        self._is_shard = is_shard
         self._streams = StreamLimits(refusals)
         self._budget = ProbeBudget(refusals, clock)
 

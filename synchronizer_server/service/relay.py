@@ -30,16 +30,16 @@ async def relay(
     Raises:
         DilocoError: why the stream ends; RUN_MISMATCH; MALFORMED or CONFIG_INVALID for its hello.
     """
-    hello, settings = (
-        (await engine.limits.opening("relay", requests, "a relay")).hello,
-        engine.deps.settings,
-    )
-    name, address = check_site(hello.site), check_id(hello.advertise, "advertise")
+    hello = (await engine.limits.opening("relay", requests, "a relay")).hello
+    settings = engine.deps.settings
+    name = check_site(hello.site)
+    address = check_id(hello.advertise, "advertise")
     parse_address(address)
     if hello.run_id not in ("", settings.run_id):
         why = f"this synchronizer serves run {settings.run_id!r}; check the address"
         raise DilocoError(Reason.RUN_MISMATCH, why)
-    link, why = RelayLink(address), "its stream broke"
+    link = RelayLink(address)
+    why = "its stream broke"
     with (
         engine.limits.hold("relay", relay_id(name), MAX_SHARDS),
         engine.sites.attached(name, link) as site,

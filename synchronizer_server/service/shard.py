@@ -39,7 +39,8 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
     """Serves the shard's synchronizer, and other shards."""
 
     def __init__(self, shard: Shard, refusals: Refusals) -> None:
-        self._shard, self._limits = shard, StreamLimits(refusals)
+        self._shard = shard
+        self._limits = StreamLimits(refusals)
 
     async def Control(
         self, request_iterator: AsyncIterator[shard_pb2.ControlRequest], context: Context
@@ -92,7 +93,8 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
         shard = self._shard
         if shard.session is None or shard.session.rounds is None or shard.ranges is None:
             raise not_connected()
-        session, ranges = shard.session, shard.ranges
+        session = shard.session
+        ranges = shard.ranges
         if session.has_committed:
             raise malformed("checkpoints may be written only while a run is moved into this shard")
         await session.bind()
@@ -138,7 +140,8 @@ class RangeService(rpc.SynchronizerServiceServicer):
     def __init__(
         self, holder: RangeHolder, refusals: Refusals, stripes: StripedWatches | None = None
     ) -> None:
-        self._holder, self._limits = holder, StreamLimits(refusals)
+        self._holder = holder
+        self._limits = StreamLimits(refusals)
         self._limits.num_learners = self._num_learners
         self._fetches = stripes or StripedWatches()
         self._lanes = Lanes(self._limits)

@@ -145,7 +145,8 @@ class SwitchedAdmin(_Switched, admin_pb2_grpc.AdminServiceServicer):
         self, request: admin_pb2.GetStatusRequest, context: Context
     ) -> admin_pb2.GetStatusResponse:
         """Passes on the caller's claim, then returns the status, signed if a nonce was sent."""
-        board, nonce = self._board, request.nonce
+        board = self._board
+        nonce = request.nonce
         board.on_claim(claim_from(request.claim))
         if nonce and len(nonce) != NONCE_BYTES:
             await refuse(context, malformed(f"a nonce of {len(nonce)} bytes, not {NONCE_BYTES}"))

@@ -93,7 +93,8 @@ class RangedPush:
         """Waits until all ranges are there and valid, and sets ``squares`` and ``sample``."""
         responses = await self.responses()
         self.squares = b"".join(x.squares.values for x in responses)
-        layout, size = get_codec(self._codec).format, self.ranges[-1].stop
+        layout = get_codec(self._codec).format
+        size = self.ranges[-1].stop
         samples = [
             decode_sample(x.sample, layout, part.start, part.num_elements, size)
             for x, part in zip(responses, self.ranges, strict=True)
@@ -108,7 +109,8 @@ class RangedPush:
 
     def release(self) -> dict[int, int]:
         """Returns ``numbers`` once, for a command that uses the ranges up."""
-        numbers, self.numbers = self.numbers, {}
+        numbers = self.numbers
+        self.numbers = {}
         for shard, number in numbers.items():
             self.links[shard].on_staged.pop(number, None)
         return numbers

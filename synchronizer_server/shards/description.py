@@ -29,7 +29,8 @@ def _from_json(text: str) -> Any:  # noqa: ANN401 - unchecked JSON
 
 def describe_run(layout: object, settings: Mapping[str, object]) -> list[pb.ShardRun]:
     """Returns the messages for a `layout_description` and some settings, which are in the last."""
-    text, size = _to_json({"layout": layout}), _DESCRIPTION_CHARS
+    text = _to_json({"layout": layout})
+    size = _DESCRIPTION_CHARS
     *parts, last = (text[at : at + size] for at in range(0, len(text), size))
     return [
         *(pb.ShardRun(description_json=part, is_continued=True) for part in parts),

@@ -99,12 +99,16 @@ class Shards:
         deferred: DeferredSync | None = None,
         snapshots: Path | Url | None = None,
     ) -> None:
-        self.snapshots, self._deferred = snapshots, deferred
+        self.snapshots = snapshots
+        self._deferred = deferred
         self.addresses = tuple(addresses)
         self.views = [ShardView(*item) for item in enumerate(addresses)]
-        self._run_id, self._process_id, self._store_id = settings.run_id, process_id, store_id
+        self._run_id = settings.run_id
+        self._process_id = process_id
+        self._store_id = store_id
         self._timeout_s = _TIMEOUT_SHARE * settings.lease_timeout_s
-        self._security, self._opener = security, opener
+        self._security = security
+        self._opener = opener
         self._num_groups = 0
 
     def __len__(self) -> int:
@@ -222,7 +226,8 @@ class Group:
     def __init__(self, links: list[ShardLink], run_id: str, deferred: DeferredSync | None) -> None:
         self._deferred = deferred
         self._num_unsynced: int | None = None  # unknown before the first sync
-        self.links, self._run_id = links, run_id
+        self.links = links
+        self._run_id = run_id
         self.has_rounds = False
         self.foreign: list[ShardView] = []
         self.lost: asyncio.Future[DilocoError] = asyncio.Future()
@@ -276,7 +281,8 @@ class Group:
         runs = describe_run(
             description["layout"], {**dataclasses.asdict(settings), "trainer_json": ""}
         )
-        runs[-1].term, runs[-1].defers_sync = term, self._deferred is not None
+        runs[-1].term = term
+        runs[-1].defers_sync = self._deferred is not None
         for link in self.links:
             link.view.num_parameters = Share(link.view.number, len(self.links)).num_parameters(
                 layout
@@ -327,7 +333,8 @@ class Group:
             self._gather_squares(shard, message.squares)
             return
         total = message.info.bytes_copied
-        before, self._copied[shard] = self._copied.get(shard, total), total
+        before = self._copied.get(shard, total)
+        self._copied[shard] = total
         if total > before:
             self.on_copied(total - before)
 
@@ -467,7 +474,8 @@ class Group:
             await self._results(asked)
         order = pb.LoadVersions(is_committed=True, pinned=held_to(dict(enumerate(pinned))))
         await self._load(versions, self._committed, order, ())
-        self._recorded, self._num_unsynced = dict(self._committed), 0
+        self._recorded = dict(self._committed)
+        self._num_unsynced = 0
 
     async def _load(
         self,
@@ -541,7 +549,8 @@ class Group:
         self, fragment: int, version: Version, part: Range, state: FragmentState, runner: Runner
     ) -> None:
         """Like `write_state`, for the state of one range."""
-        link, file = self.links[part.shard], self._checkpoint(fragment, version, part)
+        link = self.links[part.shard]
+        file = self._checkpoint(fragment, version, part)
         outgoing = await runner.submit(lambda: Outgoing.of(file, encode_checkpoint(file, state)))
         # Write uses another connection, and could overtake `describe`, which has no result.
         await self._results({part.shard: link.ask(pb.ControlRequest(load=pb.LoadVersions()))})

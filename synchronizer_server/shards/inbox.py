@@ -40,7 +40,9 @@ class Inbox:
     """
 
     def __init__(self, merger: Merger, settings: RunSettings, runner: Runner) -> None:
-        self.merger, self.settings, self._runner = merger, settings, runner
+        self.merger = merger
+        self.settings = settings
+        self._runner = runner
         self._expected: dict[int, _Expected] = {}
         self._stripes = StripedPushes()
         self._arrivals = Arrivals(self._stripes)
@@ -99,7 +101,8 @@ class Inbox:
 
     async def _validate(self, expected: _Expected) -> pb.ControlResponse:
         payload = await expected.arrival.take(self._runner)
-        key, codec = expected.arrival.key, expected.arrival.encoding.codec
+        key = expected.arrival.key
+        codec = expected.arrival.encoding.codec
         if not key.global_step:
             decode = partial(self.merger.decode_seed, payload, key.fragment)
             expected.vector = await self._runner.submit(decode)

@@ -73,7 +73,9 @@ class SilenceTimer:
     """
 
     def __init__(self, limit_s: float, deadline: asyncio.Timeout) -> None:
-        self._loop, self._limit_s, self._deadline = asyncio.get_running_loop(), limit_s, deadline
+        self._loop = asyncio.get_running_loop()
+        self._limit_s = limit_s
+        self._deadline = deadline
         self.restart()
         self._schedule()
 
@@ -172,7 +174,8 @@ class ShardLink(Commands):
     ) -> None:
         super().__init__()
         self.view = view
-        self._dial, self._timeout_s = dial, timeout_s
+        self._dial = dial
+        self._timeout_s = timeout_s
         self._channels = [dial(view.address, "shard")]
 
     @cached_property
@@ -197,7 +200,8 @@ class ShardLink(Commands):
         """Serves the stream, and returns why it ended. ``on_message`` gets all but results."""
         requests = self.requests(self._timeout_s / BEATS_PER_TIMEOUT)
         call = shard_pb2_grpc.ShardServiceStub(self._channels[0]).Control(requests)
-        responses, limit_s = aiter(call), _CONNECT_S
+        responses = aiter(call)
+        limit_s = _CONNECT_S
         try:
             async with asyncio.timeout(limit_s):
                 await call.wait_for_connection()
@@ -228,7 +232,8 @@ class ShardLink(Commands):
             view = self.view
             if not view.is_connected and view.error is not None and view.error.entry.retry:
                 view.error = None  # it is back, even if another shard is still missing
-            view.info, view.is_connected = response.info, True
+            view.info = response.info
+            view.is_connected = True
             if not response.number and response.message != view.damage:
                 view.damage = response.message
                 view.on_damage(view.damage)

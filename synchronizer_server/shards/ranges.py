@@ -99,9 +99,13 @@ class Ranges:
         num_retained: int,
         checkpoint_every: int,
     ) -> None:
-        self.layout, self.share, self.num_retained = layout, share, num_retained
+        self.layout = layout
+        self.share = share
+        self.num_retained = num_retained
         self.prepared: dict[int, Merged] = {}
-        self._store, self._workers, self._checkpoint_every = store, workers, checkpoint_every
+        self._store = store
+        self._workers = workers
+        self._checkpoint_every = checkpoint_every
         self._is_checkpointing = False
         self._writing = threading.Lock()  # A repair may write the checkpoint that is in flight.
         self._history = UpdateHistory(num_retained)
@@ -162,7 +166,8 @@ class Ranges:
             DilocoError: STORE_LOST or STORE_CORRUPT without ``copy``; what that raises.
         """
         self.num_elements(fragment)
-        merged, target = self.prepared.get(fragment), self._file(fragment, version)
+        merged = self.prepared.get(fragment)
+        target = self._file(fragment, version)
         if merged is not None and Position.of(merged.update.result) == target.position:
             self._make_current(version, merged.state, self.prepared.pop(fragment).update)
         if self.version(fragment) == version:
@@ -180,8 +185,10 @@ class Ranges:
         self, fragment: int, pinned: Mapping[int, Version], *, is_durable: bool
     ) -> None:
         """Notes that a record names the current version. If it is durable, older files may go."""
-        version, state = self.version(fragment), self.state(fragment)
-        target, store = self._file(fragment, version), self._store
+        version = self.version(fragment)
+        state = self.state(fragment)
+        target = self._file(fragment, version)
+        store = self._store
         pins = [Position.of(pinned[fragment])] if fragment in pinned else []
 
         def outdate() -> int:
@@ -208,7 +215,8 @@ class Ranges:
 
     async def _rebuild(self, fragment: int, version: Version, copy: Copy | None) -> Rebuilt:
         """Rebuilds a version from the cheapest source that is intact."""
-        target, held = self._file(fragment, version), self._held(fragment, before=version)
+        target = self._file(fragment, version)
+        held = self._held(fragment, before=version)
         try:
             return await self._workers.store.submit(partial(self._store.rebuild, target, held))
         except DilocoError as error:
@@ -239,10 +247,8 @@ class Ranges:
 
     def _update_of(self, fragment: int, rebuilt: Rebuilt) -> Update:
         """Returns the update that led to a version, with the digests of the range."""
-        result, size = (
-            Version(*rebuilt.position, rebuilt.state.digest()),
-            len(rebuilt.state.published),
-        )
+        result = Version(*rebuilt.position, rebuilt.state.digest())
+        size = len(rebuilt.state.published)
         if rebuilt.base is None or rebuilt.step is None or rebuilt.update is None:
             return Update.full(fragment, result, rebuilt.state.published)
         codec = rebuilt.step.update_codec
@@ -314,7 +320,8 @@ class Ranges:
 
         The shift is never None, because all shards must ask for the same norms afterwards.
         """
-        newest, published = self._history.newest_update(fragment), self.state(fragment).published
+        newest = self._history.newest_update(fragment)
+        published = self.state(fragment).published
         target = self._file(fragment, self.version(fragment))
 
         def read_update() -> Vector:
@@ -350,7 +357,8 @@ class Ranges:
     async def restore(self, fragment: int, version: Version, snapshot: SnapshotRanges) -> None:
         """Stores its range of a snapshot's fragment as a checkpoint. Raises DilocoError."""
         read = partial(snapshot.read, self.layout, fragment, version, self._range_of(fragment))
-        state, file = await self._workers.snapshots.submit(read), self._file(fragment, version)
+        state = await self._workers.snapshots.submit(read)
+        file = self._file(fragment, version)
         await self._workers.store.submit(
             lambda: self._store.write(file, encode_checkpoint(file, state), None)
         )
@@ -371,7 +379,8 @@ class Ranges:
             DilocoError: as `RangeStore`, if the version is no longer retained or is damaged.
         """
         max_bytes = max_catch_up_bytes(self.num_elements(fragment))
-        target, reads = self._file(fragment, version), self._workers.reads
+        target = self._file(fragment, version)
+        reads = self._workers.reads
         entries: list[RangeFile] = []
         if held is not None:
             find = partial(self._store.entries_since, target, Position.of(held), max_bytes)

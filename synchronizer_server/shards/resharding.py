@@ -73,7 +73,8 @@ class Resharding:
                 SNAPSHOT_NOT_FOUND if a restored snapshot is not, and no peer continues the run.
             DilocoError: a store is damaged or full; RUN_MISMATCH if a shard holds another run.
         """
-        store, submit = self.store, self.runner.submit
+        store = self.store
+        submit = self.runner.submit
         stored = await submit(store.num_shards)
         wanted = 1 if self.shards is None else len(self.shards)
         if stored is None or stored == wanted == 1:
@@ -208,7 +209,8 @@ class Resharding:
     # -- through the synchronizer's store, one fragment at a time ---------------------------------
 
     def _gather(self, wanted: int) -> None:
-        cut, layout = self.store.cut(), layout_from(self.store.read_run(), self.settings)
+        cut = self.store.cut()
+        layout = layout_from(self.store.read_run(), self.settings)
         stored = StoredShards(self.path, layout, cut.num_shards)
         if stored.missing:
             raise UsageError(
@@ -229,7 +231,9 @@ class Resharding:
             logger.info("the stores of shards that are no longer used may be deleted")
 
     async def _distribute(self, group: Group) -> None:
-        cut, runner, versions = self.store.cut(), self.runner, []
+        cut = self.store.cut()
+        runner = self.runner
+        versions = []
         await self._begin_move(group)
         for fragment, version in enumerate(cut.record.versions):
             state = await runner.submit(partial(cut.state, fragment))

@@ -63,8 +63,12 @@ class Rounds:
         *,
         exchange: MatrixExchange,
     ) -> None:
-        self.settings, self._term, self._exchange = settings, term, exchange
-        self._ranges, self._runner, self._send = ranges, runner, send
+        self.settings = settings
+        self._term = term
+        self._exchange = exchange
+        self._ranges = ranges
+        self._runner = runner
+        self._send = send
         self._merger = Merger(ranges.layout, settings, term, ranges.share)
         self.inbox = Inbox(self._merger, settings, runner)
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -85,7 +89,8 @@ class Rounds:
         is_its_round = self._summed.setdefault(global_step, fragment) == fragment
         if not (is_its_round and 0 <= order.weight < math.inf):
             raise malformed("the leader added a range of another fragment, or of an invalid weight")
-        momentum, shift = self._ranges.state(fragment).momentum, None
+        momentum = self._ranges.state(fragment).momentum
+        shift = None
         if order.HasField("base"):
             base = version_from(order.base)
             shift = self._ranges.shift_from(fragment, base, is_previous=order.base_is_previous)
@@ -145,7 +150,8 @@ class Rounds:
 
     def prepare(self, order: pb.PrepareRange) -> Awaitable[pb.ControlResponse]:
         """Computes the next version of a range, and makes it durable."""
-        global_step, fragment = order.global_step, order.fragment
+        global_step = order.global_step
+        fragment = order.fragment
         self._ranges.num_elements(fragment)
         if order.HasField("seed"):
             key, seed = self._take_valid(order.seed)
@@ -172,12 +178,14 @@ class Rounds:
         return vector, await self._exchange.apply(work, order.global_step, ranges, vector)
 
     async def _prepare(self, order: pb.PrepareRange, seed: Floats | None) -> pb.ControlResponse:
-        global_step, fragment = order.global_step, order.fragment
+        global_step = order.global_step
+        fragment = order.fragment
         gradient: Floats | Sum | None = None
         flattening_s = 0.0
         if order.WhichOneof("source") is None:
             gradient, flattening_s = await self._take_sum(order)
-        state, version = self._ranges.state(fragment), self._ranges.version(fragment)
+        state = self._ranges.state(fragment)
+        version = self._ranges.version(fragment)
 
         def merge() -> Merged:
             if seed is not None:
@@ -188,7 +196,8 @@ class Rounds:
             # A gradient that is not finite is skipped, now and whenever the log is replayed.
             logged = np.full_like(state.published, np.nan) if gradient is None else gradient
             base = Version(version.term, version.global_step, state.digest())
-            chosen, compress = order.codec, order.compress
+            chosen = order.codec
+            compress = order.compress
             return self._merger.merge(
                 global_step,
                 fragment,

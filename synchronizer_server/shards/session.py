@@ -96,11 +96,15 @@ class Shard:
         checkpoint_every: int,
         threads: int = 1,
     ) -> None:
-        self.threads, self._cores = threads, min(threads or math.inf, machine.cores())
-        self.store, self.workers, self.dial = store, workers, dial
+        self.threads = threads
+        self._cores = min(threads or math.inf, machine.cores())
+        self.store = store
+        self.workers = workers
+        self.dial = dial
         self.dial_extras = dial_extras
         self.stripes = StripedWatches()
-        self._measure, self._checkpoint_every = measure, checkpoint_every
+        self._measure = measure
+        self._checkpoint_every = checkpoint_every
         self.ranges: Ranges | None = None
         self.run_id = ""
         self.session: Session | None = None
@@ -126,7 +130,8 @@ class Shard:
         info.can_damp = info.can_freeze = info.handles_snapshots = info.serves_relays = True
         info.keeps_cuts = info.can_skip_flattening = True
         info.can_spare_tables = True
-        info.cores, info.has_c_kernels = self._cores, backend.IMPLEMENTATION == "C"
+        info.cores = self._cores
+        info.has_c_kernels = backend.IMPLEMENTATION == "C"
         info.num_loaded = 0 if self.session is None else self.session.num_loaded
         return info
 
@@ -161,7 +166,8 @@ class Shard:
 
     def ranges_for(self, layout: Layout, share: Share, settings: RunSettings) -> Ranges:
         """Returns the ranges of a run. Those in memory are kept if they are the same."""
-        held, retained = self.ranges, settings.retained_updates
+        held = self.ranges
+        retained = settings.retained_updates
         wanted = settings.run_id, layout.fingerprint, share, retained
         if held and (self.run_id, held.layout.fingerprint, held.share, held.num_retained) == wanted:
             return held
@@ -189,7 +195,8 @@ class Shard:
         session = self.session = Session(self, hello)
         try:
             info = self.info()
-            info.has_rounds, info.store_id = self.store.has_rounds, self.store.store_id
+            info.has_rounds = self.store.has_rounds
+            info.store_id = self.store.store_id
             yield pb.ControlResponse(number=first.number, info=info)
             async with aclosing(session.serve(requests)) as responses:
                 async for response in responses:
@@ -212,7 +219,8 @@ class Session(Obeying):
 
     def __init__(self, shard: Shard, hello: pb.ShardHello) -> None:
         super().__init__()
-        self._shard, self._hello = shard, hello
+        self._shard = shard
+        self._hello = hello
         self._share = Share(hello.shard, hello.num_shards)
         self._loading = asyncio.Lock()
         self._sources: dict[str, grpc.aio.Channel] = {}
@@ -247,7 +255,8 @@ class Session(Obeying):
 
     async def bind(self) -> None:
         """Records that the shard's files belong to this synchronizer's store."""
-        store, store_id = self._shard.store, self._hello.store_id
+        store = self._shard.store
+        store_id = self._hello.store_id
         if store.store_id != store_id:
             await self._shard.workers.store.submit(partial(store.bind, store_id))
 
@@ -296,7 +305,9 @@ class Session(Obeying):
             )
 
     def _obey(self, request: pb.ControlRequest) -> None:
-        rounds, ranges, number = self.rounds, self._shard.ranges, request.number
+        rounds = self.rounds
+        ranges = self._shard.ranges
+        number = request.number
         if rounds is None or ranges is None:
             raise malformed("a command came before the description of the run")
         match request.WhichOneof("kind"):
@@ -348,16 +359,20 @@ class Session(Obeying):
         ranges.prepared.clear()
         if self.rounds is not None:  # a new seeder has brought another model
             self.rounds.inbox.close()
-        send, term = self._outbox.put_nowait, check_count(run.term, "a term")
+        send = self._outbox.put_nowait
+        term = check_count(run.term, "a term")
         self.rounds = Rounds(
             ranges, settings, term, shard.workers.tensors, send, exchange=self.exchange
         )
         self._described_or_ended.set()
 
     async def _load(self, ranges: Ranges, order: pb.LoadVersions) -> pb.ControlResponse:
-        store, count, digests = self._shard.store, ranges.layout.num_fragments, {}
+        store = self._shard.store
+        count = ranges.layout.num_fragments
+        digests = {}
         copy = partial(self._copy, ranges, order.source) if order.source else None
-        versions, pinned = held_from(order.versions, count), held_from(order.pinned, count)
+        versions = held_from(order.versions, count)
+        pinned = held_from(order.pinned, count)
         is_recorded = order.is_committed or order.is_recorded
         is_round = is_recorded and self.has_committed
         async with self._loading:

@@ -51,7 +51,9 @@ class SnapshotTransfer:
         runner: Runner,
         on_copied: Callable[[], None] = lambda: None,
     ) -> None:
-        self._group, self._snapshot, self._versions = group, snapshot, versions
+        self._group = group
+        self._snapshot = snapshot
+        self._versions = versions
         self._runner = runner
         self._on_copied = on_copied
         self._folder = pb.SnapshotFolder(location=snapshot.location)
@@ -72,7 +74,8 @@ class SnapshotTransfer:
         await self._runner.submit(partial(self._snapshot.write, file.name, [content]))
 
     async def _relay_restore(self, fragment: int, part: Range) -> None:
-        group, version = self._group, self._versions[fragment]
+        group = self._group
+        version = self._versions[fragment]
         read = partial(self._snapshot.read, group.layout, fragment, version, part)
         state = await self._runner.submit(read)
         await group.write_range(fragment, version, part, state, self._runner)

@@ -125,7 +125,8 @@ class RangeStore:
 
     def entries_since(self, target: RangeFile, held: Position, max_bytes: int) -> list[RangeFile]:
         """Returns the entries from ``held`` to a version; none if they are gone or too large."""
-        entries, existing = [target._replace(is_entry=True)], self._of(target)
+        entries = [target._replace(is_entry=True)]
+        existing = self._of(target)
         while entries[-1] in existing:
             # A single entry is always smaller than the state, and may be sent from memory.
             if entries[1:] and len(entries) * self._gradient_bytes(entries[-1]) > max_bytes:

@@ -73,7 +73,9 @@ class RunWarnings:
         is_news = entry.is_resolved or entry.count < _ALWAYS_WRITTEN
         one_line = " ".join(message[:MAX_MESSAGE_CHARS].split())
         entry.message = printable(one_line)[:MAX_MESSAGE_CHARS]
-        entry.global_step, entry.raised_at, entry.is_resolved = self._global_step(), now, False
+        entry.global_step = self._global_step()
+        entry.raised_at = now
+        entry.is_resolved = False
         entry.count += 1
         self.counts[reason] += 1
         if is_news or now >= entry.written_at + _REPEAT_AFTER_S:

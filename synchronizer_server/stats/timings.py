@@ -93,7 +93,8 @@ class Timings:
         if not summary.rolled_back:
             self.quorum.observe(summary.quorum_s)
         self.sync.observe(sync_s)
-        self.newest, self.published_at = summary, now
+        self.newest = summary
+        self.published_at = now
 
     def histograms(self) -> dict[str, Histogram]:
         """Returns the histograms by metric name."""

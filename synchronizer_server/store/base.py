@@ -401,7 +401,8 @@ def _is_same(record: RoundRecord, tip: RoundRecord) -> bool:
 
 def _check_same_run(record: RoundRecord, tip: RoundRecord) -> None:
     for name in ("run_id", "group", "layout_fingerprint"):
-        ours, theirs = getattr(tip, name), getattr(record, name)
+        ours = getattr(tip, name)
+        theirs = getattr(record, name)
         if ours != theirs:
             raise _unfit(record, f"its {name} is {theirs!r}, the store's {ours!r}")
     if len(record.versions) != len(tip.versions):

@@ -237,8 +237,13 @@ class DiskStore(RoundStore):
 
     def _load(self, *, in_memory: bool) -> tuple[RoundRecord, Mapping[int, FragmentState]] | None:
         self._lock.check(self._paths.lock)
-        self._term, self._kept, self._loaded, self._written = None, [], False, ()
-        self._gone_back, self._restored_buffers, self._stored = False, None, None
+        self._term = None
+        self._kept = []
+        self._loaded = False
+        self._written = ()
+        self._gone_back = False
+        self._restored_buffers = None
+        self._stored = None
         self._logs.start(None)
         self._states.clear()
         self.read_run()  # reports another run's store, or a missing description, first
@@ -352,7 +357,8 @@ class DiskStore(RoundStore):
         force: bool,
     ) -> None:
         """Writes fragments, then the record on top of the tip; removes them if that fails."""
-        num_shards, path = self._logs.num_shards(fragments), self._record_path(record)
+        num_shards = self._logs.num_shards(fragments)
+        path = self._record_path(record)
         sync = force or self._durability == "disk"
         before = set(self._logs.created)
         try:
@@ -426,7 +432,8 @@ class DiskStore(RoundStore):
         Raises:
             DilocoError: as `move_to_shards` and ``read``.
         """
-        record, logs = self.cut().record, []
+        record = self.cut().record
+        logs = []
         for fragment in range(len(record.versions)):
             log, parts = checkpoint_of(checkpoint_id(record, fragment), read(fragment), record)
             self._files.write(log.checkpoint, parts, sync=True)
@@ -504,7 +511,9 @@ class DiskStore(RoundStore):
 
     def _restore_buffers(self) -> None:
         """Replaces the buffers by those of the snapshot that the new term began on."""
-        buffers, self._restored_buffers, self._gone_back = self._restored_buffers, None, False
+        buffers = self._restored_buffers
+        self._restored_buffers = None
+        self._gone_back = False
         try:
             if buffers is None:
                 self._discard_buffers()
@@ -704,7 +713,8 @@ class DiskStore(RoundStore):
 
     def close(self) -> None:
         """See ``RoundStore.close``."""
-        self._term, self._loaded = None, False
+        self._term = None
+        self._loaded = False
         self._thread.shutdown()  # a checkpoint must not be written without the lock
         self._files.close()
         self._lock.release()

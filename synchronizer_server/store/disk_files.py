@@ -54,7 +54,8 @@ class DiskFiles:
 
     def wait_for_entries(self) -> None:
         """Waits until every written entry is durable. Raises DISK_FULL or STORAGE_FAILED."""
-        finishing, self._finishing = self._finishing, []
+        finishing = self._finishing
+        self._finishing = []
         wait(finishing)
         for future in finishing:
             future.result()

@@ -40,7 +40,8 @@ def decode_run(data: bytes) -> tuple[str, RunDescription]:
         DilocoError: ``STORE_CORRUPT``.
     """
     content = require_keys(unseal(data), {"run_id", "description"})
-    run_id, description = content["run_id"], content["description"]
+    run_id = content["run_id"]
+    description = content["description"]
     if not isinstance(run_id, str) or not isinstance(description, dict):
         raise corrupt("run_id is not text, or description is not an object")
     return run_id, description

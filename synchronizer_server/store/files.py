@@ -122,7 +122,9 @@ class Draft:
     """
 
     def __init__(self, path: Path, header_bytes: int, body: bytes | memoryview) -> None:
-        self._path, self._header_bytes, self._body = path, header_bytes, body
+        self._path = path
+        self._header_bytes = header_bytes
+        self._body = body
         num_bytes = header_bytes + len(body)
         with _temporary(path, num_bytes) as temporary:
             _write_file(temporary, (bytes(header_bytes), body), sync=True, num_bytes=num_bytes)
@@ -204,7 +206,8 @@ def _write_direct(
             count = len(rest) - len(rest) % BLOCK_BYTES
             _write_all(descriptor, buffer.data[:filled], pause)
             _write_all(descriptor, rest[:count].data, pause)
-            filled, rest = 0, rest[count:]
+            filled = 0
+            rest = rest[count:]
         while len(rest):
             count = min(len(rest), len(buffer) - filled)
             buffer[filled : filled + count], rest = rest[:count], rest[count:]

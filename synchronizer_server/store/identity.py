@@ -58,11 +58,13 @@ class StoreIdentity:
         self, root: Path, *, defers_sync: bool = False, originals: Originals | None = None
     ) -> None:
         self._originals = {} if originals is None else originals
-        self._path, self._defers_sync = root / "identity.json", defers_sync
+        self._path = root / "identity.json"
+        self._defers_sync = defers_sync
         make_directory(root)
         data = read_if_exists(self._path)
         if data is None:
-            self.store_id, self._flags = secrets.token_hex(8), Flags()
+            self.store_id = secrets.token_hex(8)
+            self._flags = Flags()
             self._write(self._flags)
         else:
             self.store_id, self._flags = self._read(data)
@@ -130,8 +132,10 @@ class StoreIdentity:
     def _read(self, data: bytes) -> tuple[str, Flags]:
         try:
             value = json.loads(data)
-            store_id, in_sync = value["store_id"], value["in_sync"]
-            forced_term, boot = value.get("word_term", 0), value.get("unsynced_in_boot", "")
+            store_id = value["store_id"]
+            in_sync = value["in_sync"]
+            forced_term = value.get("word_term", 0)
+            boot = value.get("unsynced_in_boot", "")
             is_term = type(forced_term) is int and 0 <= forced_term <= MAX_COUNT
             are_typed = isinstance(in_sync, bool) and isinstance(boot, str)
             if not (are_typed and is_term and _ID.fullmatch(store_id)):

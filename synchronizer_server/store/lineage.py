@@ -35,7 +35,8 @@ def load_lineage(
         DilocoError: ``STORE_CORRUPT`` or ``STORE_LOST`` when a record that was complete once is
             not any more; ``STORE_TOO_NEW``; ``STORAGE_FAILED``.
     """
-    files, decode = paths.records(), partial(_decode, run_id)
+    files = paths.records()
+    decode = partial(_decode, run_id)
     if not files:
         _refuse_rounds_without_record(paths)
         return [], {}
@@ -112,7 +113,8 @@ class StoredFragments(Mapping[int, FragmentState]):
     """
 
     def __init__(self, envelope: Envelope, path_of: Callable[[FileId], Path]) -> None:
-        self._envelope, self._path_of = envelope, path_of
+        self._envelope = envelope
+        self._path_of = path_of
 
     def __len__(self) -> int:
         return len(self._envelope.record.versions)
@@ -121,7 +123,8 @@ class StoredFragments(Mapping[int, FragmentState]):
         return iter(range(len(self)))
 
     def __getitem__(self, fragment: int) -> FragmentState:
-        envelope, path_of = self._envelope, self._path_of
+        envelope = self._envelope
+        path_of = self._path_of
         version = envelope.record.versions[fragment]
         if envelope.num_shards > 1:
             return ShardedState.of(version, envelope.num_shards)

@@ -201,7 +201,8 @@ class Logs:
             fragment = written.checkpoint.fragment
             logs[fragment] = _shortened(logs[fragment], written)
         for fragment, state in fragments.items():
-            version, entry = record.versions[fragment], entries.get(fragment)
+            version = record.versions[fragment]
+            entry = entries.get(fragment)
             held = None if self._tip is None else self._tip.record.versions[fragment]
             is_logged = entry is not None and entry.base.may_equal(held)
             file = FileId(record.term, fragment, version.global_step, is_logged)

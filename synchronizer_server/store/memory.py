@@ -237,7 +237,8 @@ class MemoryStore(RoundStore):
         """See ``RoundStore.restore_snapshot``."""
         if name not in self._manifests:
             raise snapshot_missing(name, self.snapshots())
-        self._term, self._restored = None, name
+        self._term = None
+        self._restored = name
         return _loaded(self._pinned[name][0])
 
     def close(self) -> None:

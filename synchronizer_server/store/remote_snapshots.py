@@ -106,7 +106,8 @@ class RemoteSnapshots:
             on_copied: called after each file.
         """
         name = manifest.name
-        source, folder = staging / str(name), self.url / str(name)
+        source = staging / str(name)
+        folder = self.url / str(name)
         others = self.claim(name, manifest.run_id, staging)
         with storage_errors(source):
             sizes = {path.name: path.stat().st_size for path in listing(source)}

@@ -87,7 +87,8 @@ def _rebuild(kept: Any, settings: _Inputs) -> Layout:  # noqa: ANN401 - unchecke
     try:
         layout = layout_in(settings, tensors, fingerprint)
     except UsageError as error:
-        layout, problem = None, f" ({error.message})"
+        layout = None
+        problem = f" ({error.message})"
     if layout is None or layout.fingerprint != fingerprint:
         raise UsageError(
             Reason.CONFIG_CONFLICT,

@@ -57,7 +57,10 @@ class Scrubber:
         writer: Runner,
         report: Callable[[str], None],
     ) -> None:
-        self._checks, self._reader, self._writer, self._report = checks, reader, writer, report
+        self._checks = checks
+        self._reader = reader
+        self._writer = writer
+        self._report = report
 
     async def run(self) -> None:
         """Repeats slow passes until it is cancelled."""

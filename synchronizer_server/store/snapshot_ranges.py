@@ -107,7 +107,8 @@ class SnapshotRanges:
         """
         state = FragmentState.empty(wanted.num_elements)
         for part in ranges_of(layout, fragment, self.num_shards):
-            start, stop = max(part.start, wanted.start), min(part.stop, wanted.stop)
+            start = max(part.start, wanted.start)
+            stop = min(part.stop, wanted.stop)
             if start < stop:
                 stored = self._read(self.file(part.shard, fragment, version), part.num_elements)
                 state.put(

@@ -92,7 +92,8 @@ class DiskSnapshots:
     """
 
     def __init__(self, paths: StorePaths, origin: Url | None = None) -> None:
-        self._paths, self._origin = paths, origin
+        self._paths = paths
+        self._origin = origin
 
     def ranges(self, name: SnapshotName, num_shards: int) -> SnapshotRanges:
         """Returns the range files of a snapshot that shards wrote."""

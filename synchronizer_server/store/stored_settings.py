@@ -162,7 +162,8 @@ def _conflicts(stored: Mapping[str, Any], settings: RunSettings) -> Iterator[str
     for name in _FIXED[mode]:
         if name in stored and stored[name] != (given := getattr(settings, name)):
             yield f"{name} = {stored[name]}, not {given}"
-    before, now = _trainer(stored.get("trainer_json", "")), _trainer(settings.trainer_json)
+    before = _trainer(stored.get("trainer_json", ""))
+    now = _trainer(settings.trainer_json)
     for name in _FIXED_OF_TRAINER[mode]:
         if name in before and name in now and before[name] != now[name]:
             yield f"the trainer's {name} = {before[name]}, not {now[name]}"

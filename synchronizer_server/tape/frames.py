@@ -91,7 +91,9 @@ def read_file(path: Path, on_torn: Callable[[int], None]) -> Iterator[TapeRecord
 
 
 def _records(path: Path, file: BinaryIO, on_torn: Callable[[int], None]) -> Iterator[TapeRecord]:
-    size, chain, place = os.fstat(file.fileno()).st_size, 0, "before its first round"
+    size = os.fstat(file.fileno()).st_size
+    chain = 0
+    place = "before its first round"
     while (offset := file.tell()) < size:
         head = file.read(_HEAD_BYTES)
         if len(head) < _HEAD_BYTES or _is_blank(head, file):

@@ -47,14 +47,16 @@ class Tape:
             DilocoError: as `read_file`; RUN_MISMATCH for files of several runs.
         """
         term: TapeTerm | None = None
-        step, holder = 0, self.files[0]
+        step = 0
+        holder = self.files[0]
         for path in self.files:
             for number, record in enumerate(self._read(path)):
                 if record.HasField("term"):
                     if record.term == term:
                         continue
                     _check_follows(term, record.term, path)
-                    term, step = record.term, 0
+                    term = record.term
+                    step = 0
                 elif number == 0:
                     raise DilocoError(
                         Reason.TAPE_CORRUPT, f"{path} names no term; take another copy"
@@ -62,7 +64,8 @@ class Tape:
                 elif record.HasField("round"):
                     if record.round.global_step <= step and path != holder:
                         raise _twice(holder, path)
-                    step, holder = record.round.global_step, path
+                    step = record.round.global_step
+                    holder = path
                 yield record
         if term is None:
             raise UsageError(
@@ -136,7 +139,8 @@ def rules_in(term: TapeTerm) -> Rules:
 def _check_follows(before: TapeTerm | None, term: TapeTerm, path: Path) -> None:
     if before is None:
         return
-    ours, theirs = settings_in(before).run_id, settings_in(term).run_id
+    ours = settings_in(before).run_id
+    theirs = settings_in(term).run_id
     if ours != theirs or term.term <= before.term:
         raise UsageError(
             Reason.RUN_MISMATCH,

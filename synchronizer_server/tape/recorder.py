@@ -140,11 +140,13 @@ class Recorder:
         """
         if frozen or skips_flattening or global_step in self._details:
             details = self._details[global_step]
-            details.frozen, details.skips_flattening = frozen, skips_flattening
+            details.frozen = frozen
+            details.skips_flattening = skips_flattening
 
     def take(self) -> bytes:
         """Removes and returns the records so far as a frame payload; empty if there are none."""
-        frame, self.frame = self.frame, TapeFrame()
+        frame = self.frame
+        self.frame = TapeFrame()
         return frame.SerializeToString()
 
     def note(
@@ -166,10 +168,12 @@ class Recorder:
         if summary.global_step <= self._recorded:
             return  # a retry of the same round
         self._recorded = summary.global_step
-        pushes, version = self._pushes.pop(summary.global_step, {}), self._state.rounds[0].version
+        pushes = self._pushes.pop(summary.global_step, {})
+        version = self._state.rounds[0].version
         assert version is not None, "the oldest round is persisted, once it is merged"
         record = self.frame.records.add(at=self._state.now).round
-        record.global_step, record.fragment = summary.global_step, summary.fragment
+        record.global_step = summary.global_step
+        record.fragment = summary.fragment
         record.digest, record.num_live = version.digest, len(summary.live)
         if summary.contributions and (damping := self._state.rounds[0].damping) < 1:
             record.damping = damping
@@ -217,7 +221,8 @@ class Recorder:
 
     def _lease(self, effect: fx.GrantData) -> None:
         if (lease := effect.lease) is not None:
-            learner, x = (effect.learner_id, effect.incarnation), lease.where
+            learner = (effect.learner_id, effect.incarnation)
+            x = lease.where
             self.note(
                 "lease", "", learner, id=lease.lease_id, epoch=x.epoch, start=x.start, stop=x.stop
             )

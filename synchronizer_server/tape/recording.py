@@ -113,7 +113,8 @@ class TapeSession:
         self._state = state
         self._runner = runner
         self.is_full = options.is_full
-        self._notes, self._traces = _Allowance(state), _Allowance(state)
+        self._notes = _Allowance(state)
+        self._traces = _Allowance(state)
         self._recorder = Recorder(state, self._notes.admits)
         self._num_inputs = 0
         self._is_over = False
@@ -187,7 +188,9 @@ class TapeSession:
         self._buffered.clear()
 
     def _trace(self, learner_id: str, incarnation: Incarnation, trace: Trace) -> None:
-        process, first, entries = trace.process, trace.first, trace.entries
+        process = trace.process
+        first = trace.first
+        entries = trace.entries
         now = process, first + len(entries), trace.local_step
         if not process or now[1] > MAX_COUNT:
             return
@@ -204,7 +207,8 @@ class TapeSession:
             record.at, stretch = self._state.now, record.trace
             stretch.learner_id = learner_id
             stretch.trace.CopyFrom(trace)
-            self._known[learner_id], self._owed[learner_id] = now, incarnation
+            self._known[learner_id] = now
+            self._owed[learner_id] = incarnation
 
     def cut(self, *, sync: bool = False) -> Callable[[], bool]:
         """Takes the records so far and returns a job that writes them on the store's runner."""
@@ -227,7 +231,8 @@ class TapeSession:
         return any(results)
 
     def _new_writer(self) -> TapeWriter:
-        state, options = self._state, self._options
+        state = self._state
+        options = self._options
         self._header.term.settings_json = settings_json(state.settings.resolved())
         header = TapeFrame(records=[self._header]).SerializeToString()
         return TapeWriter(options.folder, state.term, header, options.max_bytes)
@@ -241,7 +246,9 @@ class TapeSession:
     async def sync(self, send: Send) -> None:
         """Syncs everything to disk, then acknowledges the traces that learners may discard."""
         self._gather()
-        owed, known, self._owed = self._owed, dict(self._known), {}
+        owed = self._owed
+        known = dict(self._known)
+        self._owed = {}
         # Shielded, because cancelling a queued job would lose its records.
         if await asyncio.shield(self._runner.submit(self.cut(sync=True))):
             for learner_id, incarnation in owed.items():
@@ -258,10 +265,12 @@ class TapeSession:
 
     def _gather(self) -> None:
         self._record_buffered()
-        reports, self._reports = self._reports, {}
+        reports = self._reports
+        self._reports = {}
         for learner_id, (incarnation, step) in reports.items():
             self._trace(learner_id, incarnation, step.trace)
-        notes, traces = self._notes, self._traces
+        notes = self._notes
+        traces = self._traces
         if notes.num_refused or traces.num_refused:
             self._recorder.note("omitted", notes=notes.num_refused, traces=traces.num_refused)
             notes.num_refused = traces.num_refused = 0

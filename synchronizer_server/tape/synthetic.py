@@ -26,7 +26,8 @@ class SyntheticTape:
 
     def term(self, core: SynchronizerCore) -> None:
         """Begins a term. The core must not have handled an event yet."""
-        recorder, record = Recorder(core.state), term_record(core.state)
+        recorder = Recorder(core.state)
+        record = term_record(core.state)
         record.term.synthetic = True
         recorder.frame.records.append(record)
         recorder.processes = self._processes
@@ -92,7 +93,9 @@ class SyntheticTape:
         Raises:
             DilocoError: STORAGE_FAILED.
         """
-        frames, traces, framer = [x.frame for x in self._recorders], TapeFrame(), Framer()
+        frames = [x.frame for x in self._recorders]
+        traces = TapeFrame()
+        framer = Framer()
         for trace in self._traces:
             trace.trace.local_step = trace.trace.entries[-1].local_step
             traces.records.add(at=frames[-1].records[-1].at, trace=trace)

@@ -77,12 +77,15 @@ class TapeWriter:
             return False
         if self._is_failing and sync:
             logger.warning("the tape is being written again; %d bytes were lost", self._lost_bytes)
-            self._is_failing, self._lost_bytes = False, 0
+            self._is_failing = False
+            self._lost_bytes = 0
         return True
 
     def close(self) -> None:
         """Closes the file; a later write begins another."""
-        file, self._file, self._was_synced = self._file, None, False
+        file = self._file
+        self._file = None
+        self._was_synced = False
         if file is not None:
             with contextlib.suppress(OSError):
                 os.close(file)
@@ -122,7 +125,8 @@ class TapeWriter:
             for folder in (self._folder, self._folder.parent):
                 with contextlib.suppress(OSError):  # not every file system syncs a folder
                     fsync_path(folder)
-        self._is_dirty, self._was_synced = False, True
+        self._is_dirty = False
+        self._was_synced = True
         if not os.fstat(self._file).st_nlink:  # the file was deleted
             self.close()
 

@@ -52,7 +52,8 @@ class Cgad(OuterOptimizer):
         """Returns those of `GatedAdam`. The gate is 1 if no push has any weight."""
         total = gated = 0.0
         for weight, age in pushes:  # the rounding of sum() depends on Python's version
-            total, gated = total + weight, gated + weight * gate_at(age)
+            total = total + weight
+            gated = gated + weight * gate_at(age)
         return GatedAdam.at(count, self.run.outer_momentum, gated / total if total else 1.0).numbers
 
     @classmethod
@@ -80,7 +81,8 @@ class Cgad(OuterOptimizer):
         gate, first_bias, second_bias = _checked(numbers)
         if gate == 0:
             return None
-        mu, old = settings.momentum, state.extra.get("second_moment")
+        mu = settings.momentum
+        old = state.extra.get("second_moment")
         momentum, second = (memory.empty(len(gradient), np.float32) for _ in range(2))
         length = np.float32(gate * (1 - mu) / first_bias)
 
@@ -90,7 +92,8 @@ class Cgad(OuterOptimizer):
                 with np.errstate(all="ignore"):
                     d *= np.float32(gate)
                     if old is None:
-                        b[:], v[:] = d, second_bias * (d * d)
+                        b[:] = d
+                        v[:] = second_bias * (d * d)
                     else:
                         b[:] = mu * state.momentum[part] + d
                         v[:] = _BETA2 * old[part] + (1 - _BETA2) * (d * d)

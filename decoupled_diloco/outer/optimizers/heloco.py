@@ -61,7 +61,8 @@ def correcting(gradient: Vector, buffer: Floats, pieces: Units, mu: float) -> Me
     # These factors give the buffer the length of the gradient.
     stretch = np.divide(norms, buffer_norms, out=np.zeros_like(norms), where=is_used)
     joint_norms = yield Sum(gradient, Term(buffer, stretch), units=pieces)
-    own, along = np.ones_like(norms), np.zeros_like(norms)
+    own = np.ones_like(norms)
+    along = np.zeros_like(norms)
     for i in np.flatnonzero(is_used):
         ratio = joint_norms[i] / norms[i]  # |u + v|^2 = 2 + 2c for unit vectors
         confidence = norms[i] / (norms[i] + _KAPPA * momentum_norms[i] + _EPSILON)

@@ -56,7 +56,8 @@ class Tile(NamedTuple):
 
     def of(self, vector: Floats) -> Floats:
         """Returns it as a view of fp32 [n], transposed if it has more rows than columns."""
-        shape, strides = (self.rows, self.columns), (4 * self.stride, 4)
+        shape = (self.rows, self.columns)
+        strides = (4 * self.stride, 4)
         view: Floats = np.ndarray(shape, np.float32, vector, 4 * self.start, strides)
         return view.T if self.rows > self.columns else view
 
@@ -78,11 +79,13 @@ class Tiling:
         self.slabs: defaultdict[int, list[Tile]] = defaultdict(list)
         end = -start
         for piece in pieces:
-            origin, end = end, end + piece.num_elements
+            origin = end
+            end = end + piece.num_elements
             if len(piece.shape) != 2:
                 continue
             for slab in range(max(origin, 0) // SLAB * SLAB, min(end, stop - start), SLAB):
-                low, high = max(slab, origin) - origin, min(slab + SLAB, end) - origin
+                low = max(slab, origin) - origin
+                high = min(slab + SLAB, end) - origin
                 for rectangle in _rectangles(origin, piece.shape[1], low, high):
                     self.slabs[slab] += _cut(rectangle, side)
 
@@ -114,7 +117,8 @@ def _cut(whole: Tile, side: int) -> Iterator[Tile]:
     shorter = min(whole.rows, whole.columns)
     count = -(-shorter // side)
     for i in range(count):
-        low, high = shorter * i // count, shorter * (i + 1) // count
+        low = shorter * i // count
+        high = shorter * (i + 1) // count
         if high - low == 1:
             continue
         if shorter == whole.rows:

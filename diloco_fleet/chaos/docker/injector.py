@@ -207,10 +207,12 @@ class DockerInjector(Injector):
 
     def begin(self, action: Begin) -> None:
         """See `Injector.begin`."""
-        kind, names = action.fault.fault, action.groups[0]
+        kind = action.fault.fault
+        names = action.groups[0]
         if kind in _SIGNALS:
             for name in names:
-                pid, container = self._fleet.pid(name), self._fleet.container(name)
+                pid = self._fleet.pid(name)
+                container = self._fleet.container(name)
                 self._host.signal(pid, str(container.id), _SIGNALS[kind])
         elif kind is FaultKind.FREEZE:
             for name in names:

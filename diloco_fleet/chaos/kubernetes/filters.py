@@ -100,7 +100,8 @@ class FilterBarrier:
         """See `Barrier.build`. Returns when every isolated pod has its filter."""
         filtering = self._active[cut.number] = _Filtering(cut, keep)
         keep(partial(self._end, cut.number))
-        deadline, is_late = time.monotonic() + _START_S, False
+        deadline = time.monotonic() + _START_S
+        is_late = False
         while waiting := self._advance(filtering):
             if is_late:
                 raise DilocoError(
@@ -137,7 +138,8 @@ class FilterBarrier:
     def _advance_pod(
         self, filtering: _Filtering, cluster: Cluster, pod: Object, rules: str
     ) -> None:
-        uid, container = pod["metadata"]["uid"], filtering.container
+        uid = pod["metadata"]["uid"]
+        container = filtering.container
         if uid not in filtering.rules:
             filtering.keep(partial(remove_filter, cluster, _name(pod), container))
             seconds = _START_S + filtering.cut.duration_s + _OVERTIME_S

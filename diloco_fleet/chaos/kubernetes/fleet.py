@@ -335,12 +335,16 @@ def _places(workloads: Iterable[Object], cluster: int) -> list[Place]:
             ends = (found.get("status") or {}).get("conditions") or []
             if any(x["type"] in {"Complete", "Failed"} and x["status"] == "True" for x in ends):
                 continue
-            first, number = 0, spec.get("completions") or spec.get("parallelism") or 1
+            first = 0
+            number = spec.get("completions") or spec.get("parallelism") or 1
             number = 1 if _is_island(spec["template"]) else number
         else:
-            first, number = (spec.get("ordinals") or {}).get("start", 0), spec.get("replicas", 1)
-        labels, name = labels_of_pods(found), _meta(found, "name")
-        role, shard_of = labels.get(_ROLE, ""), labels.get(_SHARD_OF, "")
+            first = (spec.get("ordinals") or {}).get("start", 0)
+            number = spec.get("replicas", 1)
+        labels = labels_of_pods(found)
+        name = _meta(found, "name")
+        role = labels.get(_ROLE, "")
+        shard_of = labels.get(_SHARD_OF, "")
         places += [Place(role, name, x, shard_of, cluster) for x in range(first, first + number)]
     return places
 

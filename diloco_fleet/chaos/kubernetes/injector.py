@@ -126,7 +126,8 @@ class KubernetesInjector(Injector):
 
     def _lacks_right(self, cluster: Cluster, fault: Fault) -> str:
         """Names the permissions that are missing in a cluster; empty if there are none."""
-        wanted, names = list(_WATCHING), self._fleet.names_in(cluster)
+        wanted = list(_WATCHING)
+        names = self._fleet.names_in(cluster)
         if fault.fault is not FaultKind.REDIS_LOSS or REDIS in names:
             wanted += _RIGHTS.get(fault.fault, ())
         if not self._given and any(map(is_synchronizer, names)):
@@ -199,7 +200,8 @@ class KubernetesInjector(Injector):
 
     def _forward(self, name: str) -> str:
         """Returns the address of a local port that leads to a synchronizer."""
-        pod, port = self._fleet.stable_pod(name), self._fleet.port(name)
+        pod = self._fleet.stable_pod(name)
+        port = self._fleet.port(name)
         forward = Forward(partial(self._fleet.cluster(name).dial, pod, port), name)
         return self._stack.enter_context(forward).address
 
@@ -250,7 +252,9 @@ class KubernetesInjector(Injector):
 
     def begin(self, action: Begin) -> None:
         """See `Injector.begin`."""
-        kind, names, number = action.fault.fault, action.groups[0], action.number
+        kind = action.fault.fault
+        names = action.groups[0]
+        number = action.number
         keep = partial(self._undo.add, number)
         if kind in TERMINATING:
             self._terminate(kind, names, number)
@@ -282,7 +286,8 @@ class KubernetesInjector(Injector):
 
         An island's other pods may have ended already, because they cannot go on without the first.
         """
-        cluster, first = self._fleet.cluster(name), self._fleet.pod(name)
+        cluster = self._fleet.cluster(name)
+        first = self._fleet.pod(name)
         act(cluster, first)
         for pod in self._fleet.members(name)[1:]:
             if not is_over(pod):

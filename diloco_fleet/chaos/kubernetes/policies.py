@@ -63,7 +63,8 @@ class PolicyBarrier:
         pods = self._fleet.pods(self._fleet.names_in(cluster)).values()
         labels = [pod["metadata"].get("labels") or {} for pod in pods]
         for policy in cluster.policies():
-            name, spec = policy["metadata"]["name"], policy["spec"]
+            name = policy["metadata"]["name"]
+            spec = policy["spec"]
             if MANAGED in (policy["metadata"].get("labels") or {}):
                 continue
             if any(selects(spec.get("podSelector"), {**x, CUT: "0"}) for x in labels) and any(
@@ -77,7 +78,8 @@ class PolicyBarrier:
 
     def build(self, cut: Separation, keep: Keep) -> None:
         """See `Barrier.build`."""
-        number, policy = cut.number, _policy(cut.number)
+        number = cut.number
+        policy = _policy(cut.number)
         for cluster in self._fleet.clusters:
             keep(partial(cluster.delete_policy, policy["metadata"]["name"]))
             cluster.create_policy(policy)
@@ -168,7 +170,9 @@ def selects(selector: Mapping[str, Any] | None, labels: Mapping[str, str]) -> bo
 
 
 def _holds(expression: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
-    key, operator, values = expression["key"], expression["operator"], expression.get("values", ())
+    key = expression["key"]
+    operator = expression["operator"]
+    values = expression.get("values", ())
     if operator == "Exists":
         return key in labels
     if operator == "DoesNotExist":

@@ -36,7 +36,8 @@ _QUEUES: Final = range(20_000, 60_000)
 _TRIES: Final = 100
 _LOCK_S: Final = 10
 _BRIDGES: Final = Path("/proc/sys/net/bridge")
-_IPV4, _IPV6 = "iptables", "ip6tables"
+_IPV4 = "iptables"
+_IPV6 = "ip6tables"
 
 
 class DelayLine:
@@ -185,7 +186,8 @@ def main(arguments: Sequence[str]) -> int:
     """Holds packets until the standard input is closed; returns the exit code."""
     options = _parse(arguments)
     line = DelayLine(delay_s=options.delay_s, share=options.share)
-    host, rules = Host(), list[Rule]()
+    host = Host()
+    rules = list[Rule]()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
         with bind(random.choice(_QUEUES)) as queue:

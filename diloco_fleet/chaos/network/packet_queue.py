@@ -37,15 +37,20 @@ _ERROR: Final = 2
 """Netlink's message type for errors and acknowledgements."""
 
 _SUBSYSTEM: Final = 3 << 8
-_PACKET, _VERDICT, _CONFIG, _VERDICT_UP_TO = 0, 1, 2, 3
-_OF_PACKET, _OF_VERDICT = 1, 2
+_PACKET = 0
+_VERDICT = 1
+_CONFIG = 2
+_VERDICT_UP_TO = 3
+_OF_PACKET = 1
+_OF_VERDICT = 2
 _COMMAND, _COPY, _LENGTH, _MASK, _FLAGS = 1, 2, 3, 4, 5
 _BIND: Final = 1
 _COPY_NUMBER: Final = 1
 _KEEP_WHOLE: Final = 4
 """Queues GSO packets without segmenting them (NFQA_CFG_F_GSO)."""
 
-_DROP, _ACCEPT = 0, 1
+_DROP = 0
+_ACCEPT = 1
 _TYPE_MASK: Final = 0x3FFF
 
 _MESSAGE: Final = struct.Struct("=IHHII")
@@ -197,7 +202,8 @@ class PacketQueue:
 
     def arrived(self) -> list[int]:
         """Returns the numbers of the arrived packets without blocking."""
-        found, self._waiting = self._waiting, []
+        found = self._waiting
+        self._waiting = []
         with suppress(BlockingIOError):
             for _ in range(_DATAGRAMS):
                 found += self._receive()

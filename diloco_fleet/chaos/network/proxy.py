@@ -198,7 +198,8 @@ class _LinkCore:
     async def _admits(self, client: socket.socket) -> bool:
         if self.client_pid is None:
             return True
-        pid, ports = self.client_pid(), (client.getpeername()[1], client.getsockname()[1])
+        pid = self.client_pid()
+        ports = (client.getpeername()[1], client.getsockname()[1])
         return pid is not None and await asyncio.to_thread(has_connection, pid, *ports)
 
     async def _carry(self, client: socket.socket) -> None:

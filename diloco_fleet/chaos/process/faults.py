@@ -127,7 +127,8 @@ class ProcessFaults:
 
     def begin(self, action: Begin) -> None:
         """Injects a fault; see `Injector.begin`."""
-        fault, number = action.fault, action.number
+        fault = action.fault
+        number = action.number
         names = [name for group in action.groups for name in group]
         if fault.fault in _SIGNALS:
             for name in names:
@@ -159,7 +160,8 @@ class ProcessFaults:
             self._disturb(action)
 
     def _disturb(self, action: Begin) -> None:
-        wiring, fault = self._wiring, action.fault
+        wiring = self._wiring
+        fault = action.fault
         assert wiring is not None, "refused else"
         self._undo.add(action.number, lambda: wiring.heal(action.number))
         if fault.fault is FaultKind.PARTITION:
@@ -231,7 +233,8 @@ class ProcessFaults:
                 self._each_in_tree(name, lambda x: pidfd.send_signal(x, signal.SIGCONT))
 
     def _store_of(self, name: str) -> Path:
-        files, numbers = self._fleet.files, [int(x) for x in name.split("-") if x.isdigit()]
+        files = self._fleet.files
+        numbers = [int(x) for x in name.split("-") if x.isdigit()]
         if is_shard(name):
             index, replica = (*numbers, 0)[:2]
             return files.shard_store_of(replica, index)

@@ -103,7 +103,8 @@ def wait_for_steps_in_flight(journals: Sequence[Path], is_interrupted: Callable[
     SIGTERM ends a user's script within a step. That step would be missing from the journal, and
     the last moments of the scenario would count as downtime.
     """
-    begin, deadline = time.time(), time.monotonic() + _STEP_WAIT_S
+    begin = time.time()
+    deadline = time.monotonic() + _STEP_WAIT_S
     for journal in journals:
         while not is_interrupted() and time.monotonic() < deadline:
             step = last_step(journal)

@@ -48,7 +48,8 @@ class PointFaults:
 
     def __init__(self, folder: Path, scenario: Scenario, injections: Sequence[Injection]) -> None:
         self._folder = folder
-        self._log, self._clocks = folder / "faults.jsonl", folder / "clocks"
+        self._log = folder / "faults.jsonl"
+        self._clocks = folder / "clocks"
         self._since: dict[str, tuple[float, float]] = {}
         self._skews: list[Skew] = []
         self._faults = [

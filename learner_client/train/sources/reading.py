@@ -107,7 +107,8 @@ class TokenReader:
         return self._records(self._good(records, str, entry))
 
     def _shard(self, blocks: Iterable[Ids], entry: FileSummary) -> Iterator[Ids]:
-        entry.num_documents, num_zeros = 1, 0
+        entry.num_documents = 1
+        num_zeros = 0
         for ids in blocks:
             runs = ids[len(ids) % _SUSPICIOUS_ZEROS :].reshape(-1, _SUSPICIOUS_ZEROS)
             num_zeros += _SUSPICIOUS_ZEROS * int((runs.max(axis=1) == 0).sum())
@@ -178,6 +179,7 @@ def _batches(texts: Iterable[str]) -> Iterator[list[str]]:
         num_characters += len(text)
         if num_characters >= _BATCH_CHARACTERS or len(batch) >= _BATCH_RECORDS:
             yield batch
-            batch, num_characters = [], 0
+            batch = []
+            num_characters = 0
     if batch:
         yield batch

@@ -263,7 +263,10 @@ def _json_values(file: DataFile, buffer: str, text: IO[str]) -> _Rows:
 
     So do those of an array in an object that is too large to be parsed whole.
     """
-    start, number, is_in_array, is_wrapped = 0, 0, False, False
+    start = 0
+    number = 0
+    is_in_array = False
+    is_wrapped = False
     while True:
         start = cast("re.Match[str]", _BETWEEN_VALUES.match(buffer, start)).end()
         if buffer[start : start + 1] == ("]" if is_in_array else "["):
@@ -272,18 +275,21 @@ def _json_values(file: DataFile, buffer: str, text: IO[str]) -> _Rows:
                 if "[" in rest or not rest.rstrip().endswith("}") or text.read(1):
                     raise _too_long(file, "its outer object")
                 return
-            start, is_in_array = start + 1, not is_in_array
+            start = start + 1
+            is_in_array = not is_in_array
             continue
         try:
             record, start = _DECODER.raw_decode(buffer, start)
         except (ValueError, RecursionError) as error:
             # The value may continue beyond the buffer. Doubling it keeps the retries linear.
-            buffer, start = buffer[start:], 0
+            buffer = buffer[start:]
+            start = 0
             if len(buffer) >= _MAX_RECORD_CHARACTERS:
                 wrapper = _WRAPPER.match(buffer[:_PIECE_CHARACTERS])
                 if number or is_in_array or not wrapper:
                     raise _too_long(file, f"record {number + 1}") from None
-                start, is_wrapped = wrapper.end(), True
+                start = wrapper.end()
+                is_wrapped = True
                 continue
             room = _MAX_RECORD_CHARACTERS - len(buffer)
             if more := text.read(min(max(len(buffer), _PIECE_CHARACTERS), room)):
@@ -337,7 +343,8 @@ def _has_plain_quotes(file: DataFile) -> bool:
     """Whether a TSV file has quotes as ordinary characters. Some writers quote cells as in CSV."""
     with file.open() as stream, _decoded(stream) as text:
         lines, copies = itertools.tee(_lines(file, text))
-        reader, num_seen = csv.reader(lines, delimiter="\t", strict=True), 0
+        reader = csv.reader(lines, delimiter="\t", strict=True)
+        num_seen = 0
         try:
             for row in reader:
                 written = "".join(itertools.islice(copies, reader.line_num - num_seen))
@@ -422,7 +429,8 @@ def _batches(file: DataFile, stream: IO[bytes], text_field: str) -> Iterator[Any
         batches = table.iter_batches(_BATCH_ROWS, columns=wanted, use_threads=False)
     elif magic == b"ARROW1":
         table = ipc.open_file(stream)
-        names, batches = table.schema.names, map(table.get_batch, range(table.num_record_batches))
+        names = table.schema.names
+        batches = map(table.get_batch, range(table.num_record_batches))
     elif magic.startswith(b"\xff\xff\xff\xff"):
         batches = ipc.open_stream(stream)
         names = batches.schema.names

@@ -40,7 +40,8 @@ def is_passing(error: BaseException | None) -> bool:
 
 def retried(name: str, read: Callable[[], ResultT], patience_s: float) -> ResultT:
     """Calls ``read`` until it succeeds, fails for good, or has failed for ``patience_s``."""
-    deadline, pause_s = None, _FIRST_PAUSE_S
+    deadline = None
+    pause_s = _FIRST_PAUSE_S
     while True:
         try:
             return read()

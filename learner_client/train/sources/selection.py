@@ -193,7 +193,8 @@ class Selection:
         self.formats = {path: x for path, x in found.items() if isinstance(x, Format)}
         series = {names.series_of(x): y for x, y in self.formats.items() if y is not Format.TEXT}
         for path, result in found.items():
-            file, usual = self._files[path], series.get(names.series_of(path))
+            file = self._files[path]
+            usual = series.get(names.series_of(path))
             if isinstance(result, UsageError):
                 if usual:
                     raise result
@@ -224,7 +225,8 @@ class Selection:
                 self._skip([path], "a copy of a file of that name in another format")
 
     def _beginning(self, path: str) -> object:
-        file, file_format = self._files[path], self.formats[path]
+        file = self._files[path]
+        file_format = self.formats[path]
         if file_format not in {Format.TEXT, Format.TOKENS}:
             with suppress(UsageError):
                 return [list(x) for x in first_records(file, file_format, self._text_field)]
@@ -239,7 +241,8 @@ class Selection:
         if len(families) < 2:
             return paths
         shards = [x for x in families if x != Format.TEXT]
-        total, text = self._size(paths), self._size(families.get(Format.TEXT, []))
+        total = self._size(paths)
+        text = self._size(families.get(Format.TEXT, []))
         for candidates in (
             [x for x in shards if x == _INDEXED],
             [x for x in shards if self._split in map(split_of, families[x])],

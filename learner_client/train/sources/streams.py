@@ -239,7 +239,8 @@ class _Download(io.RawIOBase):
             self._stream.seek(self._position)
 
     def _disconnect(self) -> None:
-        stream, self._stream = self._stream, None
+        stream = self._stream
+        self._stream = None
         if stream is not None:
             with suppress(Exception):  # The connection may be broken already.
                 stream.close()

@@ -176,7 +176,8 @@ def unknown_width(file: DataFile, why: str) -> UsageError:
 
 
 def _npy_layout(file: DataFile, head: bytes) -> ShardLayout:
-    stream, npy = io.BytesIO(head), np.lib.format
+    stream = io.BytesIO(head)
+    npy = np.lib.format
     try:
         is_short = npy.read_magic(stream) == (1, 0)
         read_header = npy.read_array_header_1_0 if is_short else npy.read_array_header_2_0
@@ -196,7 +197,8 @@ def read_ids(file: DataFile, layout: ShardLayout, on_bytes: OnBytes | None = Non
     Raises:
         UsageError: DATA_BINARY for a length that contradicts the layout; and as `DataFile.open`.
     """
-    width, num_tokens = layout.dtype.itemsize, 0
+    width = layout.dtype.itemsize
+    num_tokens = 0
     with file.open(on_bytes) as stream:
         stream.read(layout.offset)
         while chunk := stream.read(BLOCK_TOKENS * width):

@@ -71,7 +71,8 @@ class ShardIndex:
         Raises:
             UsageError: DATA_MISMATCH if the shard has changed; and as `TokenShard.read`.
         """
-        shard, start = self.shards[number], block * BLOCK_TOKENS
+        shard = self.shards[number]
+        start = block * BLOCK_TOKENS
         if number not in self._verified:
             digests = self._digests(number, 0, shard.num_blocks)
             if hashlib.sha256(digests).hexdigest() != shard.digest:

@@ -60,7 +60,8 @@ class _Source:
         return [self._chunk_at(epoch, place) for place in range(first, stop, self._chunk)]
 
     def _chunk_at(self, epoch: int, place: int) -> range:
-        number, num_full = place // self._chunk, len(self._windows) // self._chunk
+        number = place // self._chunk
+        num_full = len(self._windows) // self._chunk
         if number < num_full:  # A shorter last chunk keeps its place.
             number = _permutation(num_full, *self._key, epoch)[number]
         return self._windows[number * self._chunk : (number + 1) * self._chunk]
@@ -68,10 +69,12 @@ class _Source:
 
 def windows_by_source(index: ShardIndex, sequence_length: int, at_least: int = 1) -> list[range]:
     """Returns the windows of each source. Raises UsageError (DATA_EMPTY) if one has too few."""
-    result, stop = [], 0
+    result = []
+    stop = 0
     for number in range(len(index.shares)):
         size = sum(x.num_trained for x in index.shards if x.source == number)
-        start, stop = stop, stop + size
+        start = stop
+        stop = stop + size
         windows = range(-(-start // sequence_length), (stop - 1) // sequence_length)
         if (count := len(windows)) < at_least:
             raise UsageError(
@@ -113,7 +116,8 @@ class Mixture:
         chunk = max(_CHUNK_TOKENS // sequence_length, 1)
         by_source = windows_by_source(tokens.index, sequence_length, num_shards)
         for number, windows in enumerate(by_source):
-            count, share = len(windows), tokens.index.shares[number]
+            count = len(windows)
+            share = tokens.index.shares[number]
             own = range(count * shard // num_shards, count * (shard + 1) // num_shards)
             self._sources.append(_Source(windows, own, chunk, share, (seed, number)))
         self._quotas = [max(round(share * TURNS), 1) for share in tokens.index.shares]
@@ -127,7 +131,8 @@ class Mixture:
         """Returns the corpus-wide number of a sample's window."""
         cycle, at = divmod(sample, len(self._turns))
         _, number, turn = self._turns[at]
-        source, count = self._sources[number], cycle * self._quotas[number] + turn
+        source = self._sources[number]
+        count = cycle * self._quotas[number] + turn
         if self._groups.get(source) != (group := source.group_at(count)):
             self._groups[source] = group
             upcoming = {x: x.group_after(*now) for x, now in self._groups.items()}

@@ -88,7 +88,8 @@ def finished_part(task: Task, reading: Reading, folder: Path) -> Part | None:
     """Returns the result that `run_task` left in a folder, if there is one."""
     try:
         values = json.loads((folder / f"{task.key(reading)}.json").read_bytes())
-        shard, summary = TokenShard(**values["shard"]), Summary.from_mapping(values["summary"])
+        shard = TokenShard(**values["shard"])
+        summary = Summary.from_mapping(values["summary"])
         part = Part(**{**values, "shard": shard, "summary": summary})
     except (OSError, ValueError, TypeError, KeyError):
         return None
@@ -97,7 +98,9 @@ def finished_part(task: Task, reading: Reading, folder: Path) -> Part | None:
 
 def run_task(task: Task, reading: Reading, folder: Path, on_bytes: OnBytes) -> None:
     """Reads the files, and leaves the result for `finished_part`. Raises like `TokenReader`."""
-    reader, key, first = TokenReader(reading, on_bytes), task.key(reading), task.entries[0]
+    reader = TokenReader(reading, on_bytes)
+    key = task.key(reading)
+    first = task.entries[0]
     chunks = (ids for entry in task.entries for ids in reader.read_file(entry))
     with storage_errors(folder, "writing"):
         if task.avoids_copy and first.layout and (location := first.file.location()):

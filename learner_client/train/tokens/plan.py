@@ -125,7 +125,8 @@ def _split_warnings(
     entries: Sequence[Entry], sources: Sequence[str], doubtful: Collection[str]
 ) -> list[str]:
     """Warns of training data that may be meant for evaluation."""
-    names, given = [x.file.name for x in entries], set(map(posixpath.normpath, sources))
+    names = [x.file.name for x in entries]
+    given = set(map(posixpath.normpath, sources))
     warnings = []
     if unsure := [x for x in names if x in doubtful and x not in given]:
         warnings.append(
@@ -162,7 +163,8 @@ def _shares(weights: Sequence[str | float], num_sources: int) -> list[float]:
         numbers = [float(word.removesuffix("%")) for word in words]
         total = math.fsum(numbers)
     except (ValueError, OverflowError):
-        numbers, total = [], math.nan
+        numbers = []
+        total = math.nan
     is_valid = 0 < total < math.inf and min(numbers) * TURNS >= total
     if words and not (is_valid and len(numbers) == num_sources):
         raise UsageError(

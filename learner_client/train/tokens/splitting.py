@@ -20,9 +20,11 @@ _MAX_PIECES: Final = 64
 def spread(num_all: int, num_held_out: int) -> tuple[list[range], list[range]]:
     """Returns the spans to train on, and evenly spaced ones to hold out."""
     num_pieces = min(max(num_held_out // _PIECE_TOKENS, 1), _MAX_PIECES)
-    train, held_out = [], []
+    train = []
+    held_out = []
     for index in range(num_pieces):
-        start, stop = num_all * index // num_pieces, num_all * (index + 1) // num_pieces
+        start = num_all * index // num_pieces
+        stop = num_all * (index + 1) // num_pieces
         share = num_held_out * (index + 1) // num_pieces - num_held_out * index // num_pieces
         train.append(range(start, stop - share))
         held_out.append(range(stop - share, stop))

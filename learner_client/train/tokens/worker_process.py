@@ -102,7 +102,8 @@ def _fields(value: Reading | Task | Entry | DataFile | ShardLayout) -> dict[str,
 
 
 def _encode_entry(entry: Entry) -> dict[str, Any]:
-    filesystem, layout = entry.file.filesystem, entry.layout
+    filesystem = entry.file.filesystem
+    layout = entry.layout
     return _fields(entry) | {
         "file": _fields(entry.file) | {"filesystem": filesystem and filesystem.to_json()},
         "layout": layout and _fields(layout) | {"dtype": layout.dtype.str},
@@ -110,7 +111,8 @@ def _encode_entry(entry: Entry) -> dict[str, Any]:
 
 
 def _decode_entry(values: dict[str, Any]) -> Entry:
-    file, layout = values["file"], values["layout"]
+    file = values["file"]
+    layout = values["layout"]
     if file["filesystem"]:
         import fsspec  # noqa: PLC0415 - slow to import, and needed only for URLs
 

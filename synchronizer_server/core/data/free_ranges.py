@@ -70,12 +70,16 @@ class FreeRanges:
     def give(self, given: DataRange) -> None:
         """Takes a range back. No part of it may be leased or already free."""
         at = bisect_right(self._returned, given)
-        first, last = at, at
-        start, stop = given.start, given.stop
+        first = at
+        last = at
+        start = given.start
+        stop = given.stop
         if at > 0 and _touch(self._returned[at - 1], given):
-            first, start = at - 1, self._returned[at - 1].start
+            first = at - 1
+            start = self._returned[at - 1].start
         if at < len(self._returned) and _touch(given, self._returned[at]):
-            last, stop = at + 1, self._returned[at].stop
+            last = at + 1
+            stop = self._returned[at].stop
         self._returned[first:last] = [DataRange(given.epoch, start, stop)]
 
     def common(self, wanted: DataRange) -> list[DataRange]:

@@ -34,14 +34,16 @@ class DataRange:
 
     def common(self, other: DataRange) -> DataRange | None:
         """Returns the intersection, or None if it is empty."""
-        start, stop = max(self.start, other.start), min(self.stop, other.stop)
+        start = max(self.start, other.start)
+        stop = min(self.stop, other.stop)
         if self.epoch != other.epoch or start >= stop:
             return None
         return DataRange(self.epoch, start, stop)
 
     def without(self, others: Iterable[DataRange]) -> list[DataRange]:
         """Returns the parts that lie outside some ranges, which are sorted and disjoint."""
-        parts, start = [], self.start
+        parts = []
+        start = self.start
         for gap in filter(None, map(self.common, others)):
             parts.append(DataRange(self.epoch, start, gap.start))
             start = gap.stop

@@ -58,7 +58,8 @@ class Suspects:
     def clear(self, done: DataRange) -> dict[DataRange, tuple[int, ...]]:
         """Ends the suspicion of a range. Returns its suspect parts, in order, with the failures."""
         first, last = overlapping(self.ranges, done)
-        found, self.ranges[first:last] = self.ranges[first:last], []
+        found = self.ranges[first:last]
+        self.ranges[first:last] = []
         cleared = {}
         for where in found:
             cleared[where.common(done) or where] = steps = self._failures.pop(where)

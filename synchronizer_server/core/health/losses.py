@@ -124,7 +124,8 @@ class _History:
         self._last_loss = loss
         if len(self._losses) < (window_length if self.windows else _FIRST_WINDOW):
             return False
-        level, step_noise = median(self._losses), _typical_change(self._losses)
+        level = median(self._losses)
+        step_noise = _typical_change(self._losses)
         self._losses.clear()
         levels = list(self.usual_levels) or [level]
         # The recent median follows a falling loss, and the long one exposes a creeping rise.
@@ -230,14 +231,16 @@ class LossJudge:
         self._histories.pop(learner_id, None)
 
     def _judge(self, history: _History) -> None:
-        window, margin = history.windows[-1], history.margin(self._tolerance)
+        window = history.windows[-1]
+        margin = history.margin(self._tolerance)
         can_judge = self._tolerance > 0 and len(history.usual_levels) >= _MIN_HISTORY_WINDOWS
         if not can_judge or window.rise <= margin:
             history.num_high = 0
             history.usual_levels.append(window.level)
             return
         if not history.num_high:
-            history.high_since, history.num_to_confirm = window.ended, _WINDOWS_TO_CONFIRM
+            history.high_since = window.ended
+            history.num_to_confirm = _WINDOWS_TO_CONFIRM
         history.num_high += 1
         calm, num_alike, num_peers = self._consult_peers(history, margin)
         num_risen = sum(x.rise > max(self._tolerance * abs(x.usual), _MIN_RISE) for x in calm)
@@ -259,7 +262,8 @@ class LossJudge:
         is_healthy = history.windows[-1].rise <= margin or 2 * num_alike > num_peers
         history.num_healthy = history.num_healthy + 1 if is_healthy else 0
         if history.num_healthy >= _WINDOWS_TO_RELEASE:
-            history.divergence, history.num_high = "", 0
+            history.divergence = ""
+            history.num_high = 0
 
     def _consult_peers(self, history: _History, margin: float) -> tuple[list[_Window], int, int]:
         """Compares a learner's newest window with those of its peers.
@@ -273,7 +277,8 @@ class LossJudge:
         stride = math.ceil(len(self._training) / _MAX_PEERS)
         sample = itertools.islice(self._training.values(), 0, None, stride)
         peers = [x for x in sample if x is not history]
-        calm, num_alike = [], 0
+        calm = []
+        num_alike = 0
         for peer in peers:
             theirs = peer.highest_since(own.began)
             # A loss that is a sum over several batches also rises that many times as far.

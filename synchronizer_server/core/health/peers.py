@@ -180,8 +180,10 @@ class PeerJudge:
             history.peer_levels.append(peer_level)
 
     def _end_period(self, history: _History) -> Verdict:
-        before, pushes = history.previous, history.current
-        history.previous, history.current = pushes if 2 * len(pushes) > self._period else [], []
+        before = history.previous
+        pushes = history.current
+        history.previous = pushes if 2 * len(pushes) > self._period else []
+        history.current = []
         if not history.previous:
             return Verdict()
         new = _medians(pushes)
@@ -243,7 +245,8 @@ class PeerJudge:
 
 def _compare(pushes: Sequence[Push]) -> list[_Comparison]:
     norms = sorted(x.bearing.norm for x in pushes)
-    steps, tokens = sorted(x.num_steps for x in pushes), sorted(x.num_tokens for x in pushes)
+    steps = sorted(x.num_steps for x in pushes)
+    tokens = sorted(x.num_tokens for x in pushes)
     losses = _beside_peers([math.nan if x.loss is None else x.loss for x in pushes])
     levels = _beside_peers([math.nan if x.loss is None else x.loss / x.scale for x in pushes])
     comparisons = []
@@ -282,7 +285,8 @@ def _peer_value(ordered: Sequence[float], own: float) -> float:
 
 
 def _difference(old: _Comparison, new: _Comparison, pushes: Sequence[_Comparison]) -> str:
-    both, found = (old, new), []
+    both = (old, new)
+    found = []
     if _are_apart([(x.loss, x.peer_loss) for x in both], _MIN_LOSS_GAP):
         losses = f"its loss is {new.loss:.3g}, and that of its peers {new.peer_loss:.3g}"
         if _are_apart([(x.level, x.peer_level) for x in both], _MIN_LEVEL_GAP):
@@ -323,6 +327,7 @@ def _exceeds(value: float, other: float, factor: float, min_gap: float) -> bool:
 
 def _is_positive(cosines: Sequence[float], num_errors: float) -> bool:
     """Whether their mean lies clearly above zero, given how much they scatter."""
-    mean, count = fmean(cosines), len(cosines)
+    mean = fmean(cosines)
+    count = len(cosines)
     error = math.sqrt(sum((x - mean) ** 2 for x in cosines) / (count * (count - 1)))
     return mean > max(_MIN_COSINE, num_errors * error)

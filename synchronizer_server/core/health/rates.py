@@ -71,7 +71,8 @@ class RateJudge:
             return None
         span.lowest, span.highest = min(span.lowest, rate), max(span.highest, rate)
         span.num_reports += 1
-        before, span.last = span.last, rate
+        before = span.last
+        span.last = rate
         if global_step == span.global_step:
             return None
         self._spans[learner_id] = _Span(global_step, min(before, rate), max(before, rate), rate, 2)
@@ -85,13 +86,15 @@ class RateJudge:
 
     def _compare(self, learner_id: str, span: _Span) -> Comparison | None:
         step = span.global_step
-        low, high = Rate(span.highest, learner_id), Rate(span.lowest, learner_id)
+        low = Rate(span.highest, learner_id)
+        high = Rate(span.lowest, learner_id)
         if (peers := self._steps.get(step)) is None:
             self._steps[step] = Comparison(step, low, high)
             if len(self._steps) > _KEPT_STEPS:
                 del self._steps[next(iter(self._steps))]
             return None
-        low, high = min(low, peers.low), max(high, peers.high)
+        low = min(low, peers.low)
+        high = max(high, peers.high)
         matters = high.value - low.value >= _MIN_SHARE_OF_PEAK * self._peak
         result = Comparison(step, low, high, matters and high.value > _FACTOR * low.value)
         self._steps[step] = result

@@ -78,7 +78,8 @@ class MistakeMonitor:
 
     def on_learner_changed(self, change: fx.LearnerChanged) -> None:
         """Takes a change of a learner's membership state."""
-        name, state = change.learner_id, self._state
+        name = change.learner_id
+        state = self._state
         # A learner before release 0.3.0 sends no signals, and gives this reason after SIGTERM too.
         has_ended = change.reason == SCRIPT_ENDED and name in self._openings
         self._rates.forget(name)
@@ -179,7 +180,8 @@ class MistakeMonitor:
 
     def _warn_of_end(self, name: str) -> None:
         state = self._state
-        step, total = state.committed, state.settings.total_global_steps
+        step = state.committed
+        total = state.settings.total_global_steps
         self._has_ended = True
         if state.progress.is_early:
             who = f"too few learners remain for a round, because the script of {name}"

@@ -68,7 +68,8 @@ class HealthMonitor:
 
     def on_step(self, event: ev.StepReported, signals: pb.TrainingSignals | None = None) -> None:
         """Takes a step that the core has just handled."""
-        learner, name = self._training_learner(event), event.learner_id
+        learner = self._training_learner(event)
+        name = event.learner_id
         if learner is None or event.num_steps <= 0:
             return
         self.stalls.on_step(name, self._state.now)
@@ -97,7 +98,8 @@ class HealthMonitor:
         """Takes a heartbeat that the core has just handled; see `StallDetector.on_heartbeat`."""
         if (learner := self._training_learner(event)) is None:
             return
-        name, now = event.learner_id, self._state.now
+        name = event.learner_id
+        now = self._state.now
         sync_interval = self._state.settings.sync_interval
         if is_paused:
             self.stalls.excuse(name, now)
@@ -114,7 +116,8 @@ class HealthMonitor:
 
     def on_learner_changed(self, change: fx.LearnerChanged) -> None:
         """Takes a change of a learner's membership state."""
-        name, state = change.learner_id, LearnerState(change.state)
+        name = change.learner_id
+        state = LearnerState(change.state)
         self._mistakes.on_learner_changed(change)
         self.stalls.forget(name)
         self._losses.pause(name)

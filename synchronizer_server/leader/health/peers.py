@@ -64,7 +64,9 @@ class PeerMonitor:
     def __init__(
         self, state: CoreState, warnings: RunWarnings, handle: Callable[[ev.Event], object]
     ) -> None:
-        self._state, self._warnings, self._handle = state, warnings, handle
+        self._state = state
+        self._warnings = warnings
+        self._handle = handle
         self._judge: PeerJudge | None = None
         self._samples: defaultdict[int, dict[str, Floats | None]] = defaultdict(dict)
         self._scales = LossScales()
@@ -194,16 +196,20 @@ class PeerMonitor:
                 self._cases[name] = _Case(verdict, _FIRST_SYNCS, self._state.committed)
             return
         if verdict.harm and not case.verdict.harm:
-            case.num_syncs, case.is_reported = min(2 * case.num_syncs, _MOST_SYNCS), False
+            case.num_syncs = min(2 * case.num_syncs, _MOST_SYNCS)
+            case.is_reported = False
         elif not verdict.harm:
             self._warnings.resolve(Reason.QUARANTINED, name)
         case.verdict = verdict
 
     def _exclude(self, learner: Learner, case: _Case) -> None:
-        state, name, harm = self._state, learner.learner_id, case.verdict.harm
+        state = self._state
+        name = learner.learner_id
+        harm = case.verdict.harm
         # The verdict is statistical, so it alone never stops the merging.
         if len(state.roster.taking_part()) - learner.takes_part >= state.quorum:
-            case.since, case.num_healthy = state.committed, 0
+            case.since = state.committed
+            case.num_healthy = 0
             self._handle(ev.LossJudged(learner_id=name, divergence=harm))
             outcome = f"It is left out until its loss recovers or {case.num_syncs} syncs pass"
         elif case.is_reported:
@@ -216,7 +222,8 @@ class PeerMonitor:
         )
 
     def _deserves_trial(self, learner: Learner, case: _Case) -> bool:
-        state, loss = self._state, _loss_of(learner) or 0.0
+        state = self._state
+        loss = _loss_of(learner) or 0.0
         is_healthy = loss <= (1 + state.settings.loss_tolerance) * case.verdict.peer_loss
         case.num_healthy = case.num_healthy + 1 if is_healthy else 0
         # In one sync, updates overwrite all that the learner trained wrongly.

@@ -26,7 +26,9 @@ class SiteMonitor:
     """Watches the sites of one term. Only rounds cost a site's link, so it looks after each."""
 
     def __init__(self, deps: Dependencies, sites: Sites) -> None:
-        self._deps, self._state, self._sites = deps, deps.core.state, sites
+        self._deps = deps
+        self._state = deps.core.state
+        self._sites = sites
         self._journaled: dict[Site, list[str]] = {}
         self._were_relayed: set[Site] = set()
         self._unused_since: dict[Site, tuple[float, int]] = {}
@@ -58,7 +60,8 @@ class SiteMonitor:
         return ""
 
     def _why_unused(self, site: Site, learners: list[Learner]) -> str:
-        state, is_away = self._state, learners and not any(x.live for x in learners)
+        state = self._state
+        is_away = learners and not any(x.live for x in learners)
         if is_away or not site.relays or any(x.num_fetched for x in site.relays.values()):
             self._unused_since.pop(site, None)
             return ""

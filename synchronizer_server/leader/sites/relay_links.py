@@ -29,7 +29,8 @@ class RelayLink(Commands):
 
     def __init__(self, address: str) -> None:
         super().__init__()
-        self.address, self.run = address, ""
+        self.address = address
+        self.run = ""
         self.info = shard_pb2.ShardInfo()
         self.place: shard_pb2.RelayPlace | None = None
         self.is_ready = self.is_doubted = False
@@ -43,7 +44,8 @@ class RelayLink(Commands):
             self.is_ready = self.place is place and not result.result().reason
 
         if place != self.place:
-            self.place, self.is_ready = place, False
+            self.place = place
+            self.is_ready = False
             self.ask(shard_pb2.ControlRequest(place=place)).add_done_callback(acknowledged)
 
     async def read(self, requests: AsyncIterator[pb.RelayRequest], limit_s: float) -> DilocoError:

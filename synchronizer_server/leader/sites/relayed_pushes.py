@@ -45,7 +45,8 @@ async def push_through_relays(engine: Engine, transfer: PendingPush, header: pb.
     Raises:
         DilocoError: the header is invalid.
     """
-    key, batch = transfer.key, engine.sites.batch_of(transfer.key)
+    key = transfer.key
+    batch = engine.sites.batch_of(transfer.key)
     if batch is None:
         return False
     if (push := batch.pushes[key]) is None:
@@ -119,7 +120,8 @@ def _doubt_silent(batch: Batch, patience_s: float) -> bool:
 
 async def _weigh(engine: Engine, batch: Batch, push: RelayedPush) -> None:
     """Has a push validated and weighed. The first that gets so far has its batch summed."""
-    transfer, key = push.transfer, push.transfer.key
+    transfer = push.transfer
+    key = push.transfer.key
     try:
         if not await _validate(engine, batch, push):
             return
@@ -151,7 +153,9 @@ async def _validate(engine: Engine, batch: Batch, push: RelayedPush) -> bool:
     """
     if push.released.done():
         return False
-    loop, key, patience_s = asyncio.get_running_loop(), push.transfer.key, _patience_s(engine, push)
+    loop = asyncio.get_running_loop()
+    key = push.transfer.key
+    patience_s = _patience_s(engine, push)
     size = push.transfer.encoding.payload_bytes
     validation_s = engine.deps.settings.push_timeout_s / 2
     num_arrived, latest_at = 0, loop.time() + patience_s
@@ -187,7 +191,8 @@ async def _sum_all(engine: Engine, batch: Batch) -> None:
     while pushes := batch.weighed():
         now = engine.deps.clock()
         if due_at is None:
-            pending, floor_s = _pending(engine, pushes[0]), engine.deps.settings.push_floor_s
+            pending = _pending(engine, pushes[0])
+            floor_s = engine.deps.settings.push_floor_s
             took_s = pending.held_since - pending.asked_at - pending.held_s
             due_at = now + max(took_s, max(pending.limit_s, floor_s) / 2 - took_s)
         # A command holds the squares of all its pushes.
@@ -211,8 +216,12 @@ class _Sum:
     """
 
     def __init__(self, engine: Engine, batch: Batch, pushes: Sequence[RelayedPush]) -> None:
-        self._engine, self._batch, self._pushes, self._site = engine, batch, pushes, batch.site
-        first, serial = pushes[0].ranges, next(engine.sites.serials)
+        self._engine = engine
+        self._batch = batch
+        self._pushes = pushes
+        self._site = batch.site
+        first = pushes[0].ranges
+        serial = next(engine.sites.serials)
         self._key = first.key._replace(
             learner_id=relay_id(self._site.name),
             incarnation=Incarnation(engine.core.state.term, serial),
@@ -226,11 +235,13 @@ class _Sum:
         self._patience_s = _patience_s(engine, pushes[0])
         self._transfer: PendingPush | None = None
         self._staged: asyncio.Future[ev.PushFailed | None] = asyncio.Future()
-        self._num_arrived, self._is_held = 0, False
+        self._num_arrived = 0
+        self._is_held = False
 
     async def run(self) -> None:
         """Returns once the pushes are accepted or released, or only some of them are left."""
-        engine, ended = self._engine, [asyncio.shield(x.released) for x in self._pushes]
+        engine = self._engine
+        ended = [asyncio.shield(x.released) for x in self._pushes]
         self._order()
         self._hold("")
         try:
@@ -259,7 +270,8 @@ class _Sum:
 
     async def _deliver(self) -> None:
         """Stages the sum, and has the core accept its pushes. Raises DilocoError."""
-        engine, codec = self._engine, self._pushes[0].transfer.encoding.codec
+        engine = self._engine
+        codec = self._pushes[0].transfer.encoding.codec
         encodings = [x.encoding for x in await self._ranges.responses()]
         num_bytes = sum(x.payload_bytes for x in encodings)
         whole = types_pb2.Encoding(codec=codec, payload_bytes=num_bytes)
@@ -311,15 +323,18 @@ class _Sum:
 
     async def _watch(self) -> None:
         """Raises DilocoError if a relay freezes while it sums, or if the sum does not arrive."""
-        clock, limit_s = self._engine.deps.clock, self._engine.deps.settings.push_timeout_s / 2
-        num_arrived, progressed_at = self._site.num_arrived, clock()
+        clock = self._engine.deps.clock
+        limit_s = self._engine.deps.settings.push_timeout_s / 2
+        num_arrived = self._site.num_arrived
+        progressed_at = clock()
         while True:
             await asyncio.sleep(min(self._patience_s, limit_s) / 2)
             if self._transfer is None and _doubt_silent(self._batch, self._patience_s):
                 raise DilocoError(Reason.UNAVAILABLE, "the relay is silent")
             if self._is_held or num_arrived != self._site.num_arrived:
                 # The sum may be waiting behind that of an earlier round.
-                num_arrived, progressed_at = self._site.num_arrived, clock()
+                num_arrived = self._site.num_arrived
+                progressed_at = clock()
                 self._progressed()
             elif clock() - progressed_at > limit_s:
                 raise DilocoError(Reason.NO_PROGRESS, f"nothing of it arrived for {limit_s:g} s")

@@ -146,7 +146,9 @@ class Sites:
     """
 
     def __init__(self, deps: Dependencies, fragments: Fragments) -> None:
-        self._deps, self._state, self._fragments = deps, deps.core.state, fragments
+        self._deps = deps
+        self._state = deps.core.state
+        self._fragments = fragments
         self._sites: dict[str, Site] = {}
         self._relay_ids: Counter[str] = Counter()
         self._batches: dict[PushKey, Batch] = {}
@@ -188,7 +190,8 @@ class Sites:
         link.close("the relay is gone")
         if site.relays.get(link.address) is link:
             del site.relays[link.address]
-            site.bytes_sent, site.carriers = site.bytes_sent + link.num_fetched, ()
+            site.bytes_sent = site.bytes_sent + link.num_fetched
+            site.carriers = ()
         for key in [key for key, batch in self._batches.items() if link in batch.carriers]:
             self.release(key)
 
@@ -205,7 +208,8 @@ class Sites:
                 settings = {x: getattr(self._deps.settings, x) for x in _SETTINGS_OF_RELAYS}
                 for message in describe_run(layout_description(layout), settings):
                     link.send(shard_pb2.ControlRequest(run=message))
-                link.run, link.place = layout.fingerprint, None
+                link.run = layout.fingerprint
+                link.place = None
             link.assign(
                 shard_pb2.RelayPlace(
                     shard_addresses=fragments.addresses,
@@ -230,7 +234,8 @@ class Sites:
         return route if key in self._batches else None
 
     def _open_batch(self, key: PushKey) -> None:
-        state, site = self._state, self.of(key.learner_id)
+        state = self._state
+        site = self.of(key.learner_id)
         round_ = state.round(key.global_step)
         if site is None or round_ is None or key.learner_id not in round_.pending:
             return
