@@ -203,6 +203,15 @@ def test_steps_compile_nothing_again(place, compilations):
         assert not compilations
 
 
+def test_a_mesh_of_one_device_compiles_each_write_once(compilations):
+    sharding = NamedSharding(jax.sharding.Mesh(jax.devices()[:1], "one"), P("one"))
+    values = np.ones(7, np.float32)
+    leaf = shards.write_box(jax.device_put(values, sharding), ((0, 7),), (0,), values)
+    compilations.clear()
+    assert shards.write_box(leaf, ((0, 7),), (0,), values).sharding == sharding
+    assert not compilations
+
+
 def test_a_step_copies_only_the_due_fragments(monkeypatch):
     """The leaves are replicated on four devices, of which one is read."""
     everywhere = NamedSharding(create_mesh("Auto"), P())

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.sharding import SingleDeviceSharding
 
 from decoupled_diloco.kernels import Floats
 from learner_client.model.boxes import Box, index_within, intersection, shape_of, whole_box
@@ -77,10 +78,19 @@ def copy_first(leaf: jax.Array) -> jax.Array:
 def _list_shards(leaf: jax.Array) -> list[_Shard]:
     if not leaf.committed:  # It must stay so, or the script's step would be compiled again.
         return [_Shard(leaf, whole_box(leaf.shape))]
-    return [
-        _Shard(x.data, tuple(at.indices(n)[:2] for at, n in zip(x.index, leaf.shape, strict=True)))
-        for x in leaf.addressable_shards
-    ]
+    shards = []
+    for shard in leaf.addressable_shards:
+        box = tuple(at.indices(n)[:2] for at, n in zip(shard.index, leaf.shape, strict=True))
+        shards.append(_Shard(_drop_mesh(shard.data, shard.device), box))
+    return shards
+
+
+def _drop_mesh(data: jax.Array, device: jax.Device) -> jax.Array:
+    """On a mesh of one device, only some shards name the mesh. Each kind would be compiled anew."""
+    if isinstance(data.sharding, SingleDeviceSharding):
+        return data
+    sharding = SingleDeviceSharding(device, memory_kind=data.sharding.memory_kind)
+    return jax.make_array_from_single_device_arrays(data.shape, sharding, [data])
 
 
 def _narrow(values: Floats, box: Box, part: Box, order: Order) -> Floats:
