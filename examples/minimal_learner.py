@@ -1,6 +1,7 @@
 """A learner in NumPy that speaks docs/protocol.md, with none of this project's code but the stubs.
 
-    diloco run --learners 2 --global-steps 48 -- python examples/minimal_learner.py
+    diloco-synchronizer serve --store store --num-learners 1 --total-global-steps 48 &
+    python examples/minimal_learner.py
 
 It seeds or joins a run, pushes, applies updates, and outlives a restart of its synchronizer. To
 stay short, it knows one address without TLS, fp32 tensors in a balanced layout, the codecs int4 and

@@ -55,7 +55,6 @@ def assert_complete(clone: Path, name: str = "*") -> None:
     "name",
     [
         *("getting-started", "launching", "models", "outer-optimizers", "sites", "tapes"),
-        pytest.param("protocol", marks=pytest.mark.release),
         pytest.param("redis", marks=pytest.mark.redis),
     ],
 )
@@ -65,7 +64,13 @@ def test_the_first_fleet_of_a_page_completes(clone, name):
 
 
 @pytest.mark.parametrize(
-    ("name", "expected"), [("concepts", "merged"), ("scale-out", "shard"), ("security", "ada")]
+    ("name", "expected"),
+    [
+        ("concepts", "merged"),
+        ("scale-out", "shard"),
+        ("security", "ada"),
+        pytest.param("protocol", "complete at global step 48", marks=pytest.mark.release),
+    ],
 )
 def test_the_first_commands_of_a_page_succeed(clone, name, expected):
     assert expected in run_shell(opening(name), clone)

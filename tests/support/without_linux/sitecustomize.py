@@ -8,6 +8,7 @@ import os
 import signal
 import socket
 import sys
+import tempfile
 from types import ModuleType
 
 _OURS = ("decoupled_diloco", "diloco_fleet", "learner_client", "synchronizer_server")
@@ -49,3 +50,6 @@ def _hide_files(event, arguments):
 for module in (mmap, os, signal, socket, sys):
     module.__class__ = _Module
 sys.addaudithook(_hide_files)
+
+# tempfile looks for O_TMPFILE only once, for whichever package imports it first.
+tempfile._O_TMPFILE_WORKS = False
