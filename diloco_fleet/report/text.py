@@ -72,7 +72,8 @@ _DEFINITIONS: Final = f"""\
 - **tokens per second**: the tokens in the learners' journals over the training time.
 - **data** (where it is leased): a sample is merged once it has reached a fragment and can reach no
   further one; open samples were on lease, or waited for a new holder, when the run ended. Samples
-  are given back and trained again if their learner died or left, or if its work was discarded.
+  are given back if their learner died or left, or if its work was discarded. That includes its
+  untrained reserve. Only data without a name is checked for samples that were merged twice.
 - **restarts**: processes that the supervisor started again.
 
 Every figure covers the whole run. In a long run, all but the newest lines of each journal are

@@ -95,7 +95,7 @@ class JaxLearner(Learner):
         if unknown := [form.name for form in forms if not form.is_known]:
             _LOG.warning(
                 "the axes of %s are not declared, so the outer optimizer takes them for vectors, "
-                "which may cost loss; pass axes={PATTERN: 'in out out'}, with one word for each "
+                "which may cost loss; pass axes={PATTERN: 'in out'}, with one word for each "
                 "axis, or 'vector'",
                 some_of(unknown),
             )
