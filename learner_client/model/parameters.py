@@ -311,10 +311,10 @@ class ModuleParameters:
         assert vector.shape == (fragment.num_elements,), (vector.shape, fragment.num_elements)
         self._write(fragment, self.transfers.take_staged(fragment.index, vector))
 
-    def keep_steps_in_place(
+    def keep_steps_on_devices(
         self, fragment: Fragment, published: torch.Tensor, pushed: torch.Tensor
     ) -> None:
-        """Gives the result of `write_keeping_steps` in one pass, without waiting for a device."""
+        """Gives the result of `write_keeping_steps` where the weights lie, without waiting."""
         self._write(fragment, self.transfers.take_staged(fragment.index, published, pushed))
 
     @torch.no_grad()

@@ -195,7 +195,7 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         if pushed is None:
             parameters.write_fragment(fragment, published)
         elif _keeps_steps_in_place(parameters):
-            parameters.keep_steps_in_place(fragment, published, pushed.vector)
+            parameters.keep_steps_on_devices(fragment, published, pushed.vector)
         elif self._keeping is not None:
             self._keeping.write_keeping_steps(fragment, published, pushed.vector)
         else:
