@@ -128,6 +128,45 @@ def test_a_script_trains_the_tokens_that_compose_asks_for(tmp_path, command, num
     assert num_tokens <= trained <= 1.05 * num_tokens
 
 
+MIXTURE = """
+import torch
+from learner_client import Learner
+from learner_client.integrations.loading import FleetBatchSampler
+
+model = torch.nn.Sequential(*[torch.nn.Linear(7, 7) for _ in range(3)])
+optimizer = torch.optim.AdamW(model.parameters())
+sources = {"web": range(50_000), "code": range(50_000)}
+with Learner(model, optimizer, tokens_per_step=64, automatic="declared") as learner:
+    sampler = FleetBatchSampler(learner, sources, 64, weights={"web": 0.7, "code": 0.3})
+    for indices in learner.batches(sampler):
+        optimizer.zero_grad()
+        model(torch.randn(64, 7)).square().mean().backward()
+        optimizer.step()
+        print("samples", *indices, flush=True)
+"""
+
+
+@pytest.mark.parametrize("recipe", ["fast", "finetune"])
+def test_a_leased_mixture_keeps_its_weights_and_repeats_nothing(recipe):
+    fleet = ComposeFleet(
+        LEARNER_COMMAND=f"python -c {shlex.quote(MIXTURE)}",
+        PACE=0.1,
+        DILOCO_RECIPE=recipe,
+        DILOCO_DATA_MODE="leases",
+        DILOCO_NUM_LEARNERS=2,
+        DILOCO_QUORUM=2,
+        DILOCO_TOTAL_TOKENS=16_000,
+    )
+    fleet.compose("--profile", "tools", "down", "--volumes", "--remove-orphans")
+    fleet.compose("up", "--detach", "--no-build", "--scale=learner=1")
+    wait_for_a_good_end(fleet)
+
+    lines = fleet.compose("logs", "--no-log-prefix", "learner", "learner-b").splitlines()
+    samples = [int(x) for line in lines if line.startswith("samples ") for x in line.split()[1:]]
+    assert len(set(samples)) == len(samples) >= 16_000
+    assert sum(x < 50_000 for x in samples) / len(samples) == pytest.approx(0.7, abs=0.01)
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("command", "num_ranks"),
