@@ -161,7 +161,7 @@ def test_a_leased_mixture_keeps_its_weights_and_repeats_nothing(recipe):
     fleet.compose("up", "--detach", "--no-build", "--scale=learner=1")
     wait_for_a_good_end(fleet)
 
-    lines = fleet.compose("logs", "--no-log-prefix", "learner", "learner-b").splitlines()
+    lines = "\n".join(run("docker", "logs", x) for x in fleet.containers("learner")).splitlines()
     samples = [int(x) for line in lines if line.startswith("samples ") for x in line.split()[1:]]
     assert len(set(samples)) == len(samples) >= 16_000
     assert sum(x < 50_000 for x in samples) / len(samples) == pytest.approx(0.7, abs=0.01)
