@@ -1,14 +1,22 @@
-"""The source of the released commit, for benchmarks and tests that compare it with today's."""
+"""The source of a released commit, for benchmarks and tests that compare it with today's."""
 
 from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Sequence
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Final
+from unittest import mock
+
+import click
 
 COMMIT: Final = "ec0a359"
+LATEST: Final = "9ed2441e"
+"""The newest release, 0.6.0."""
 ROOT: Final = Path(__file__).resolve().parents[2]
 
 _ARCHIVED: Final = (
@@ -33,6 +41,29 @@ def extract(folder: Path, commit: str | None = None, also: Sequence[str] = ()) -
     if archive.returncode:
         raise FileNotFoundError(archive.stderr.decode().strip())
     subprocess.run(["tar", "-xC", str(folder)], input=archive.stdout, check=True)
+
+
+@contextmanager
+def built(commit: str) -> Iterator[Path]:
+    """Yields a temporary source tree of a commit, with its C kernels compiled.
+
+    Raises:
+        ClickException: this clone does not have the commit.
+    """
+    with tempfile.TemporaryDirectory(prefix=f"diloco-{commit}-") as name:
+        try:
+            extract(Path(name), commit, also=("setup.py", "README.md", "LICENSE"))
+        except FileNotFoundError as error:
+            why = f"cannot extract commit {commit} ({error}); run `git fetch --unshallow`"
+            raise click.ClickException(why) from error
+        command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
+        subprocess.run(command, cwd=name, env=os.environ | {"REQUIRE_C_KERNELS": "1"}, check=True)
+        yield Path(name)
+
+
+def starting_from(source: Path) -> AbstractContextManager[object]:
+    """Returns a context in which every new `Process` imports the product from a source tree."""
+    return mock.patch.dict(os.environ, import_variables(source))
 
 
 def import_variables(source: Path) -> dict[str, str]:

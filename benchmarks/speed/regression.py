@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import statistics
-import subprocess
-import sys
-import tempfile
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,7 +13,7 @@ import click
 
 from benchmarks.cost.fleet import running
 from benchmarks.cost.measurements import LEARNERS
-from benchmarks.harness.released import ROOT, extract
+from benchmarks.harness.released import ROOT, built
 from benchmarks.speed.measuring import summary
 from diloco_fleet.report.text import markdown_table
 
@@ -55,18 +51,6 @@ def limit_s(released: Sequence[float]) -> float:
     return round(median + high - low, 4)
 
 
-def _build_release(stack: ExitStack) -> Path:
-    folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-regression-")))
-    try:
-        extract(folder, COMMIT, also=("setup.py", "README.md", "LICENSE"))
-    except FileNotFoundError as error:
-        remedy = "run `git fetch --unshallow`, or pass --released"
-        raise click.ClickException(f"cannot extract commit {COMMIT} ({error}); {remedy}") from error
-    command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
-    subprocess.run(command, cwd=folder, env=os.environ | {"REQUIRE_C_KERNELS": "1"}, check=True)
-    return folder
-
-
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--codec", "codecs", type=click.Choice(CODECS), multiple=True, default=CODECS)
 @click.option("--millions", type=click.FloatRange(0.1), default=100, help="Size of the model.")
@@ -88,7 +72,7 @@ def main(codecs: Sequence[str], millions: float, turns: int, released: Path | No
         # SIGTERM must unwind the stacks too, because they remove gigabytes of stores.
         previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
         stack.callback(signal.signal, signal.SIGTERM, previous)
-        sources = ROOT, released or _build_release(stack)
+        sources = ROOT, released or stack.enter_context(built(COMMIT))
         for codec in codecs:
             case = f"{millions:g}M x {LEARNERS}, {codec}"
             today, before = sync_seconds(sources, millions, codec, turns)

@@ -27,6 +27,6 @@ def test_each_fleet_goes_first_equally_often(monkeypatch):
 
 @pytest.mark.parametrize(("today", "exit_code"), [(12.0, 0), (12.1, 1)])
 def test_only_a_median_beyond_the_spread_fails(monkeypatch, tmp_path, today, exit_code):
-    monkeypatch.setattr(regression, "_build_release", lambda _: tmp_path)
+    monkeypatch.setattr(regression, "built", lambda _: nullcontext(tmp_path))
     monkeypatch.setattr(regression, "sync_seconds", lambda *_: [[1, today, 99], [9, 10, 11]])
     assert CliRunner().invoke(regression.main, []).exit_code == exit_code
