@@ -1,8 +1,9 @@
-"""The forms of `make quality` with few learners: the recipes, and the parts of flattening."""
+"""The forms of `make quality` that study the recipes, their traffic and their flattening."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 from typing import Final
 
 from benchmarks.paper.training import MILLION, ONE_LAYER, SEQUENCE_LENGTH, SHAPES
@@ -108,10 +109,13 @@ def _comparing(pairs: Pairs, *further: Contender) -> Contest:
     return Contest([*cells, *further], pairs={"The fast recipe against the classic one": pairs})
 
 
+_SHORT_JOB: Final = _ordinary_job("29k parameters", SMALL, 1200, 0.00707)
+_LONG_JOB: Final = _ordinary_job("29k parameters, 4,800 steps", SMALL, 4800, 0.00707)
+
+
 def _recipes() -> Contest:
-    small = _ordinary_job("29k parameters", SMALL, 1200, 0.00707)
     others = (
-        _ordinary_job("29k parameters, 4,800 steps", SMALL, 4800, 0.00707),
+        _LONG_JOB,
         _ordinary_job("29k parameters, Muon", SMALL, 1200, 0.01, inner_optimizer="muon"),
         _ordinary_job("29k parameters, SGD", SGD, 1200, 0.226),
         _ordinary_job("Experts", EXPERTS, 1200, 0.00707),
@@ -126,10 +130,41 @@ def _recipes() -> Contest:
     band = SHAPES[ONE_LAYER]["hidden_size"] * MAX_SIDE // 4096
     return _comparing(
         [
-            *(_both_recipes(small, learners) for learners in (2, 1, 8)),
+            *(_both_recipes(_SHORT_JOB, learners) for learners in (2, 1, 8)),
             *map(_both_recipes, others),
             *(_both_recipes(job, band=band) for job in wider),
         ]
+    )
+
+
+@cache
+def _with_traffic(job: Contender, learners: int, interval: int, codec: str = "int4") -> Contender:
+    """The fast recipe with H = P = ``interval``, and one codec for both directions."""
+    fast, _ = _both_recipes(job, learners)
+    rounds = {"sync_interval": interval, "num_fragments": interval}
+    codecs = {"codec_up": codec, "codec_down": codec}
+    return fast.vary(f"M = {learners}, H = {interval}, {codec}", {**rounds, **codecs})
+
+
+def _traffic() -> Contest:
+    """Measures the two choices that `diloco plan` makes: a shorter H, and fewer bits."""
+    shorter = [
+        (_with_traffic(job, learners, interval), _with_traffic(job, learners, 12))
+        for job, learners, interval in (
+            (_SHORT_JOB, 8, 4),
+            (_SHORT_JOB, 8, 6),
+            (_SHORT_JOB, 4, 4),
+            (_LONG_JOB, 8, 4),
+        )
+    ]
+    coarser = [
+        (_with_traffic(job, learners, 12, "int2"), _with_traffic(job, learners, 24))
+        for job, learners in ((_SHORT_JOB, 2), (_SHORT_JOB, 8), (_LONG_JOB, 2))
+    ]
+    cells = dict.fromkeys(x for pair in shorter + coarser for x in (pair[0].baseline, *pair))
+    return Contest(
+        sorted(cells, key=lambda x: x.baseline is _LONG_JOB),
+        pairs={"A shorter H": shorter, "Half the bits against twice the H": coarser},
     )
 
 
@@ -175,6 +210,7 @@ def _narrow() -> Contest:
 STUDIES: Final = {
     "narrow": _narrow(),
     "recipes": _recipes(),
+    "traffic": _traffic(),
     "million": _million(),
     "distilgpt2": _distilgpt2(),
     "flattening": _flattening(),
