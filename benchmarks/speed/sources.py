@@ -28,6 +28,11 @@ from synchronizer_server.core.records import AccountRecord, RoundRecord
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.rpc.convert import places_from
 from synchronizer_server.stats.totals import make_record
+from synchronizer_server.store.record_json import (
+    record_from_json,
+    record_to_dict,
+    record_to_json,
+)
 
 BATCH: Final = 512
 LENGTH: Final = 2 * 10**9
@@ -79,11 +84,11 @@ class LeasingFleet:
             self._coverage[name].on_merged(self._step % SETTINGS.num_fragments, 0, pushed)
         with self._at_leader():
             record = self._commit()
-            cost.num_bytes = len(seal(record.to_dict()))
-            text = record.to_json()
+            cost.num_bytes = len(seal(record_to_dict(record)))
+            text = record_to_json(record)
         began = time.process_time()
-        self._at_standby = RoundRecord.from_json(text)
-        seal(self._at_standby.to_dict())
+        self._at_standby = record_from_json(text)
+        seal(record_to_dict(self._at_standby))
         cost.standby_s = time.process_time() - began
         return cost
 

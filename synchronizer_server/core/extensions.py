@@ -35,8 +35,8 @@ class Extensions:
     Attributes:
         seed, trained: those of the unnamed source; see `SourceRecord`.
         sources: the named sources.
-        merged_to: by learner id, the places up to which its leases of them are merged. The entries
-            of ``sources`` may lag behind these.
+        merged_to: by learner id, the places up to which its leases of them are merged. The leases
+            in ``sources`` may lag behind these.
         unknown: the JSON text of each extension of a later release, by its key.
     """
 
@@ -45,11 +45,6 @@ class Extensions:
     sources: tuple[SourceRecord, ...] = ()
     merged_to: Mapping[str, PackedPlaces] = field(default_factory=dict)
     unknown: Mapping[str, str] = field(default_factory=dict)
-
-    @property
-    def are_dispensable(self) -> bool:
-        """Whether a release that drops all of them still continues the run correctly."""
-        return not (self.sources or self.unknown)
 
     def write_json(self) -> dict[str, object]:
         """Returns the JSON values of those that are not empty."""

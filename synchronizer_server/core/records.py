@@ -2,50 +2,22 @@
 
 A record fully describes the run after a round: the version vector, the contributors, and the
 counters, shards and data leases that a restart needs. It holds no tensors and no file names.
-
-The JSON form follows the fields. It is strict: every key must be present, no other key is allowed,
-and types must match exactly. Records are validated as untrusted input when read. New data belongs
-in `Extensions`, the one object in which readers accept and preserve unknown keys.
-
-Releases up to 0.6.0 read only format 3, which lacks that object. A run that they could continue is
-still written in it, with the newer data in ``tokens_processed_by_learner``, under names such as
-``"learner-0 discarded"``. No learner id has a space, so those releases never look such entries up.
-Release 0.5.0 adds up the entries that it does not know, so other values are spelled out in a name
-whose number is 0: ``"learner-0 marks 52,7,360,1 53,7,364,0"``. The unnamed source's seed lies
-there too, because it must be committed, replicated and restored together with the leases.
+New data belongs in its `Extensions`.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.data.records import DataRecord, LeaseRecord, MarkRecord, check_data
 from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.strict_json import (
-    canonical_json,
-    check_format,
     corrupt,
-    expect,
-    form_of,
-    strict_json,
-    take,
 )
-
-RECORD_FORMAT: Final = 4
-"""The newest version of the JSON form, which has ``accounts`` and ``extensions`` as keys."""
-
-COMPATIBLE_FORMAT: Final = 3
-"""The version that every release reads, so that a fleet can be upgraded one process at a time."""
-
-_EXTENSIONS_ENTRY: Final = "run extensions "
-_IN_ENTRIES: Final = "record.tokens_processed_by_learner"
-_MARK_TEXT: Final = "{local_step},{lease_id},{position},{has_reached:d}"
-_MARK: Final = re.compile(r"(?:[0-9]{1,19},){3}[01]")
 
 
 @frequent
@@ -101,8 +73,8 @@ class AccountRecord(NamedTuple):
         overwritten, discarded: see `Work`.
         tokens_per_sync: see `LearnerAccount`.
         reached_step: see `Coverage`; 0 without data leases.
-        marks: the positions of its unsettled steps. Without them, as in a record of release 0.5.0,
-            one lost step has all unsettled samples leased again.
+        marks: the positions of its unsettled steps. Without them, one lost step has all unsettled
+            samples leased again.
     """
 
     overwritten: int = 0
@@ -137,7 +109,7 @@ class RoundRecord:
         layout_fingerprint: fingerprint of the layout that the versions belong to.
         rolled_back: the operator's reason if this round is a rollback, otherwise empty.
         drains: learners that operators asked to leave, and that have not joined again since.
-        accounts: by learner id; empty in a record of release 0.4.0 or earlier.
+        accounts: by learner id. The leader estimates one that is missing.
         extensions: the named data sources, and whatever later releases add.
     """
 
@@ -169,93 +141,8 @@ class RoundRecord:
         """Whether the run has leased any data."""
         return bool(self.data.num_issued or self.extensions.sources)
 
-    def to_dict(self) -> dict[str, object]:
-        """Returns the record as JSON values (digests as hex), in the oldest format that fits."""
-        fields = form_of(RoundRecord).write(self)
-        if self.extensions.are_dispensable:
-            return {"format": COMPATIBLE_FORMAT, **_to_compatible(fields)}
-        return {"format": RECORD_FORMAT, **fields}
 
-    @classmethod
-    def from_dict(cls, value: object) -> RoundRecord:
-        """Reads a record from JSON values.
-
-        Raises:
-            DilocoError: ``STORE_CORRUPT`` when a key is missing or unknown, a type or format is
-                wrong, or the parts contradict each other; ``STORE_TOO_NEW``.
-        """
-        fields = dict(expect(value, dict, "an object", "record"))
-        found = take(fields, "format", form_of(int), "record")
-        if found == COMPATIBLE_FORMAT:
-            record = _from_compatible(fields)
-        else:
-            check_format(found, RECORD_FORMAT, "record.format")
-            record = form_of(RoundRecord).read(fields, "record")
-        _check_consistent(record)
-        return record
-
-    def to_json(self) -> str:
-        """Returns the record as canonical JSON: sorted keys, no white space, no NaN."""
-        return canonical_json(self.to_dict())
-
-    @classmethod
-    def from_json(cls, text: str | bytes) -> RoundRecord:
-        """Reads what ``to_json`` wrote.
-
-        Raises:
-            DilocoError: ``STORE_CORRUPT``, as ``from_dict``, or when it is not JSON at all.
-        """
-        return cls.from_dict(strict_json(text, "record"))
-
-
-def _to_compatible(fields: dict[str, Any]) -> dict[str, Any]:
-    """Moves the accounts and the extensions into the map in which format 3 stores them."""
-    entries = fields["tokens_processed_by_learner"]
-    for learner_id, figures in fields.pop("accounts").items():
-        if marks := [_MARK_TEXT.format_map(mark) for mark in figures.pop("marks")]:
-            entries[" ".join([learner_id, "marks", *marks])] = 0
-        for name, number in figures.items():
-            entries[f"{learner_id} {name}"] = number
-    if extensions := fields.pop("extensions"):
-        entries[_EXTENSIONS_ENTRY + canonical_json(extensions)] = 0
-    return fields
-
-
-def _from_compatible(fields: dict[str, object]) -> RoundRecord:
-    """Reads what `_to_compatible` returned."""
-    newer: dict[str, object] = {"accounts": {}, "extensions": {}}
-    if unknown := fields.keys() & newer.keys():
-        raise corrupt("record", f"unknown key {min(unknown)!r}")
-    record: RoundRecord = form_of(RoundRecord).read(fields | newer, "record")
-    extensions = record.extensions
-    processed: dict[str, int] = {}
-    figures: dict[str, dict[str, Any]] = {}
-    for key, number in record.tokens_processed_by_learner.items():
-        learner_id, _, name = key.partition(" ")
-        kind, *marks = name.split(" ")
-        if key.startswith(_EXTENSIONS_ENTRY):
-            text = key.removeprefix(_EXTENSIONS_ENTRY)
-            extensions = Extensions.read_json(strict_json(text, _IN_ENTRIES), _IN_ENTRIES)
-        elif kind == "marks":
-            figures.setdefault(learner_id, {})[kind] = tuple(map(_mark_from, marks))
-        elif name in AccountRecord._fields:
-            figures.setdefault(learner_id, {})[name] = number
-        else:
-            processed[key] = number
-    accounts = {learner_id: AccountRecord(**own) for learner_id, own in figures.items()}
-    return replace(
-        record, tokens_processed_by_learner=processed, accounts=accounts, extensions=extensions
-    )
-
-
-def _mark_from(text: str) -> MarkRecord:
-    if not _MARK.fullmatch(text):
-        raise corrupt(_IN_ENTRIES, f"{text[:80]!r} is no mark")
-    local_step, lease_id, position, has_reached = map(int, text.split(","))
-    return MarkRecord(local_step, lease_id, position, bool(has_reached))
-
-
-def _check_consistent(record: RoundRecord) -> None:
+def check_consistent(record: RoundRecord) -> None:
     """Refuses a record whose parts contradict each other."""
     check_data(record.data, record.leases)
     if not record.versions:

@@ -18,6 +18,7 @@ from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.compat.peers import ReporterSupport
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.pushes import SUM_LOST
@@ -41,7 +42,6 @@ from synchronizer_server.leader.sites.monitor import SiteMonitor
 from synchronizer_server.leader.sites.routing import Sites
 from synchronizer_server.leader.snapshotting import SnapshotCoordinator
 from synchronizer_server.leader.streams import ReportStream
-from synchronizer_server.rpc.compatibility import ReporterSupport
 from synchronizer_server.rpc.convert import OUTCOMES
 from synchronizer_server.rpc.lanes import Lanes
 from synchronizer_server.rpc.limits import Outflow, StreamLimits

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.rpc.compatibility import ReporterSupport
+from synchronizer_server.compat.peers import ReporterSupport
 
 _MAX_QUEUED = 1024
 

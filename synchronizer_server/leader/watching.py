@@ -13,12 +13,12 @@ from decoupled_diloco.rpc.wire import held_from, incarnation_from, malformed, ve
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version
+from synchronizer_server.compat.peers import WatcherSupport
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_sender
 from synchronizer_server.leader.yielding import Yielder
 from synchronizer_server.replication.progress import SLOWEST_DISK_BYTES_PER_S
-from synchronizer_server.rpc.compatibility import WatcherSupport
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER, MAX_STRIPES
 from synchronizer_server.rpc.stripes import (

@@ -54,6 +54,7 @@ from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from decoupled_diloco.values.curves import MAX_NAMES, Curves
+from synchronizer_server.compat.peers import LeaderSupport
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.replication.fragments import StandbyFragments
@@ -66,7 +67,6 @@ from synchronizer_server.replication.outbox import MAX_RECORDS
 from synchronizer_server.replication.progress import ProgressReporter
 from synchronizer_server.replication.staging import RecordStager, Transfer
 from synchronizer_server.replication.warm_states import WarmStates
-from synchronizer_server.rpc.compatibility import LeaderSupport
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RoundStore, RunDescription
 from synchronizer_server.store.curves import CurveWriter

@@ -20,6 +20,7 @@ from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1.synchronizer_pb2 import WatchRequest
 from decoupled_diloco.values.curves import Curves
+from synchronizer_server.compat.peers import StandbySupport
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.commit_barrier import CommitBarrier
@@ -31,7 +32,6 @@ from synchronizer_server.replication.messages import (
 )
 from synchronizer_server.replication.outbox import Outbox
 from synchronizer_server.replication.shipping import Messages, Shipper
-from synchronizer_server.rpc.compatibility import StandbySupport
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import StreamLimits
 from synchronizer_server.rpc.refusals import Refusals

@@ -26,10 +26,13 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
+from synchronizer_server.compat.peers import comparable_settings, settings_as_text
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.strict_json import canonical_json, strict_json
-from synchronizer_server.rpc.compatibility import comparable_settings, settings_as_text
 from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.record_json import (
+    record_to_json,
+)
 from synchronizer_server.store.remembering import remembering_last
 from synchronizer_server.store.run_layout import settings_for
 
@@ -117,7 +120,7 @@ def record_message(
         claim=claim.to_proto(),
         group=record.group,
         global_step=record.global_step,
-        record_json=record.to_json(),
+        record_json=record_to_json(record),
         num_tensors=num_tensors,
         is_compact=is_compact,
     )

@@ -25,6 +25,9 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.replication.messages import GRADIENT, TENSOR_NAMES
 from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.store.base import Entries
+from synchronizer_server.store.record_json import (
+    record_from_json,
+)
 
 LOSSLESS: Final = ("fp32", "fp32+zstd")
 
@@ -101,7 +104,7 @@ class RecordStager:
         if claim_from(message.claim) != self._claim:
             raise DilocoError(Reason.BAD_CLAIM, "a record came under another claim of leadership")
         try:
-            record = RoundRecord.from_json(message.record_json)
+            record = record_from_json(message.record_json)
         except DilocoError as error:
             if error.reason is Reason.STORE_TOO_NEW:
                 raise DilocoError(

@@ -10,11 +10,11 @@ from decoupled_diloco.errors import reason_of
 from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.compat.peers import ReporterSupport
 from synchronizer_server.core import events as ev
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.leader.streams import ReportStream
-from synchronizer_server.rpc.compatibility import ReporterSupport
 from synchronizer_server.rpc.convert import MAX_FRAGMENTS, loss_from, one_line, places_from
 
 

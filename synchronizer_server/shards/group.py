@@ -35,10 +35,10 @@ from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version, digest_of_slabs
+from synchronizer_server.compat.peers import ShardSupport
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.kept import FragmentVersion
 from synchronizer_server.merge.flattening import may_skip_flattening
-from synchronizer_server.rpc.compatibility import ShardSupport
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.description import describe_run

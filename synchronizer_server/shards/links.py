@@ -17,7 +17,7 @@ from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import shard_pb2_grpc, synchronizer_pb2_grpc
-from synchronizer_server.rpc.compatibility import ShardSupport
+from synchronizer_server.compat.peers import ShardSupport
 from synchronizer_server.shards.session import BEATS_PER_TIMEOUT
 
 Result = asyncio.Future[pb.ControlResponse]

@@ -19,6 +19,9 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.logs import Cut, Logs
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.positions import Positions
+from synchronizer_server.store.record_json import (
+    record_to_json,
+)
 
 RunDescription = dict[str, object]
 """A run's uid, tensor specifications and settings, as JSON values."""
@@ -396,7 +399,9 @@ def check_install(
 def _is_same(record: RoundRecord, tip: RoundRecord) -> bool:
     """Compares two records. A standby of release 0.1.0 was sent other kinds of digests."""
     is_alike = all(map(Version.may_equal, record.versions, tip.versions))
-    return is_alike and replace(record, versions=tip.versions).to_json() == tip.to_json()
+    return is_alike and record_to_json(replace(record, versions=tip.versions)) == record_to_json(
+        tip
+    )
 
 
 def _check_same_run(record: RoundRecord, tip: RoundRecord) -> None:

@@ -20,6 +20,10 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.manifest import Manifest
+from synchronizer_server.store.record_json import (
+    record_from_dict,
+    record_to_dict,
+)
 
 
 class Envelope(StoredRound[RoundRecord]):
@@ -50,7 +54,7 @@ def decode_run(data: bytes) -> tuple[str, RunDescription]:
 def encode_record(envelope: Envelope, *, is_snapshot: bool = False) -> bytes:
     """Returns the bytes of a record file."""
     content: dict[str, object] = {
-        "record": envelope.record.to_dict(),
+        "record": record_to_dict(envelope.record),
         "durability": envelope.durability,
         "forced": envelope.forced,
     }
@@ -67,7 +71,7 @@ def decode_record(data: bytes) -> Envelope:
     Raises:
         DilocoError: ``STORE_CORRUPT``.
     """
-    return Envelope.decode(data, RoundRecord.from_dict)
+    return Envelope.decode(data, record_from_dict)
 
 
 def encode_manifest(manifest: Manifest) -> bytes:

@@ -14,6 +14,11 @@ from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRange, DataRecord, WentBack
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.stats.totals import make_record, restored_from
+from synchronizer_server.store.record_json import (
+    record_from_json,
+    record_to_dict,
+    record_to_json,
+)
 from synchronizer_server.tape.inputs import from_json, to_json
 from tests.support.core.leases_kit import ONE, TWO, grant
 from tests.support.core.script import TOKENS, Script, settings
@@ -35,7 +40,7 @@ def record_of(script: Script) -> RoundRecord:
 
 
 def successor(script: Script, **changes) -> Script:
-    record = RoundRecord.from_json(dataclasses.replace(record_of(script), **changes).to_json())
+    record = record_from_json(record_to_json(dataclasses.replace(record_of(script), **changes)))
     restored = from_json(to_json(restored_from(record, None, 1)))
     return Script(script.settings, restored=restored, term=2)
 
@@ -64,7 +69,7 @@ def test_successor_has_the_same_account():
 
 
 def test_record_has_no_key_that_earlier_releases_refuse():
-    stored = record_of(trained()).to_dict()
+    stored = record_to_dict(record_of(trained()))
     assert "accounts" not in stored
     assert stored["tokens_processed_by_learner"]["a"] == 6 * TOKENS
     assert stored["tokens_processed_by_learner"]["a discarded"] == 3 * TOKENS

@@ -8,6 +8,10 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.state import Restored
 from synchronizer_server.membership.base import Member, MembershipState
 from synchronizer_server.stats.totals import make_record, restored_from
+from synchronizer_server.store.record_json import (
+    record_from_json,
+    record_to_json,
+)
 from tests.support.core.script import Script, only
 
 
@@ -64,7 +68,7 @@ def test_next_leader_restores_finished_and_pending_drains():
 
 
 def restored_with(record: RoundRecord, members: list[Member]) -> Restored:
-    read = RoundRecord.from_json(record.to_json())
+    read = record_from_json(record_to_json(record))
     return restored_from(
         read, MembershipState(members=tuple(members), quorum=None, seeded=True), quorum=1
     )

@@ -16,6 +16,12 @@ from synchronizer_server.core.data.marks import Marks, Places
 from synchronizer_server.core.data.records import DataLease, DataRange, WentBack
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.stats.totals import restored_from
+from synchronizer_server.store.record_json import (
+    record_from_dict,
+    record_from_json,
+    record_to_dict,
+    record_to_json,
+)
 from synchronizer_server.tape.inputs import from_json, to_json
 from tests.support.core.leases_kit import ONE
 from tests.support.core.script import Script, settings
@@ -44,7 +50,7 @@ def train(script: Script, held: DataLease, last: int, lost: set[int]) -> None:
 
 
 def continued(script: Script, held: DataLease, record: RoundRecord) -> Script:
-    restored = from_json(to_json(restored_from(RoundRecord.from_json(record.to_json()), None, 1)))
+    restored = from_json(to_json(restored_from(record_from_json(record_to_json(record)), None, 1)))
     later = Script(script.settings, restored=restored, term=2)
     later.steps, later.lives["a"] = dict(script.steps), Incarnation(2, 2)
     joined = {"learner_id": "a", "incarnation": later.lives["a"], "shard": 0}
@@ -88,12 +94,12 @@ def test_record_without_marks_lists_no_lost_step_as_merged(lost):
 def test_marks_add_nothing_to_a_sum_and_are_validated():
     script, held = started()
     train(script, held, CUT, {CUT - 1})
-    stored = record_of(script).to_dict()
+    stored = record_to_dict(record_of(script))
     entries = stored["tokens_processed_by_learner"]
     assert entries["a marks 8,1,8,1 9,1,9,0 10,1,10,1"] == 0
     entries["a marks 8,1,-8,1"] = 0
     with pytest.raises(DilocoError, match="is no mark") as refusal:
-        RoundRecord.from_dict(stored)
+        record_from_dict(stored)
     assert refusal.value.reason is Reason.STORE_CORRUPT
 
 

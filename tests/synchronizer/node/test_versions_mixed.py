@@ -21,10 +21,8 @@ from decoupled_diloco.protocol import (
 )
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.versions import DigestKind
-from synchronizer_server.core import records
-from synchronizer_server.core.records import RECORD_FORMAT, RoundRecord
 from synchronizer_server.replication.messages import check_settings, run_message
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store import DiskStore, record_json
 from synchronizer_server.store.envelope import (
     Durability,
     decode_manifest,
@@ -33,6 +31,10 @@ from synchronizer_server.store.envelope import (
     encode_manifest,
     encode_record,
     encode_run,
+)
+from synchronizer_server.store.record_json import (
+    RECORD_FORMAT,
+    record_from_json,
 )
 from tests.support.messages import mentions
 from tests.support.synchronizer.fake_learner import FakeLearner, make_settings, refusal, serving
@@ -145,7 +147,7 @@ async def test_a_leader_serves_a_standby_that_sends_no_version() -> None:
             for p, version in enumerate(lineage.record.versions)
         )
         expected = dataclasses.replace(lineage.record, versions=versions)
-        assert RoundRecord.from_json(record.record_json) == expected
+        assert record_from_json(record.record_json) == expected
         assert led.leader is not None
         assert led.leader.protocols == {"standby-1": UNNEGOTIATED}
 
@@ -284,7 +286,7 @@ def test_a_store_of_a_later_format_is_not_taken_for_a_damaged_one(
     lineage = Lineage()
     store = store_with(lineage, DiskStore(tmp_path, SETTINGS.run_id, durability=durability))
     store.begin_term(2, lineage.take_over(2).record)
-    monkeypatch.setattr(records, "COMPATIBLE_FORMAT", RECORD_FORMAT + 1)
+    monkeypatch.setattr(record_json, "COMPATIBLE_FORMAT", RECORD_FORMAT + 1)
     newer = lineage.round()
     store.commit(newer.record, newer.fragments)
     store.close()

@@ -9,6 +9,9 @@ import pytest
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.leader.joining import MAX_LEARNERS
+from synchronizer_server.store.record_json import (
+    record_to_json,
+)
 from tests.support.synchronizer.replication_kit import Lineage, Standby, leading
 
 
@@ -30,5 +33,5 @@ async def test_a_record_of_as_many_learners_as_may_be_is_replicated() -> None:
     async with leading(lineage) as led, Standby().following(led.address) as standby:
         for _ in range(2):
             led.send(lineage.round())
-        assert len(lineage.record.to_json()) > MAX_MESSAGE_BYTES
+        assert len(record_to_json(lineage.record)) > MAX_MESSAGE_BYTES
         await standby.has(lineage)

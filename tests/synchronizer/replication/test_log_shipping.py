@@ -16,7 +16,6 @@ from decoupled_diloco.outer import GatedAdam, OuterStep
 from decoupled_diloco.rpc.wire import held_to
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.values.versions import digest_of
-from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.replication.messages import GRADIENT, TENSOR_NAMES
 from synchronizer_server.replication.outbox import Outbox
@@ -24,6 +23,9 @@ from synchronizer_server.replication.progress import ProgressReporter
 from synchronizer_server.replication.shipping import Shipper
 from synchronizer_server.replication.staging import RecordStager
 from synchronizer_server.store.memory import MemoryFiles, MemoryStore
+from synchronizer_server.store.record_json import (
+    record_from_json,
+)
 from tests.support.synchronizer.inline_runner import InlineRunner
 from tests.support.synchronizer.replication_kit import (
     LAYOUT,
@@ -228,7 +230,7 @@ async def test_standby_without_applies_log_gets_whole_states_and_sha256_digests(
         message = (await call.read()).record
         assert (message.is_compact, message.num_tensors) == (False, 3 * len(fragments))
         expected = bits(lineage.states)
-        versions = RoundRecord.from_json(message.record_json).versions
+        versions = record_from_json(message.record_json).versions
         assert [x.digest for x in versions] == [
             digest_of(x["published"]) for x in expected.values()
         ]

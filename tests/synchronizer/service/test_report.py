@@ -11,9 +11,9 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
+from synchronizer_server.compat.peers import ReporterSupport
 from synchronizer_server.core import events as ev
 from synchronizer_server.leader.streams import ReportStream
-from synchronizer_server.rpc.compatibility import ReporterSupport
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,

@@ -11,9 +11,15 @@ from decoupled_diloco.values.packed_places import PackedPlaces
 from synchronizer_server.core.data.records import DataRange, DataRecord, MarkRecord
 from synchronizer_server.core.data.source_record import SourceRecord
 from synchronizer_server.core.extensions import Extensions
-from synchronizer_server.core.records import AccountRecord, RoundRecord
+from synchronizer_server.core.records import AccountRecord
 from synchronizer_server.core.restored_data import count_merged
 from synchronizer_server.stats.totals import restored_from
+from synchronizer_server.store.record_json import (
+    record_from_dict,
+    record_from_json,
+    record_to_dict,
+    record_to_json,
+)
 from synchronizer_server.tape.inputs import from_json, to_json
 from tests.synchronizer.store.test_records import EXAMPLE, refused
 
@@ -36,8 +42,8 @@ EXTENDED = replace(
 
 
 def test_the_stored_record_is_read_whole_and_written_alike():
-    assert RoundRecord.from_json(STORED.read_text()) == EXTENDED
-    assert EXTENDED.to_json() == STORED.read_text().strip()
+    assert record_from_json(STORED.read_text()) == EXTENDED
+    assert record_to_json(EXTENDED) == STORED.read_text().strip()
     assert PLACES.find("web") == (4, 27)
     assert count_merged(EXTENDED) == EXAMPLE.data.num_merged + 27
     restored = restored_from(EXTENDED, None, 1)
@@ -46,14 +52,14 @@ def test_the_stored_record_is_read_whole_and_written_alike():
 
 def test_a_run_keeps_format_3_until_it_has_a_named_source():
     record = replace(EXAMPLE, extensions=Extensions(seed="42", trained=TRAINED))
-    stored = record.to_dict()
-    assert (stored["format"], stored.keys()) == (3, EXAMPLE.to_dict().keys())
+    stored = record_to_dict(record)
+    assert (stored["format"], stored.keys()) == (3, record_to_dict(EXAMPLE).keys())
     assert sum(stored["tokens_processed_by_learner"].values()) == 800
-    read = RoundRecord.from_dict(stored)
+    read = record_from_dict(stored)
     assert read == record
     migrated = replace(read, extensions=replace(read.extensions, sources=(WEB,)))
-    assert migrated.to_dict()["format"] == 4
-    assert RoundRecord.from_json(migrated.to_json()) == migrated
+    assert record_to_dict(migrated)["format"] == 4
+    assert record_from_json(record_to_json(migrated)) == migrated
 
 
 @pytest.mark.parametrize(
@@ -72,7 +78,7 @@ def test_a_run_keeps_format_3_until_it_has_a_named_source():
     ids=str,
 )
 def test_a_damaged_source_is_refused(damage):
-    stored = EXTENDED.to_dict()
+    stored = record_to_dict(EXTENDED)
     texts = stored["extensions"]["sources"]
     keys = "name", "length", "seed", "counts", "returned", "trained", "leases"
     fields = dict(zip(keys, json.loads(texts[0]), strict=True)) | damage
@@ -82,11 +88,11 @@ def test_a_damaged_source_is_refused(damage):
 
 @pytest.mark.parametrize("places", ["", "?", "AAAA", 7, PLACES.write_json()[:-8]])
 def test_damaged_places_are_refused(places):
-    stored = EXTENDED.to_dict()
+    stored = record_to_dict(EXTENDED)
     stored["extensions"]["merged_to"]["a"] = places
     refused(json.dumps(stored), "record.extensions.merged_to.a")
 
 
 def test_a_standby_checks_an_unchanged_source_only_once():
-    first, second = (RoundRecord.from_json(STORED.read_text()) for _ in range(2))
+    first, second = (record_from_json(STORED.read_text()) for _ in range(2))
     assert first.extensions.sources[0] is second.extensions.sources[0]

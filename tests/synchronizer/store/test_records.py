@@ -23,6 +23,10 @@ from synchronizer_server.core.records import (
     DropRecord,
     RoundRecord,
 )
+from synchronizer_server.store.record_json import (
+    record_from_json,
+    record_to_json,
+)
 
 naturals = st.integers(0, 2**63 - 1)
 names = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)
@@ -180,21 +184,21 @@ EXAMPLE = RoundRecord(
 
 @given(records())
 def test_a_record_survives_json_exactly(record: RoundRecord) -> None:
-    text = record.to_json()
-    assert RoundRecord.from_json(text) == record
-    assert RoundRecord.from_json(text.encode()) == record
-    assert RoundRecord.from_json(text).to_json() == text
+    text = record_to_json(record)
+    assert record_from_json(text) == record
+    assert record_from_json(text.encode()) == record
+    assert record_to_json(record_from_json(text)) == text
 
 
 def test_json_is_canonical_whatever_the_order_of_maps() -> None:
     one = replace(EXAMPLE, shards={"a": 0, "b": 1})
     two = replace(EXAMPLE, shards={"b": 1, "a": 0})
-    assert one.to_json() == two.to_json()
+    assert record_to_json(one) == record_to_json(two)
 
 
 def refused(text: str | bytes, match: str) -> None:
     with pytest.raises(DilocoError, match=match) as caught:
-        RoundRecord.from_json(text)
+        record_from_json(text)
     assert caught.value.reason is Reason.STORE_CORRUPT
 
 
@@ -213,7 +217,7 @@ def put(value: Any, inside: Any, key: Any) -> None:
 
 
 def changed(path: tuple[Any, ...], change: Any) -> str:
-    whole = json.loads(EXAMPLE.to_json())
+    whole = json.loads(record_to_json(EXAMPLE))
     inside = whole
     for key in path[:-1]:
         inside = inside[key]
@@ -229,7 +233,7 @@ MAPS = {
     "tokens_processed_by_learner",
 }
 WENT_BACK = ("data", "went_back")
-PLACES = list(places(json.loads(EXAMPLE.to_json())))
+PLACES = list(places(json.loads(record_to_json(EXAMPLE))))
 WRONG: list[Any] = [None, True, "x", -1, 2**63, 1.5, [], {}, [1], {"x": None}, math.nan, math.inf]
 
 
@@ -250,7 +254,7 @@ def is_lawful(path: tuple[Any, ...], original: Any, value: Any) -> bool:
 
 @pytest.mark.parametrize("path", PLACES, ids=str)
 def test_a_value_of_another_type_is_refused_and_named(path: tuple[Any, ...]) -> None:
-    original = json.loads(EXAMPLE.to_json())
+    original = json.loads(record_to_json(EXAMPLE))
     for key in path:
         original = original[key]
     for value in WRONG:
@@ -299,13 +303,13 @@ def test_non_record_json_is_refused(text: str | bytes, match: str) -> None:
     ],
 )
 def test_parts_that_contradict_each_other_are_refused(changes: dict[str, Any], match: str) -> None:
-    refused(replace(EXAMPLE, **changes).to_json(), match)
+    refused(record_to_json(replace(EXAMPLE, **changes)), match)
 
 
 def test_a_lease_merged_outside_its_range_is_refused() -> None:
     (lease,) = EXAMPLE.leases
     bad = replace(EXAMPLE, leases=(replace(lease, merged_to=lease.stop + 1),))
-    refused(bad.to_json(), r"leases\[0\]: merged_to")
+    refused(record_to_json(bad), r"leases\[0\]: merged_to")
 
 
 @pytest.mark.parametrize(
@@ -319,4 +323,4 @@ def test_a_digest_has_one_spelling(digest: str) -> None:
 def test_a_weight_that_is_no_number_is_never_written() -> None:
     bad = replace(EXAMPLE.contributions[0], weight=math.nan)
     with pytest.raises(ValueError, match="Out of range"):
-        replace(EXAMPLE, contributions=(bad,)).to_json()
+        record_to_json(replace(EXAMPLE, contributions=(bad,)))
