@@ -29,13 +29,12 @@ from learner_client.checkpoint.training_state import (
     model_mismatch,
     read_label,
 )
+from learner_client.compat.checkpoints import USED_IN_ANY_TERM
 from learner_client.core.origin import Origin
 from learner_client.core.sources import EXACT, Source
 
 _LOG: Final = logging.getLogger("learner_client")
 _SUFFIX: Final = ".safetensors"
-_ANY_TERM: Final = b"used\n"
-"""The marker of release 0.2.0. Later ones hold the term that began with the restore."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,7 +42,7 @@ class RunFacts:
     """The facts about a run that decide which checkpoints belong to it.
 
     Attributes:
-        origin: None if the synchronizer is older than 0.3.0, and in local mode.
+        origin: None if the synchronizer does not state one, and in local mode.
         fingerprint: of the layout; empty for a new run, and None in local mode.
         snapshots_url: the synchronizer's snapshots, if they are in object storage.
         ancestor_uids: the runs that this one is a branch of.
@@ -107,7 +106,8 @@ class Finder:
         """
         self._may_retry = may_retry
         self.failures = []
-        self._run, self._origin = run, run.origin or Origin()
+        self._run = run
+        self._origin = run.origin or Origin()
         if self._checkpoints is None or run.origin is None:
             return
         uid = run.origin.run_uid
@@ -129,7 +129,7 @@ class Finder:
             )
 
     def candidates(self, snapshots: SnapshotDirectory | None) -> dict[Source, Location]:
-        """Returns the files that may exist. For another learner's, it is the own file's place."""
+        """Returns the files that may exist. For another learner's, it is the own file's path."""
         found = self._in_snapshot(snapshots)
         origin = self._origin
         if (given := self._given()) is not None and self._is_unused(given):
@@ -262,7 +262,7 @@ class Finder:
         marker = locations.with_ending(path, USED_SUFFIX)
         if not locations.exists(path):
             return False
-        marks = (_ANY_TERM, b"%d\n" % self._origin.restored_term)
+        marks = (USED_IN_ANY_TERM, b"%d\n" % self._origin.restored_term)
         return not (locations.exists(marker) and locations.read_start(marker, 32) in marks)
 
     def _mark_used(self, path: Location) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, TypedDict, TypeVar
+from typing import Any, TypedDict, TypeVar
 
 import torch
 
@@ -19,16 +19,14 @@ from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.outline import json_from
 from learner_client.checkpoint.resharding import Kind, Shape, TensorShard
 from learner_client.checkpoint.training_state import INDEX, TrainingState, load_training_state
-from learner_client.core.prefixes import NO_PREFIXES, prefixes_in
+from learner_client.compat.checkpoints import LISTED_INDEX, upgrade_listed_rank
+from learner_client.compat.prefixes import NO_PREFIXES, prefixes_in
 from learner_client.core.rank_table import Column, RankTable, as_tuples
 from learner_client.model.boxes import Box, index_within, intersection, shape_of, whole_box
 from learner_client.model.inner_state import PREFIX, parameter_of
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
 from learner_client.model.sharding import Holders, Shard, Sharding, sharding_of
 from learner_client.model.views import whole_name
-
-_LISTED_INDEX: Final = "ranks"
-"""The key of the index in format 2, which lists every tensor of every rank."""
 
 T = TypeVar("T")
 
@@ -54,7 +52,7 @@ class Index(TypedDict):
 
 def checkpoint_id_of(main: TrainingState) -> str:
     """Returns the id in the names of the other ranks' files; empty for a single process."""
-    stored = main.extra.get(INDEX, main.extra.get(_LISTED_INDEX))
+    stored = main.extra.get(INDEX, main.extra.get(LISTED_INDEX))
     return "" if stored is None else str(json_from(stored)["token"])
 
 
@@ -63,8 +61,9 @@ def index_of(main: TrainingState) -> Index:
     if INDEX in main.extra:
         index: Index = json_from(main.extra[INDEX])
         return index
-    if _LISTED_INDEX in main.extra:
-        return _from_lists(**json_from(main.extra[_LISTED_INDEX]))
+    if LISTED_INDEX in main.extra:
+        listed = json_from(main.extra[LISTED_INDEX])
+        return _from_lists(listed["token"], [upgrade_listed_rank(x) for x in listed["ranks"]])
     boxes = {name: whole_box(tensor.shape) for name, tensor in main.model.items()}
     kinds = {key: (tuple(x.shape), "", "") for key, x in main.inner.items()}
     return _from_lists("", [{"source": 0, "boxes": boxes, "kinds": kinds}])
@@ -79,13 +78,8 @@ def _from_lists(token: str, ranks: Sequence[Mapping[str, Any]]) -> Index:
         sources=[x["source"] for x in ranks],
         is_partitioned=ranks[0].get("is_partitioned"),
         boxes=table(x["boxes"] for x in ranks),
-        kinds=table(x["kinds"] if "kinds" in x else _assumed_kinds(x) for x in ranks),
+        kinds=table(x["kinds"] for x in ranks),
     )
-
-
-def _assumed_kinds(rank: Mapping[str, Any]) -> dict[str, Kind]:
-    """State of release 0.3.0 is taken to be like its parameter, until its file shows otherwise."""
-    return {x: (shape_of(rank["boxes"].get(parameter_of(x), ())), "", "") for x in rank["inner"]}
 
 
 def rank_file(main: Location, checkpoint_id: str, rank: int) -> Location:
@@ -117,7 +111,7 @@ def remove_leftovers(main: Location, *, keep: str, rank: int | None = None) -> N
 
 
 class _Renaming:
-    """Removes the prefixes of release 0.3.0. With Fabric, only the optimizer's state has them."""
+    """Removes a wrapper's stored prefixes. With Fabric, only the optimizer's state has them."""
 
     def __init__(self, index: Index, names: Container[str]) -> None:
         boxes = RankTable[Box](**index["boxes"])

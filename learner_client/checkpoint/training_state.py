@@ -30,6 +30,7 @@ from learner_client.checkpoint.files import write_slices
 from learner_client.checkpoint.generators import capture_rng, check_rng, restore_rng
 from learner_client.checkpoint.outline import Tensors, json_from
 from learner_client.checkpoint.saved_state import check_saved_state
+from learner_client.compat.checkpoints import FORMAT_KEYS, FORMAT_PREFIX
 from learner_client.core.origin import Origin
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io
@@ -47,13 +48,6 @@ COPY_MARK: Final = "#"
 INDEX: Final = "index"
 """The key in ``extra`` of an island's index of its files."""
 
-_FORMAT_PREFIX: Final = "checkpoint format "
-_FORMAT_KEYS: Final = {
-    2: f"{_FORMAT_PREFIX}2, which needs release 0.3.0 or later",
-    3: f"{_FORMAT_PREFIX}3, which needs release 0.5.0 or later",
-}
-"""Format 2 has ``extra``, and format 3 an `INDEX` there. Releases before 0.3.0 check no version,
-but their error quotes the first unknown key in alphabetical order, which is one of these."""
 
 _DIGEST: Final = "sha256"
 _HEADER_BYTES: Final = 1024
@@ -159,7 +153,7 @@ class TrainingState:
         }
         if self.extra:
             version = 3 if INDEX in self.extra else 2
-            flat[_FORMAT_KEYS[version]] = partial(torch.tensor, [version], device="cpu")
+            flat[FORMAT_KEYS[version]] = partial(torch.tensor, [version], device="cpu")
         return flat
 
 
@@ -169,8 +163,8 @@ def training_state_from(state: Mapping[str, torch.Tensor]) -> TrainingState:
     Raises:
         UsageError: ``CONFIG_INVALID`` if it is not such a state, or has a later format.
     """
-    state = {key: value for key, value in state.items() if key not in _FORMAT_KEYS.values()}
-    if later := [key for key in state if key.startswith(_FORMAT_PREFIX)]:
+    state = {key: value for key, value in state.items() if key not in FORMAT_KEYS.values()}
+    if later := [key for key in state if key.startswith(FORMAT_PREFIX)]:
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"the training state has {later[0]}; start without it, or upgrade this learner",

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.openings import Opening
+from learner_client.compat.data_records import BareCount
 from learner_client.data import loaders
 from learner_client.data.reader import MANY_STEPS, Reader
 from learner_client.data.recognition import Continuation, Similarity, is_alike
@@ -94,7 +95,8 @@ class DataPosition:
         self._unclaimed: list[LoaderPosition] = []
         self._recorded: list[tuple[LoaderPosition, Any]] = []
         """The marks of the last inner step, each with its reader's `Epochs`."""
-        self._of_0_3_0: dict[str, Any] = {}
+        self._bare_count: BareCount | None = None
+        """Replaces the record if the checkpoint holds only a number of batches."""
         self._waiting: weakref.WeakValueDictionary[int, Reader[Any]] = weakref.WeakValueDictionary()
         self._numbers = itertools.count()
         self._open: list[Reader[Any]] = []
@@ -179,7 +181,7 @@ class DataPosition:
             "states": [x and [x[0], list(x[1])] for x in states],
         }
         opening = {} if self.first_opening is None else {"opening": list(self.first_opening)}
-        return (self._of_0_3_0 or state) | opening
+        return (state if self._bare_count is None else self._bare_count.stored) | opening
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Takes the record of a checkpoint."""
@@ -187,7 +189,7 @@ class DataPosition:
             self.first_opening = Opening(*state["opening"])
         self._local_step = state.get("local_step", 0)
         if "starts" not in state:
-            self._of_0_3_0 = dict(state) if "batches" in state else {}
+            self._bare_count = BareCount.read(state)
             return
         record = Record.read(Note(state["starts"], state["places"]), self._local_step)
         marks = [
@@ -199,8 +201,8 @@ class DataPosition:
     def forget_loader_state(self) -> None:
         """Drops the loaders' own states, because another rank saved them."""
         self._unclaimed = [replace(mark, state=None) for mark in self._unclaimed]
-        for name in ("loader", "seed"):
-            self._of_0_3_0.pop(name, None)
+        if self._bare_count is not None:
+            self._bare_count = self._bare_count.for_other_rank()
 
     def load_note(self, local_step: int, note: Note) -> None:
         """Takes the record that the leader kept, if it is newer than the checkpoint's."""
@@ -214,7 +216,7 @@ class DataPosition:
         older = self._unclaimed
         marks = []
         self._local_step = local_step
-        self._of_0_3_0 = {}
+        self._bare_count = None
         for mark in record.marks:
             same = next((x for x in older if x.start.loader == mark.start.loader), None)
             older = [x for x in older if x is not same]
@@ -291,8 +293,8 @@ class DataPosition:
 
     def _resume(self, readers: Sequence[Reader[Any]]) -> None:
         self._open += readers
-        if self._of_0_3_0:
-            self._resume_as_0_3_0(readers)
+        if self._bare_count is not None:
+            self._resume_by_count(readers, self._bare_count)
             return
         if self.joined.local_step and not (self._found.marks or self._has_stepped):
             for reader in readers:
@@ -330,17 +332,17 @@ class DataPosition:
                 self._unclaimed.insert(0, found.pop(reader))
         return found
 
-    def _resume_as_0_3_0(self, readers: Sequence[Reader[Any]]) -> None:
-        """Continues by the count that 0.3.0 kept of its first loader, in that epoch's order."""
-        saved = self._of_0_3_0
-        self._of_0_3_0 = {}
-        count = saved["batches"] + self._num_later_steps
+    def _resume_by_count(self, readers: Sequence[Reader[Any]], saved: BareCount) -> None:
+        """Continues the first loader, and others of its length, without comparing any samples."""
+        self._bare_count = None
+        count = saved.num_batches + self._num_later_steps
         _announce(f"batches() continues after {count} batches; to begin anew, pass start=0")
         first = readers[0].epochs
-        if "loader" in saved and loaders.has_state(first.loader):
-            first.load(saved["loader"], Place(saved["epoch"]), {})
-        elif saved["batches"]:
-            first.skip(count, {}, saved.get("seed", readers[0].shuffle_seed))
+        if saved.loader_state is not None and loaders.has_state(first.loader):
+            state, epoch = saved.loader_state
+            first.load(state, Place(epoch), {})
+        elif saved.num_batches:
+            first.skip(count, {}, saved.choose_seed(readers[0].shuffle_seed))
             for other in readers[1:]:
                 if loaders.length_of(other.epochs.loader) == loaders.length_of(first.loader) > 0:
                     other.epochs.skip(count, {}, other.shuffle_seed)
@@ -357,7 +359,10 @@ class DataPosition:
         ]
         draws = known[0].start.draws if known else {}
         self._unclaimed = [x for x in self._unclaimed if not known or x is not known[0]]
-        epochs.skip(num_batches, draws, self._of_0_3_0.get("seed", reader.shuffle_seed))
+        shuffle_seed = reader.shuffle_seed
+        if self._bare_count is not None:
+            shuffle_seed = self._bare_count.choose_seed(shuffle_seed)
+        epochs.skip(num_batches, draws, shuffle_seed)
         reader.num_skipped = num_batches
         is_drawn_anew = not known and epochs.is_indexed and epochs.is_shuffled_globally
         if reader.start and num_left and is_drawn_anew:
@@ -382,7 +387,7 @@ class DataPosition:
             if not reader.is_self_positioned and (warning := self._warning_of(reader)):
                 self._warn(Reason.DATA_NOT_RESUMED, warning)
         self._unclaimed = [replace(x, fewest_per_step=None) for x in self._unclaimed]
-        self._of_0_3_0 = {}
+        self._bare_count = None
         self._has_stepped = True
 
     def _warning_of(self, reader: Reader[Any]) -> str:

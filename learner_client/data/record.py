@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final, NamedTuple, Self
 
+from learner_client.compat.data_records import arrange_starts, upgrade_record
 from learner_client.core.reports import LoaderNotes
 
 _RESTORED: Final = "restored"
@@ -34,15 +34,6 @@ class LoaderKind:
         pairs = zip(self.classes, self.lengths, strict=True)
         text = " with ".join(f"{name} of {length or 'any length'}" for name, length in pairs)
         return text if self.num_workers is None else f"{text} and {self.num_workers} workers"
-
-    @classmethod
-    def from_description(cls, text: str) -> Self:
-        """Reads the description that releases 0.4.0 and 0.5.0 stored instead of these fields."""
-        parts = re.findall(r"(?:^| with )(.+?) of (?:(\d+)|any length)", text)
-        workers = re.search(r" and (\d+) workers$", text)
-        classes = [name for name, _ in parts]
-        lengths = [int(x or 0) for _, x in parts]
-        return cls(classes, lengths, int(workers[1]) if workers else None)
 
     def has_classes_of(self, other: LoaderKind) -> bool:
         """Whether the two differ at most in their numbers."""
@@ -166,17 +157,15 @@ class Record(NamedTuple):
         Raises:
             ValueError, TypeError, KeyError: a later release has written it.
         """
-        starts, places = map(json.loads, note)
-        if isinstance(starts, list):  # Release 0.4.0 has only marks.
-            return cls(_marks_from(starts, places, None), None, {})
-        marks = _marks_from(starts["marks"], places["marks"], starts.get("details"))
-        if places.get("sources") is not None:
-            sources: list[SourceCount] | None = [SourceCount(*x) for x in places["sources"]]
-        else:  # Release 0.5.0 kept each source's count at step 0.
-            sources = [
-                SourceCount(name, 0, num_shares, offset, per_step).after(local_step)
-                for name, per_step, num_shares, offset in starts["tallies"]
-            ] or None
+        starts, places = upgrade_record(
+            json.loads(note.starts), json.loads(note.places), local_step
+        )
+        marks = []
+        for fields, row in zip(starts["marks"], places["marks"], strict=True):
+            start = EpochStart(**fields | {"loader": LoaderKind(**fields["loader"])})
+            marks.append(LoaderPosition(start, Place(*row[:3]), *row[3:]))
+        counts = places["sources"]
+        sources = None if counts is None else [SourceCount(*x) for x in counts]
         trainer = places["trainer"]
         if trainer and places.get(_RESTORED):
             trainer |= {_RESTORED: places[_RESTORED]}
@@ -204,15 +193,8 @@ class NoteWriter:
 
 
 def _encode_starts(record: Record) -> str:
-    """Release 0.5.0 refuses unknown fields in a mark, so newer ones lie beside the marks."""
-    marks = []
-    details = []
-    for position in record.marks:
-        fields = asdict(position.start)
-        details.append({name: fields.pop(name) for name in ("loader", "batch")})
-        marks.append(fields | {"loader": str(position.start.loader)})
-    run = {"run_uid": record.run_uid, "shard": record.shard}
-    return json.dumps({"marks": marks, "details": details, "tallies": []} | run)
+    starts = arrange_starts((asdict(x.start), str(x.start.loader)) for x in record.marks)
+    return json.dumps(starts | {"run_uid": record.run_uid, "shard": record.shard})
 
 
 def notes_of(local_step: int, notes: Sequence[Note]) -> LoaderNotes | None:
@@ -223,24 +205,7 @@ def notes_of(local_step: int, notes: Sequence[Note]) -> LoaderNotes | None:
 
 def with_restored(places: str, at_snapshot: str) -> str:
     """Marks a rank's places as those after skipped data, and adds the trainer's count before it."""
-    if not places.startswith("{"):  # Release 0.4.0 has only marks, and a lost record has no JSON.
+    if not places.startswith("{"):  # The record is lost, or is a list that cannot hold a flag.
         return places
     before = json.loads(at_snapshot) if at_snapshot.startswith("{") else {}
     return json.dumps(json.loads(places) | {_RESTORED: before.get("trainer")})
-
-
-def _marks_from(
-    starts: list[Any], places: list[Any], details: list[Any] | None
-) -> list[LoaderPosition]:
-    rows = zip(starts, details or [None] * len(starts), places, strict=True)
-    return [
-        LoaderPosition(_start_from(start, more), Place(*row[:3]), *row[3:])
-        for start, more, row in rows
-    ]
-
-
-def _start_from(fields: dict[str, Any], details: dict[str, Any] | None) -> EpochStart:
-    if details is None:
-        return EpochStart(**fields | {"loader": LoaderKind.from_description(fields["loader"])})
-    newer = {"loader": LoaderKind(**details["loader"]), "batch": details["batch"]}
-    return EpochStart(**fields | newer)

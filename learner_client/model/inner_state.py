@@ -14,16 +14,16 @@ from torch.optim import LBFGS, SGD, Adam, AdamW, Optimizer
 
 from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from learner_client.core.prefixes import prefixes_in
+from learner_client.compat.prefixes import prefixes_in
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io, slots
+from learner_client.model.compat.scalar_probe import ScalarProbe, infer_forms
 from learner_client.model.optimizers import Slots, is_partitioned, layers_of, wrapped_by
 from learner_client.model.parameters import plain_name
 from learner_client.model.parts import Model
 from learner_client.model.placed import PlacedModel, placed
 from learner_client.model.placement import PlacementProvider
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
-from learner_client.model.scalar_probe import ScalarProbe
 from learner_client.model.slots import Forms, Stepped, kind_of
 from learner_client.model.subclasses import decoded, plain_copy, write_values
 from learner_client.model.tensors import local_tensor
@@ -191,7 +191,7 @@ class OptimizerState:
         for tensor, names in by_tensor.items():
             first = given[names[0]]
             stepped = local[names[0]]
-            own_forms = forms.get(names[0]) or _released_forms(first, stepped, probe)
+            own_forms = forms.get(names[0]) or infer_forms(first, stepped, probe)
             if stepped.view is None:
                 built[tensor], more = slots.unflatten(first, own_forms, stepped, may_keep=may_keep)
             else:
@@ -377,16 +377,6 @@ def _cut(stepped: Stepped, tensor: torch.Tensor) -> torch.Tensor:
     if stepped.view is None or tensor.shape != stepped.parameter.shape:
         return tensor
     return stepped.view.cut(tensor)
-
-
-def _released_forms(
-    tensors: Mapping[str, torch.Tensor], stepped: Stepped, probe: ScalarProbe | None
-) -> Forms:
-    """Returns the forms of a state that has none: releases to 0.3.0 saved only L-BFGS's lists."""
-    if isinstance(stepped.optimizer, LBFGS):
-        length = sum(key.startswith("ro:") for key in tensors)
-        return {key: {"list": length} for key in _HISTORY}
-    return {} if probe is None else probe.forms(tensors, stepped)
 
 
 def _root(key: str) -> str:

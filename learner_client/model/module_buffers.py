@@ -15,7 +15,7 @@ from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES
-from learner_client.core.prefixes import KNOWN_PREFIXES
+from learner_client.compat.prefixes import KNOWN_PREFIXES
 from learner_client.errors import some_of
 from learner_client.model.devices import LateCopy, has_streams, write_small
 from learner_client.model.parameters import ModuleParameters, plain_name

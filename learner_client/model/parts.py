@@ -8,7 +8,7 @@ from typing import Any
 from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.core.prefixes import prefixes_in
+from learner_client.compat.prefixes import prefixes_in
 from learner_client.model.parameters import plain_name
 from learner_client.model.wrappers import unwrapped
 

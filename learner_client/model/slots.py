@@ -84,7 +84,7 @@ def unflatten(
 
     Args:
         tensors: of a DTensor, this rank's shard.
-        forms: empty for state from before release 0.4.0.
+        forms: empty for state that was saved without them.
         stepped: the parameter.
         may_keep: whether ``tensors`` may become the state themselves.
 

@@ -12,8 +12,8 @@ from torch import nn
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import TensorSpec
 from decoupled_diloco.security.credentials import Security
+from learner_client.compat.prefixes import prefixes_in
 from learner_client.config.environment import read_environment
-from learner_client.core.prefixes import prefixes_in
 from learner_client.errors import some_of
 from learner_client.model.derived import replacing_weights
 from learner_client.model.module_buffers import ModuleBuffers, persistent_buffers

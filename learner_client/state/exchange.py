@@ -21,10 +21,10 @@ from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExchange
 from learner_client.checkpoint.tracing import Tracer
+from learner_client.compat.prefixes import NO_PREFIXES, Prefixes
 from learner_client.core.connection import Change, Connection, Event, State
 from learner_client.core.learner_core import AnswerDecline, LearnerCore, PullRequest, Stamp
 from learner_client.core.pending import PendingUpdates
-from learner_client.core.prefixes import NO_PREFIXES, Prefixes
 from learner_client.core.progress import ProgressMeter
 from learner_client.core.reports import Signals, StepReport
 from learner_client.core.retention import Retention

@@ -24,9 +24,9 @@ from decoupled_diloco.values.fingerprints import DETECTED_ADDED_TOKENS
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.finder import RunFacts
 from learner_client.checkpoint.saved_state import ResumePoint
+from learner_client.compat.prefixes import NO_PREFIXES, layout_matching, prefixes_in
 from learner_client.core.learner_core import LearnerCore
 from learner_client.core.origin import Origin
-from learner_client.core.prefixes import NO_PREFIXES, layout_matching, prefixes_in
 from learner_client.model.saved_forms import add_tokenizer
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant

@@ -9,8 +9,8 @@ from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.saved_state import ResumePoint
+from learner_client.compat.prefixes import layout_matching
 from learner_client.core.connection import Event
-from learner_client.core.prefixes import layout_matching
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant, Update
 from learner_client.sync.admission import begin_exchange

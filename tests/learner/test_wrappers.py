@@ -12,7 +12,7 @@ from torch import nn
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.layout import Strategy, layout_in
 from learner_client import Learner, ModuleParameters, OptimizerState, load_published
-from learner_client.core.prefixes import KNOWN_PREFIXES, NO_PREFIXES, layout_matching, prefixes_in
+from learner_client.compat.prefixes import KNOWN_PREFIXES, NO_PREFIXES, layout_matching, prefixes_in
 from tests.compatibility.wrapped_loop import DeepSpeedEngine, _FabricModule
 from tests.support.learner.learner_kit import alone, descend, flat, make_model, make_settings
 from tests.support.learner.published_kit import StoredRun, bits, exported, synchronizer, tied_model

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch.optim import LBFGS, Optimizer
 
 from learner_client.model import slots
 from learner_client.model.dispatch import intercepting
@@ -48,6 +48,17 @@ class ScalarProbe:
                     unknown[0],
                 )
         return self._found[id(group), unclear]
+
+
+def infer_forms(saved: Mapping[str, Tensor], stepped: Stepped, probe: ScalarProbe | None) -> Forms:
+    """Returns the forms of one parameter's state that was saved without any.
+
+    The only lists that releases up to 0.3.0 saved were those of L-BFGS's history.
+    """
+    if isinstance(stepped.optimizer, LBFGS):
+        length = sum(key.startswith("ro:") for key in saved)
+        return {key: {"list": length} for key in ("old_dirs", "old_stps", "ro")}
+    return {} if probe is None else probe.forms(saved, stepped)
 
 
 def _run_alone(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401

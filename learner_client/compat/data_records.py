@@ -1,0 +1,109 @@
+"""Reads the data positions of all releases, and writes them so that release 0.5.0 can read them.
+
+A position is two JSON values: ``starts`` tells how each loader began its epoch, and ``places`` how
+far each has been read. Both list the loaders under the key ``marks``.
+
+- Release 0.3.0 stored only the number of batches of the script's first loader.
+- Release 0.4.0 stored the two lists alone, without sources, trainer, run or shard.
+- Release 0.5.0 stored ``tallies`` in place of ``sources``, one for each batch size of a source.
+  Like 0.4.0, it described a loader by a text. It refuses unknown fields in ``marks``, so newer
+  fields lie beside them, in ``details``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Self
+
+Json = dict[str, Any]
+
+
+def upgrade_record(starts: Any, places: Any, local_step: int) -> tuple[Json, Json]:  # noqa: ANN401
+    """Returns the parsed ``starts`` and ``places`` of any release, with all of today's keys.
+
+    The ``details`` are merged into their ``marks``. ``sources`` is None if none were counted.
+
+    Raises:
+        ValueError, TypeError, KeyError: the form is unknown.
+    """
+    if isinstance(starts, list):
+        starts = {"marks": starts, "tallies": [], "run_uid": "", "shard": None}
+        places = {"marks": places, "trainer": {}}
+    epoch_starts = starts["marks"]
+    details = starts.get("details") or [None] * len(epoch_starts)
+    merged = [_merge_details(*pair) for pair in zip(epoch_starts, details, strict=True)]
+    places = {"sources": None} | places
+    if places["sources"] is None:
+        places["sources"] = _convert_tallies(starts["tallies"], local_step) or None
+    return starts | {"marks": merged}, places
+
+
+def arrange_starts(epoch_starts: Iterable[tuple[Json, str]]) -> Json:
+    """Returns the stored form of epoch starts, given the fields and the loader's text of each."""
+    marks = []
+    details = []
+    for fields, description in epoch_starts:
+        older = dict(fields)
+        details.append({name: older.pop(name) for name in ("loader", "batch")})
+        marks.append(older | {"loader": description})
+    return {"marks": marks, "details": details, "tallies": []}
+
+
+def _merge_details(fields: Json, details: Json | None) -> Json:
+    if details is None:
+        return fields | {"loader": _parse_description(fields["loader"])}
+    return fields | {"loader": details["loader"], "batch": details["batch"]}
+
+
+def _parse_description(text: str) -> Json:
+    """Returns a ``LoaderKind``'s fields for a text like "Subset of 90 with RandomSampler of 90"."""
+    parts = re.findall(r"(?:^| with )(.+?) of (?:(\d+)|any length)", text)
+    workers = re.search(r" and (\d+) workers$", text)
+    return {
+        "classes": [name for name, _ in parts],
+        "lengths": [int(length or 0) for _, length in parts],
+        "num_workers": int(workers[1]) if workers else None,
+    }
+
+
+def _convert_tallies(tallies: list[Any], local_step: int) -> list[Any]:
+    """Returns the fields of a ``SourceCount`` for each tally, which holds the count at step 0."""
+    return [
+        (name, 0, num_shares, max(at_step_0 + local_step * per_step, 0), per_step)
+        for name, per_step, num_shares, at_step_0 in tallies
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class BareCount:
+    """A position of release 0.3.0. It does not describe its loader, so it cannot become a record.
+
+    Attributes:
+        num_batches: the batches that the script's first loader had given.
+        loader_state: that loader's ``state_dict`` and its epoch, if it has a state.
+        stored: the stored form, which checkpoints keep until a loader has resumed.
+    """
+
+    num_batches: int
+    loader_state: tuple[Any, int] | None
+    stored: Json
+
+    @classmethod
+    def read(cls, state: Mapping[str, Any]) -> Self | None:
+        """Returns the count in a checkpoint's data position, or None if it holds none."""
+        if "batches" not in state:
+            return None
+        loader_state = (state["loader"], state["epoch"]) if "loader" in state else None
+        return cls(state["batches"], loader_state, dict(state))
+
+    def choose_seed(self, default: int | None) -> int | None:
+        """Returns the shuffle seed of the interrupted epoch, or ``default`` if none was stored."""
+        seed: int | None = self.stored.get("seed", default)
+        return seed
+
+    def for_other_rank(self) -> Self:
+        """Returns the count without the state and the seed, which belong to the saving rank."""
+        stored = {key: x for key, x in self.stored.items() if key not in ("loader", "seed")}
+        return replace(self, loader_state=None, stored=stored)
