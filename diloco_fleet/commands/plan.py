@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -22,10 +23,11 @@ from decoupled_diloco.config.loading import click_options, load_settings
 from decoupled_diloco.config.spellings import DAY_S, TIME, TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
-from decoupled_diloco.recipe_choice import explain_recipe
+from decoupled_diloco.recipe_choice import explain_recipe, given_in
 from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import write_atomically
+from diloco_fleet.local.plan import run_flags
 from diloco_fleet.planning.chart_values import (
     MARGIN,
     certificate_command,
@@ -37,6 +39,7 @@ from diloco_fleet.planning.options import fleet_options, load_fleet
 from diloco_fleet.planning.planner import (
     GOODPUT_GIVEN_UP,
     Option,
+    chosen_settings,
     recommend,
     survey,
     tokens_per_second,
@@ -109,6 +112,15 @@ class _Plan(NamedTuple):
     sizing: Sizing
     site: SiteSizing | None
 
+    @property
+    def chosen(self) -> RunSettings:
+        """The settings of the sized option, with the run's length."""
+        return replace(
+            self.sized.applied_to(self.run),
+            total_global_steps=self.run.total_global_steps,
+            total_tokens=self.run.total_tokens,
+        )
+
 
 @click.command()
 @click.option(
@@ -122,11 +134,11 @@ class _Plan(NamedTuple):
     "intervals",
     type=_POSITIVE,
     multiple=True,
-    help="sync interval [default: the recipe's, and values that suit the link]",
+    help="sync interval [default: the recipe's, and values that suit the fleet]",
 )
 @click.option(
     "--codec", "codecs", type=click.Choice(list(CODEC_BITS)), multiple=True,
-    help="codec [default: int4; under classic also bf16 and int8]",
+    help="codec [default: int4, and int2 on a slow link; under classic also bf16 and int8]",
 )  # fmt: skip
 @click.option("--sites", type=_POSITIVE, help="datacenters that share the learners; sizes relays")
 @click.option("--all", "show_all", is_flag=True, help="show all combinations, not the best per M")
@@ -166,6 +178,7 @@ def command(
     tried = survey(
         model, run, hosts=hosts, hub=usable, num_sites=sites, learners=sorted(set(learners)),
         quorums=quorums, intervals=intervals, codecs=codecs, exhaustive=show_all or as_json,
+        given=given_in(loaded),
     )  # fmt: skip
     options = []
     with Console(stderr=True).status("simulating") as status:
@@ -198,6 +211,7 @@ def _document(plan: _Plan) -> dict[str, object]:
     return {
         "recipe": plan.run.recipe,
         "recommended": plan.best and asdict(plan.best),
+        "flags": plan.best and _flags(plan.chosen),
         "options": [asdict(x) for x in plan.options],
         "sizing": asdict(plan.sizing) | parts,
         "unused_chips": _unused_chips(plan),
@@ -205,6 +219,11 @@ def _document(plan: _Plan) -> dict[str, object]:
         "measured": _MEASURED,
         **({"days": _days(plan)} if plan.run.total_tokens else {}),
     }
+
+
+def _flags(run: RunSettings) -> list[str]:
+    """Returns the flags that give `diloco run` or a synchronizer these settings."""
+    return run_flags(run, without=asdict(run).keys() - {"recipe", *chosen_settings(run)})
 
 
 def _connections(plan: _Plan) -> int:
@@ -269,7 +288,10 @@ def _print(plan: _Plan, recipe: str, *, show_all: bool) -> None:
     # A fixed width keeps a narrow terminal from truncating numbers.
     click.echo(f"{_assumptions(model, run, hub, hosts)}\nThis is for the {recipe}.\n")
     Console(width=160).print(_table(options if show_all else _best_of_each(options), best))
-    click.echo(f"\n{_LEGEND}\n\n{_advice(model, options, best)}\n\n{_shards_text(sizing, run)}\n")
+    click.echo(f"\n{_LEGEND}\n\n{_advice(model, options, best)}")
+    if best is not None:
+        click.echo(f"Give `diloco run` or the synchronizer:\n  {shlex.join(_flags(plan.chosen))}")
+    click.echo(f"\n{_shards_text(sizing, run)}\n")
     Console(width=160).print(_sizing_table(sizing))
     click.echo(f"\n{_rank_text(sized.rank, hosts)}\n")
     for text in (*_unused_texts(plan), *_open_files_texts(plan)):
@@ -309,14 +331,9 @@ def _check_fits(best: Option | None, sizing: Sizing) -> None:
 def _write_values(path: Path, plan: _Plan, sites: int | None) -> None:
     model, run, hub, hosts, _, best, sized, sizing, site = plan
     _check_fits(best, sizing)
-    chosen = replace(
-        sized.applied_to(run),
-        total_global_steps=run.total_global_steps,
-        total_tokens=run.total_tokens,
-    )
     values = chart_values(
         model,
-        chosen,
+        plan.chosen,
         sizing,
         sized.rank,
         gpus_per_node=hosts.gpus_per_node,
@@ -565,8 +582,8 @@ def _draw(model: FleetModel, options: Sequence[Option], best: Option | None) -> 
     for codec in dict.fromkeys(x.codec for x in options):
         rates = {x.sync_interval: x.link_bits_per_s / 1e9 for x in options if x.codec == codec}
         sizes = {x.num_learners: x.synchronizer_bytes / 1e9 for x in options if x.codec == codec}
-        link.semilogy(intervals, [rates[x] for x in intervals], "o-", label=codec)
-        memory.plot(counts, [sizes[x] for x in counts], "o-", label=codec)
+        link.semilogy(*zip(*sorted(rates.items()), strict=True), "o-", label=codec)
+        memory.plot(*zip(*sorted(sizes.items()), strict=True), "o-", label=codec)
     link.axhline(model.link / 1e9, color="black", linestyle=":", label="your link")
     for axes, ticks, x_label, y_label in (
         (time, counts, "learners, M", "%"),

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import math
-from dataclasses import asdict
 from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import MOST_OF_LINK, FleetModel
+from diloco_fleet.planning.planner import chosen_settings
 from diloco_fleet.planning.ranks import STATE_COPY_BYTES, RankLoad
 from diloco_fleet.planning.relays import SiteSizing
 from diloco_fleet.planning.sizing import Hub, Sizing, cores_for
@@ -77,7 +76,8 @@ def chart_values(
             f"dc-{x + 1}": len(range(x, run.num_learners, num_sites)) for x in range(num_sites)
         }
         values = {"role": "hub", "datacenters": counts, "tls": {"mode": "secrets"}}
-    values["run"] = _run(run)
+    values["run"] = chosen_settings(run)
+    del values["run"]["num_learners"]  # The chart counts them.
     values |= _learners(model, rank, gpus_per_node)
     values["synchronizer"] = _synchronizer(run, sizing, rank, is_remote=bool(num_sites))
     if num_sites and sizing.shard:
@@ -105,18 +105,6 @@ def certificate_command(values: Values) -> str:
         if "relay" in values:
             words.append(f"--relays {name}={values['relay']['replicas']}")
     return " ".join(words)
-
-
-def _run(run: RunSettings) -> Values:
-    """Returns what the planner chose, and each other setting that is not at its default."""
-    settings = asdict(run)
-    defaults = asdict(RunSettings())
-    defaults |= RunSettings.defaults_given(settings)
-    defaults |= RunSettings.defaults_of(run.recipe, run.outer_optimizer)
-    defaults["recipe"] = CLASSIC  # as for every run that gives H and the codecs
-    del settings["num_learners"]  # The chart counts them.
-    chosen = ("quorum", "sync_interval", "codec_up", "codec_down")
-    return {name: x for name, x in settings.items() if name in chosen or x != defaults[name]}
 
 
 def _learners(model: FleetModel, rank: RankLoad, gpus_per_node: int) -> Values:

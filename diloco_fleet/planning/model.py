@@ -131,6 +131,12 @@ class FleetModel:
     def __post_init__(self) -> None:
         check_limits(self)
 
+    @property
+    def slowest_step(self) -> float:
+        """The duration of the slowest learner's inner step while it is slowed down, seconds."""
+        num_slowdowns = bool(self.stragglers) + (self.slowdown_every < inf)
+        return self.step * (1.0 + self.speed_spread) * self.slowdown**num_slowdowns
+
     def fragment_bits(self, codec: str, num_fragments: int) -> float:
         """Size on the wire of one of ``num_fragments`` equal fragments.
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
-from typing import Final
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any, Final
 
 from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.recipes import CLASSIC
+from decoupled_diloco.recipes import CLASSIC, FAST, RECIPES
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.availability import Availability, measure_availability
 from diloco_fleet.planning.distance import at_distance
@@ -21,9 +20,17 @@ from diloco_fleet.planning.simulate import make_timelines, simulate
 from diloco_fleet.planning.sizing import Hub, size_hub, with_scavenged
 from diloco_fleet.planning.timeline import Span, Timeline
 from synchronizer_server.capacity import costs
+from synchronizer_server.core.spans import longest_span
 
 LEARNERS: Final = (1, 2, 4, 8, 16, 32, 64)
 CODECS: Final = ("bf16", "int8", "int4")
+
+MANY_LEARNERS: Final = 8
+SHORT_INTERVALS: Final = (4, 6)
+"""Values of H and P with which `MANY_LEARNERS` reach a lower loss than with the recipe's."""
+
+SMALL_CODEC: Final = "int2"
+"""Halves the recipe's traffic, and costs less loss than doubling H does."""
 
 GOODPUT_GIVEN_UP: Final = 0.02
 """Goodput that the planner gives up for fewer learners, which train better on equal tokens."""
@@ -42,6 +49,7 @@ class Option:
         num_learners: M.
         quorum: K.
         sync_interval: H.
+        num_fragments: P.
         codec: the codec of both directions.
         goodput: see `Availability`. It depends on M, and on the bandwidth that H and the codec
             leave for recoveries.
@@ -58,6 +66,7 @@ class Option:
     num_learners: int
     quorum: int
     sync_interval: int
+    num_fragments: int
     codec: str
     goodput: float
     uptime: float
@@ -71,6 +80,7 @@ class Option:
 
     def applied_to(self, run: RunSettings) -> RunSettings:
         """Returns the settings of a run with this option's."""
+        run = replace(run, num_fragments=self.num_fragments)
         return _varied(run, self.num_learners, self.quorum, self.sync_interval, self.codec)
 
 
@@ -107,6 +117,18 @@ class _Limits:
                 return f"{who} lack {' and '.join(lacking)}"
         return "" if _fits(self.model_for(run), run) else "round trip too long"
 
+    def lacks_bandwidth(self, run: RunSettings) -> bool:
+        """Whether the link of a learner or of the hub is too slow for these settings."""
+        hub = size_hub(self.model, run, self.hub)
+        return "link" in hub.shortages() or not _fits(self.model_for(run), run)
+
+    def has_room(self, short: RunSettings, usual: RunSettings) -> bool:
+        """Whether a lower H and P need no further shard, and cost no slower learner its work."""
+        model = self.model
+        needed, present = (size_hub(model, x, self.hub).num_shards for x in (short, usual))
+        is_served = model.slowest_step < longest_span(short.num_fragments) * model.step
+        return needed <= present and is_served and not self.objection(short)
+
 
 def _varied(run: RunSettings, count: int, quorum: int, interval: int, codec: str) -> RunSettings:
     return replace(
@@ -127,6 +149,7 @@ def survey(
     quorums: Sequence[int] = (),
     intervals: Sequence[int] = (),
     codecs: Sequence[str] = (),
+    given: Collection[str] = (),
 ) -> Iterator[Option]:
     """Yields every combination of settings, for each M in order of preference.
 
@@ -140,25 +163,27 @@ def survey(
         learners: values of M. Defaults to those of `LEARNERS` for which there are enough chips.
         quorums: values of K; those above M are skipped. Defaults to 1, M / 2 and M.
         intervals: values of H. Defaults to the H of ``run``, its first doubling at which links,
-            ranks, shards and rounds keep up with the largest codec, and twice that.
-        codecs: defaults to the codec of a fast ``run``, and otherwise to `CODECS`.
+            ranks, shards and rounds keep up with the largest codec, and twice that. The recipe
+            fast adds those `SHORT_INTERVALS` for which there is room.
+        codecs: defaults to the codec of a fast ``run``, and otherwise to `CODECS`. The recipe
+            fast adds `SMALL_CODEC` where a link is too slow for its own.
+        given: names of the settings that the user chose. The recipe adds nothing to those.
 
     Raises:
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the settings cannot be simulated.
     """
-    usual = [run.codec_up] if run.recipe != CLASSIC and run.codec_up in CODEC_BITS else CODECS
-    codecs = sorted(set(codecs or usual), key=CODEC_BITS.__getitem__, reverse=True)
     check_run(replace(run, total_tokens=0, sync_interval=max([run.sync_interval, *intervals])))
     hosts = hosts or Hosts()
     limits = _Limits(model, hosts, hub or Hub(), num_sites)
     for count in _learner_counts(model, hosts, learners):
         timelines = make_timelines(model, count)
         tried = sorted(x for x in set(quorums or (1, count // 2, count)) if 1 <= x <= count)
-        largest = _varied(run, count, 1, run.sync_interval, codecs[0])
-        lengths = sorted(set(intervals or _intervals(limits, largest)))
+        usual = _varied(run, count, 1, run.sync_interval, run.codec_up)
+        compared = _compared(limits, usual, intervals, codecs, given)
+        candidates = [replace(x, quorum=quorum) for x in compared for quorum in tried]
+        candidates.sort(key=lambda x: (x.sync_interval, x.quorum, -CODEC_BITS[x.codec_up]))
         found = -1.0  # the best goodput of a sound option so far
-        for interval, quorum, codec in itertools.product(lengths, tried, codecs):
-            candidate = _varied(run, count, quorum, interval, codec)
+        for candidate in candidates:
             option = _size(limits, candidate, _availability(model, candidate, timelines))
             if option.objection:
                 yield option
@@ -168,6 +193,42 @@ def survey(
                 option = _play(limits.model_for(candidate), candidate, option)
                 found = found if option.objection else option.goodput
                 yield option
+
+
+def _compared(
+    limits: _Limits,
+    run: RunSettings,
+    intervals: Sequence[int],
+    codecs: Sequence[str],
+    given: Collection[str],
+) -> list[RunSettings]:
+    """Returns the settings with each H, P and codec to compare; see `survey`."""
+
+    def varied(interval: int, codec: str) -> RunSettings:
+        return _varied(run, run.num_learners, run.quorum, interval, codec)
+
+    def is_open(*names: str) -> bool:
+        """The losses behind the additions were measured with the recipe's other values."""
+        has_optimizer = run.outer_optimizer == RECIPES[FAST]["outer_optimizer"]
+        return run.recipe == FAST and has_optimizer and not any(x in given for x in names)
+
+    own = [run.codec_up] if run.recipe != CLASSIC and run.codec_up in CODEC_BITS else CODECS
+    names = sorted(set(codecs or own), key=CODEC_BITS.__getitem__, reverse=True)
+    usual = varied(run.sync_interval, names[0])
+    lengths = set(intervals or _intervals(limits, usual))
+    compared = [varied(x, codec) for x in lengths for codec in names]
+    if not codecs and is_open("codec_up", "codec_down"):
+        small = varied(run.sync_interval, SMALL_CODEC)
+        compared += [
+            varied(x, SMALL_CODEC)
+            for x in set(intervals or _intervals(limits, small))
+            if limits.lacks_bandwidth(varied(x, usual.codec_up))
+        ]
+    is_many = run.num_learners >= MANY_LEARNERS
+    if is_many and not intervals and is_open("sync_interval", "num_fragments", "overlap"):
+        short = (replace(usual, sync_interval=x, num_fragments=x) for x in SHORT_INTERVALS)
+        compared += [x for x in short if limits.has_room(x, usual)]
+    return compared
 
 
 def _learner_counts(model: FleetModel, hosts: Hosts, given: Sequence[int]) -> Sequence[int]:
@@ -191,6 +252,17 @@ def recommend(options: Sequence[Option]) -> Option | None:
     counts = {x.num_learners for x in sound}
     of_each = [_preferred([x for x in sound if x.num_learners == count]) for count in counts]
     return _preferred(of_each) if of_each else None
+
+
+def chosen_settings(run: RunSettings) -> dict[str, Any]:
+    """Returns by name what the planner chooses, and each other setting that a run must be given."""
+    settings = asdict(run)
+    defaults = asdict(RunSettings())
+    defaults |= RunSettings.defaults_given(settings)
+    defaults |= RunSettings.defaults_of(run.recipe, run.outer_optimizer)
+    defaults["recipe"] = CLASSIC  # as for every run that gives H and the codecs
+    chosen = ("num_learners", "quorum", "sync_interval", "codec_up", "codec_down")
+    return {name: x for name, x in settings.items() if name in chosen or x != defaults[name]}
 
 
 def _preferred(sound: Sequence[Option]) -> Option:
@@ -256,6 +328,7 @@ def _size(limits: _Limits, run: RunSettings, available: Availability) -> Option:
         num_learners=run.num_learners,
         quorum=run.quorum,
         sync_interval=interval,
+        num_fragments=run.num_fragments,
         codec=codec,
         goodput=available.goodput,
         uptime=available.uptime,

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
+from decoupled_diloco.codecs import AUTO, AUTO_CODECS
+from decoupled_diloco.recipes import CLASSIC
 from diloco_fleet.report.figures import Report
 
 _MAX_LOSS_RISE: Final = 0.05
@@ -74,9 +76,23 @@ def _find_waste(report: Report) -> Iterator[str]:
         yield f"{discarded:.1%} of the trained tokens were discarded."
     if report.goodput is not None and report.goodput < _MIN_GOODPUT:
         yield f"The planned learners trained for only {report.goodput:.1%} of the time."
-    planned = report.settings.get("run", {}).get("sync_interval")
+    run = report.settings.get("run", {})
+    planned = run.get("sync_interval")
     if planned and report.measured_h and report.measured_h > _MAX_H_FACTOR * planned:
         yield (
             f"A sync took {report.measured_h:.0f} inner steps instead of {planned}, so the steps "
-            "outran the rounds."
+            f"outran the rounds. {_remedy_for_late_rounds(run)}"
         )
+
+
+def _remedy_for_late_rounds(run: Mapping[str, Any]) -> str:
+    smallest = AUTO_CODECS[-1]
+    codecs = (run.get(x, "") for x in ("codec_up", "codec_down"))
+    if all(x.startswith((smallest, AUTO)) for x in codecs):
+        return "Take longer steps, or give the hub more cores or a faster link."
+    # Without its recipe, a new run that is given a codec would become classic.
+    flags = f"--recipe {run.get('recipe', CLASSIC)} --codec-up {smallest} --codec-down {smallest}"
+    return (
+        f"If a link is the limit, `{flags}` costs less loss than a higher H. Otherwise take longer "
+        "steps, or give the hub more cores."
+    )

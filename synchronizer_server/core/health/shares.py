@@ -38,8 +38,8 @@ class Cause(StrEnum):
     )
     SLOW_LINK = (
         "Rounds go without it, because its link is too slow. Choose a smaller codec_up and "
-        "codec_down, such as int4, or raise sync_interval. With a quorum of all learners, rounds "
-        "wait for it instead"
+        "codec_down, down to int2, before you raise sync_interval. With a quorum of all learners, "
+        "rounds wait for it instead"
     )
     SLOW_STEPS = (
         "Rounds go without it, because it has no new step when they pull. Raise sync_interval, "

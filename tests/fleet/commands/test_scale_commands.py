@@ -12,6 +12,7 @@ import yaml
 
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.cli import main
+from diloco_fleet.commands import run as run_command
 from diloco_fleet.local.settings import resolve
 from diloco_fleet.replay.stats import stats_of
 from synchronizer_server.tape.reader import Tape
@@ -103,6 +104,42 @@ def test_the_default_plan_and_its_values_have_the_recipe_of_a_new_run(diloco, tm
     values = yaml.safe_load((tmp_path / "plan.yaml").read_text())["run"]
     run = resolve(values | {"total_global_steps": 0}, {}, None, default_run_id="run").run.value
     assert run == RunSettings.from_recipe("fast")
+
+
+@pytest.mark.parametrize(
+    ("flags", "interval", "fragments", "codec"),
+    [
+        ("", 4, 4, "int4"),
+        ("--link 45Mbit", 6, 6, "int4"),
+        ("--speed-spread 1", 6, 6, "int4"),
+        ("--shard-memory 2.4GB", 12, 12, "int4"),
+        ("--shard-memory 2.4GB --shards 2", 4, 4, "int4"),
+        ("--recipe fast --num-fragments 12", 12, 12, "int4"),
+        ("--link 12Mbit", 12, 12, "int2"),
+        ("--link 6Mbit", 24, 12, "int2"),
+        ("--link 12Mbit --recipe fast --codec int4", 24, 12, "int4"),
+    ],
+)
+def test_diloco_run_takes_the_h_and_codec_that_the_plan_chooses(
+    diloco, flags, interval, fragments, codec
+) -> None:
+    text = diloco(f"plan --duration 5min --params 100M --chips 8 -M 8 -K 1 {flags}")
+    [printed] = re.findall(r"^  (--.*)", text, re.MULTILINE)
+    given = run_command.command.make_context("run", [*printed.split(), "--global-steps=0"]).params
+    assert resolve(given, {}, None, default_run_id="run").run.value == RunSettings.from_recipe(
+        "fast",
+        num_learners=8,
+        sync_interval=interval,
+        num_fragments=fragments,
+        codec_up=codec,
+        codec_down=codec,
+    )
+
+
+@pytest.mark.parametrize("flags", ["-M 4", "-M 8 --recipe finetune"])
+def test_few_learners_and_other_recipes_keep_their_h(diloco, flags) -> None:
+    plan = json.loads(diloco(f"plan --duration 5min --params 100M --chips 8 -K 1 {flags} --json"))
+    assert "--sync-interval 12 --codec-up int4" in " ".join(plan["flags"])
 
 
 def test_the_printed_assumptions_are_flags_that_give_the_same_plan(diloco) -> None:
