@@ -39,6 +39,12 @@ _DATA: Final = ROOT / "artifacts/training" / ONE_LAYER
 _ATTEMPTS: Final = 3
 _ORDER: Final = sorted(SYSTEMS, key=plan.OURS.__contains__)
 """Our budgets depend on the rivals' losses."""
+_TARGETS: Final = {
+    plan.DEFAULTS: [plan.ALTERNATIVES, (plan.TORCHFT,)],
+    plan.PLANNED: [plan.ALTERNATIVES],
+    plan.CLASSIC: [plan.ALTERNATIVES],
+}
+"""Our budgets enclose the loss of the best rival in each of these groups."""
 
 
 class _Runner:
@@ -60,10 +66,10 @@ class _Runner:
         raise click.ClickException("the machine cannot keep the pace; idle it, or raise --slower")
 
     def measure(self, row: Row) -> None:
-        """Runs a rival's budget, or as many of ours as it takes to meet torchft and the best."""
+        """Runs a rival's budget, or as many of ours as it takes to meet its `_TARGETS`."""
         self.loss_of(row)
         report = Report(self._ledger.lines())
-        for rivals in (plan.ALTERNATIVES, [plan.TORCHFT]) if row.system in plan.OURS else ():
+        for rivals in _TARGETS.get(row.system, ()):
             if target := report.best_of(rivals, row.situation).get(row.seed):
                 enclose(target, lambda x: self.loss_of(replace(row, budget=round(x * row.budget))))
 
@@ -106,7 +112,7 @@ def main(
         stack.callback(lambda: Report(ledger.lines()).publish())  # Also if time runs out.
         runner = _Runner(ledger, lambda: Testbed(stack, _DATA, environments / "torchft"), minutes)
         for number, case, name in itertools.product(seed, situation, system):
-            if name != plan.CLASSIC or case == plan.EQUAL:
+            if plan.is_measured(name, case):
                 runner.measure(_row(name, plan.stand_in(name, case), number, slower, runner))
 
 

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.harness.process import SYNCHRONIZER
+from benchmarks.harness.process import DILOCO, SYNCHRONIZER
 from benchmarks.harness.process_set import ProcessSet
 from benchmarks.peers.job import PORT
 from benchmarks.peers.network import HUB, Node, TwoSites, address_of
@@ -20,6 +20,8 @@ LEADER: Final = f"{HUB}:{PORT}"
 _SPARE_HOST: Final = address_of(3)
 STANDBY: Final = f"{_SPARE_HOST}:{PORT}"
 _REDIS_PORT: Final = PORT + 1
+_RELAY_PORT: Final = PORT + 2
+RELAYED_SITE: Final = "second"
 
 Event = tuple[float, Callable[[], object]]
 """A time in steps, and what happens then."""
@@ -31,7 +33,7 @@ def addresses_of(row: Row) -> list[str]:
 
 
 def synchronizer_flags(row: Row, folder: Path, address: str = LEADER) -> list[str]:
-    """Returns all flags of one of our synchronizers. Only its timeouts differ from the defaults."""
+    """Returns all flags of one of our synchronizers. The defaults set only their timeouts."""
     settings: dict[str, Any] = {
         "address": address,
         "store": folder / f"store-{addresses_of(row).index(address)}",
@@ -43,6 +45,10 @@ def synchronizer_flags(row: Row, folder: Path, address: str = LEADER) -> list[st
     }
     if row.system == plan.CLASSIC:
         settings["recipe"] = "classic"
+    if row.system == plan.PLANNED:
+        settings["recipe"] = "fast"
+        settings |= dict.fromkeys(("sync_interval", "num_fragments"), row.values["sync_interval"])
+        settings |= dict.fromkeys(("codec_up", "codec_down"), row.values["codec"])
     if row.situation == plan.HUB_LOST:
         settings |= {
             "peers": STANDBY if address == LEADER else LEADER,
@@ -90,6 +96,14 @@ class Hubs:
         self._start_listener("hub", near, serve(LEADER))
         self._start_listener("standby", far, serve(STANDBY))
         self._plan_loss(faults.ABSENCE, serve(LEADER))
+
+    def start_relay(self) -> None:
+        """Starts our relay at the second site."""
+        command = [
+            *(*DILOCO, "relay", "--insecure", f"--site={RELAYED_SITE}"),
+            *(f"--address={_SPARE_HOST}:{_RELAY_PORT}", f"--synchronizer={LEADER}"),
+        ]
+        self._start_listener("relay", self._network.relay, command, _RELAY_PORT)
 
     def start_lighthouse(self, torchft: Path) -> None:
         """Starts torchft's. It has no state, so an operator can replace a lost one at once."""

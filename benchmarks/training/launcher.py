@@ -18,7 +18,6 @@ import traceback
 from pathlib import Path
 from types import ModuleType
 
-from benchmarks.training import with_ours
 from benchmarks.training.learner import Job, train
 from benchmarks.training.model import Replica
 from benchmarks.training.plan import OURS, Row
@@ -36,7 +35,6 @@ def main(environment: Path) -> None:
     """Follows the orders. It dies if a process fails by itself."""
     sys.path += map(str, environment.glob("lib/*/site-packages"))
     importlib.import_module("torch._dynamo")  # An optimizer would import it at every start.
-    rivals = importlib.import_module("benchmarks.training.with_torchft")
     processes = {}
     replicas = {}
     for order in map(json.loads, sys.stdin):
@@ -47,7 +45,8 @@ def main(environment: Path) -> None:
         if not job.ready_at:  # A restart takes no processor time from the others for this.
             replicas[job.learner] = Replica(job.row, Path(job.data), job.learner)
             gc.freeze()
-        system = with_ours if job.row.system in OURS else rivals
+        name = "with_ours" if job.row.system in OURS else "with_torchft"
+        system = importlib.import_module(f"benchmarks.training.{name}")
         processes[job.learner] = process = multiprocessing.get_context("fork").Process(
             target=_train_or_fail, args=(job, replicas[job.learner], system), daemon=True
         )

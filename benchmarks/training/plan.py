@@ -14,6 +14,7 @@ from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
 
 DEFAULTS = "defaults"
+PLANNED = "planned"
 CLASSIC = "classic"
 TORCHFT = "torchft"
 FLATTENED = "flattened"
@@ -22,6 +23,7 @@ ALONE = "alone"
 FREE_DDP = "free-ddp"
 SYSTEMS: Final = {
     DEFAULTS: "This project, defaults",
+    PLANNED: "This project, as planned",
     TORCHFT: "torchft's streaming DiLoCo",
     DDP: "Elastic DDP",
     ALONE: "One site alone",
@@ -29,7 +31,7 @@ SYSTEMS: Final = {
     FREE_DDP: "Elastic DDP on an unlimited link",
     CLASSIC: "This project, recipe classic",
 }
-OURS: Final = (DEFAULTS, CLASSIC)
+OURS: Final = (DEFAULTS, PLANNED, CLASSIC)
 STREAMING: Final = (TORCHFT, FLATTENED)
 ALTERNATIVES: Final = (TORCHFT, DDP, ALONE)
 """What a user can run today. `FLATTENED` and `FREE_DDP` only show where a difference comes from."""
@@ -56,8 +58,10 @@ SITE_BATCH: Final = 16
 BUDGET: Final = 1000
 BUDGETS: Final = dict.fromkeys(SITUATIONS, BUDGET) | {CRASHING: 600}
 """The length of a rival's run."""
-STEP_S: Final = dict.fromkeys(SITUATIONS, 0.03) | {CRASHING: 0.08}
-"""With these, this project takes most of two cores."""
+STEP_S: Final = dict.fromkeys(SITUATIONS, 0.05) | {CRASHING: 0.16, HUB_LOST: 0.07}
+"""With these, two cores keep this project's H."""
+RECOMMENDED: Final = {"sync_interval": 4, "codec": "int4", "relay": True, "recover": "checkpoint"}
+"""The settings of `PLANNED`, which `diloco plan` gives for eight learners at the guide's scale."""
 
 GUIDE_STEP_S: Final = 4.0
 LINK_BITS: Final = 10e9 * GUIDE_STEP_S / 8e9
@@ -78,7 +82,7 @@ class Row:
     """One training run.
 
     Attributes:
-        values: the settings that are tuned.
+        values: the settings that are tuned or planned.
         budget: the wall time over which the learning rate decays, and after which the run ends.
         step_s: the least duration of a step. With 0, steps are counted instead of timed.
     """
@@ -106,6 +110,10 @@ class Row:
         h = self.values["sync_every"]
         delay = self.values["delay"]
         return max(x for x in range(1, MAX_FRAGMENTS + 1) if h % x == 0 and h // x > delay)
+
+    def site_of(self, learner: int) -> int:
+        """Returns 0 for the hub's site, and 1 for the other."""
+        return 2 * learner // self.num_learners
 
     def duration(self, learner: int) -> int:
         """Returns the time for which a learner computes in one step."""
@@ -150,6 +158,11 @@ class Row:
 
 
 _corpus: Final = functools.cache(open_corpus)
+
+
+def is_measured(system: str, situation: str) -> bool:
+    """Whether a system runs in a situation. For two learners, the plan keeps the defaults."""
+    return situation == {CLASSIC: EQUAL, PLANNED: CRASHING}.get(system, situation)
 
 
 def is_counted(system: str, situation: str) -> bool:

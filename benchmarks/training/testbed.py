@@ -140,6 +140,8 @@ class Testbed(ProcessSet):
             hubs.start_synchronizers()
         else:
             hubs.start_lighthouse(self._torchft)
+        if row.values.get("relay"):
+            hubs.start_relay()
         (folder / "began").touch()
         stack.callback(self.wait_until_idle, self._launchers)
         for learner in learners:
@@ -169,7 +171,7 @@ class Testbed(ProcessSet):
         self._order(row, learner, asdict(Job(row, str(self._data), str(folder), learner, ready_at)))
 
     def _order(self, row: Row, learner: int, order: object) -> None:
-        self._launchers[2 * learner // row.num_learners].order(json.dumps(order))
+        self._launchers[row.site_of(learner)].order(json.dumps(order))
 
     def _result_of(self, learner: int, folder: Path) -> Tensor:
         path = folder / f"result-{learner}"

@@ -25,6 +25,8 @@ _STREAMING: Final = _INNER | _OUTER | {"outer_momentum": 0.7, "beta1": 0.8}
 
 def tune(system: str, situation: str, loss_of: Callable[[Row], float]) -> dict[str, Any]:
     """Returns a system's values. Trials have equal learners, as many as the situation has."""
+    if system == plan.PLANNED:
+        return tune(plan.DEFAULTS, situation, loss_of) | plan.RECOMMENDED
     if system in plan.OURS:
         alike = situation if situation == plan.CRASHING else plan.EQUAL
         job = Row(plan.FREE_DDP, _INNER, alike, budget=plan.BUDGETS[alike])

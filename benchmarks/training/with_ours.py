@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from benchmarks.training.hubs import addresses_of
+from benchmarks.training.hubs import RELAYED_SITE, addresses_of
 from benchmarks.training.learner import Job, Member
 from benchmarks.training.model import Replica
 from benchmarks.training.plan import CHECKPOINT_PERIOD
@@ -20,6 +20,7 @@ _STATE_CHUNK_BYTES: Final = 32_768
 def join(job: Job, replica: Replica) -> Member:
     """See `train`."""
     transfer.CHUNK_BYTES = _STATE_CHUNK_BYTES  # type: ignore[attr-defined, misc]
+    is_relayed = job.row.values.get("relay") and job.row.site_of(job.learner)
     learner = Learner(
         replica.module,
         inner_state=replica.trainee,
@@ -28,7 +29,8 @@ def join(job: Job, replica: Replica) -> Member:
         security=Security(insecure=True),
         checkpoints=Path(job.folder, f"checkpoints-{job.learner}"),
         checkpoint_every_s=CHECKPOINT_PERIOD * job.row.step_s,
-        environ={},
+        recover=job.row.values.get("recover"),
+        environ={"DILOCO_SITE": RELAYED_SITE} if is_relayed else {},
     )
     job.finish_start_up()
     learner.__enter__()
