@@ -107,6 +107,22 @@ def test_ratios_pair_undisturbed_runs_with_the_best_rival_and_keep_a_miss(tmp_pa
     assert list(map(str, ratios)) == ["0.50", ">1.00"]
 
 
+@pytest.mark.parametrize(
+    ("step_s", "cell"), [(0.0, "<1.00 (counted)"), (0.1, "<1.00 (faster pace)"), (0.2, "<1.00")]
+)
+def test_a_cell_has_one_pace_and_admits_that_its_rival_had_another(tmp_path, step_s, cell):
+    ledger = Ledger(tmp_path / "runs.jsonl", "text")
+    for row, loss, commit in [
+        (Row(plan.TORCHFT, {}, seed=1, step_s=step_s), 2, "aaa"),
+        (Row(plan.DEFAULTS, {}, seed=1, budget=250, step_s=0.1), 3, "aaa"),
+        (Row(plan.DEFAULTS, {}, seed=1, step_s=0.2), 1, "bbb"),
+    ]:
+        ledger.add(row, {"loss": loss, "provenance": f"Measured at commit {commit}, on 2 cores."})
+    report = Report(ledger.lines())
+    assert report.comparison(plan.DEFAULTS, plan.EQUAL, plan.ALTERNATIVES) == cell
+    assert report.origin(plan.DEFAULTS, plan.EQUAL) == "200 ms; 1; bbb"
+
+
 def test_a_ledger_continues_only_on_its_text(tmp_path):
     path, row = tmp_path / "runs.jsonl", Row(plan.DDP, {"beta1": 0.8})
     Ledger(path, "one").add(row, {})

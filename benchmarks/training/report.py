@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
+import re
 import statistics
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from benchmarks.harness.journals import Lines
@@ -28,7 +31,7 @@ _STYLES: Final[dict[str, dict[str, Any]]] = {
     plan.FLATTENED: {"color": "#d55e00", "marker": "s", "markerfacecolor": "none"},
     plan.FREE_DDP: {"color": "#009e73", "marker": "D", "markerfacecolor": "none"},
 }
-_OUR_COLOR: Final = "#0059b3"
+_OUR_COLORS: Final = {plan.DEFAULTS: "#0059b3", plan.PLANNED: "#56b4e9"}
 _HEADING: Final[dict[str, Any]] = {"ha": "center", "size": 12, "bbox": {"alpha": 0, "pad": 6}}
 _FIGURES: Final = {
     "loss": "Final loss",
@@ -63,24 +66,44 @@ def _mean(ratios: Collection[Ratio]) -> str:
     return f"{statistics.fmean(x.value for x in ratios):.2f}"
 
 
-def _table(title: str, rows: Iterable[_TableRow]) -> str:
-    """Has one column per situation, and leaves out empty rows."""
-    cells = ([label, *map(cell, SITUATIONS)] for label, cell in rows)
-    return markdown_table([title, *SITUATIONS.values()], [x for x in cells if any(x[1:])])
+def _commit(line: Mapping[str, Any]) -> str:
+    found = re.search(r"commit (\w+[^,]*)", line.get("provenance", ""))
+    return found[1] if found else "unknown"
+
+
+def _table(title: str, rows: Collection[_TableRow]) -> str:
+    """Has one column per situation, and leaves out empty rows and columns."""
+    cases = [x for x in SITUATIONS if any(cell(x) for _, cell in rows)]
+    cells = ([label, *map(cell, cases)] for label, cell in rows)
+    names = [title, *(SITUATIONS[x] for x in cases)]
+    return markdown_table(names, [x for x in cells if any(x[1:])])
 
 
 class Report:
-    """The lines of a `Ledger`. Of a repeated row, the newest undisturbed run counts."""
+    """The lines of a `Ledger`.
+
+    Of a repeated row, the newest undisturbed run counts. A cell of a table never mixes paces or
+    settings: it has only the runs that share them with its newest.
+    """
 
     def __init__(self, lines: Lines) -> None:
         runs = [(Row(**x["row"]), x) for x in lines]
         self._runs = [(row, line) for row, line in runs if row.seed]
         self._trials = Counter((x.system, x.num_learners) for x, _ in runs if not x.seed)
+        sound = [(row, line) for row, line in self._runs if not is_disturbed(line)]
+        self._newest = {(row.system, row.situation): row for row, _ in sound}
         self._counting = {
             (row.system, row.situation, row.seed, row.budget / BUDGETS[row.situation]): line
-            for row, line in self._runs
-            if not is_disturbed(line)
+            for row, line in sound
+            if self._is_current(row)
         }
+
+    def _is_current(self, row: Row) -> bool:
+        newest = self._newest[row.system, row.situation]
+        return (row.step_s, row.values) == (newest.step_s, newest.values)
+
+    def _step_s(self, system: str, situation: str) -> float:
+        return self._newest[system, plan.stand_in(system, situation)].step_s
 
     def by_seed(
         self, system: str, situation: str, figure: str = "loss", share: float = 1.0
@@ -95,8 +118,13 @@ class Report:
 
     def best_of(self, rivals: Collection[str], situation: str) -> dict[int, float]:
         """Returns the losses of the rival with the lowest mean."""
-        losses = filter(None, (self.by_seed(x, situation) for x in rivals))
-        return min(losses, key=lambda x: statistics.fmean(x.values()), default={})
+        return self.by_seed(self._best(rivals, situation), situation)
+
+    def _best(self, rivals: Collection[str], situation: str) -> str:
+        def mean_loss(rival: str) -> float:
+            return statistics.fmean(self.by_seed(rival, situation).values() or [math.inf])
+
+        return min(rivals, key=mean_loss)
 
     def ratios(self, system: str, situation: str, rivals: Collection[str]) -> list[Ratio]:
         """Compares each seed of one of our systems with the same seed of the best rival."""
@@ -109,16 +137,31 @@ class Report:
     def _by_share(self, *wanted: object) -> dict[float, float]:
         return {key[3]: x["loss"] for key, x in self._counting.items() if key[:3] == wanted}
 
-    def _ratio_table(self) -> str:
-        def row(system: str, name: str, rivals: Collection[str]) -> _TableRow:
-            return name, lambda x: _ratio_cell(self.ratios(system, x, rivals))
+    def comparison(self, system: str, situation: str, rivals: Collection[str]) -> str:
+        """Formats the `ratios`, with a mark if the rival was counted or timed at a faster pace."""
+        if not (cell := _ratio_cell(self.ratios(system, situation, rivals))):
+            return ""
+        theirs_s = self._step_s(self._best(rivals, situation), situation)
+        if theirs_s >= self._step_s(system, situation):
+            return cell
+        return f"{cell} ({'faster pace' if theirs_s else 'counted'})"
 
-        rows = [
-            row(plan.DEFAULTS, "**The best alternative**", plan.ALTERNATIVES),
-            *(row(plan.DEFAULTS, SYSTEMS[x], [x]) for x in _STYLES),
-            row(plan.CLASSIC, "The best alternative, with the recipe classic", plan.ALTERNATIVES),
-        ]
-        return _table("The defaults' time over that of", rows)
+    def origin(self, system: str, situation: str) -> str:
+        """Names the pace, the seeds and the commits of a cell's runs."""
+        wanted = system, plan.stand_in(system, situation)
+        if not (runs := {key: x for key, x in self._counting.items() if key[:2] == wanted}):
+            return ""
+        step_s = self._step_s(system, situation)
+        pace = f"{1000 * step_s:.0f} ms" if step_s else "counted"
+        seeds = ", ".join(map(str, sorted({key[2] for key in runs})))
+        return f"{pace}; {seeds}; {', '.join(dict.fromkeys(map(_commit, runs.values())))}"
+
+    def _ratio_table(self, system: str, title: str) -> str:
+        def row(name: str, rivals: Collection[str]) -> _TableRow:
+            return name, lambda x: self.comparison(system, x, rivals)
+
+        best = row("**The best alternative**", plan.ALTERNATIVES)
+        return _table(f"{title} over that of", [best, *(row(SYSTEMS[x], [x]) for x in _STYLES)])
 
     def _figure_table(self, title: str, figure: str, digits: int, *more: _TableRow) -> str:
         def row(system: str) -> _TableRow:
@@ -151,10 +194,11 @@ class Report:
                 *map(str, (row.situation, row.system, row.seed, row.budget)),
                 f"{row.step_s or 'counted'}{', disturbed' * is_disturbed(line)}",
                 *(f"{line[x]:.4g}" if x in line else "" for x in _FIGURES),
+                _commit(line),
             ]
             for row, line in runs
         ]
-        names = ["Situation", "System", "Seed", "Budget", "Step, s", *_FIGURES.values()]
+        names = ["Situation", "System", "Seed", "Budget", "Step, s", *_FIGURES.values(), "Commit"]
         return markdown_table(names, rows)
 
     def figure(self) -> Figure:
@@ -165,32 +209,39 @@ class Report:
             self._draw(axes, situation)
         panels[0].set_ylabel("Final held-out loss, nats per byte")
         panels[2].set_xlabel("Wall time of a whole run, over that of the other systems")
-        entries = panels[0].get_legend_handles_labels()
-        figure.legend(*entries, loc="outside lower center", ncols=3, frameon=False)
+        entries = panels[list(SITUATIONS).index(plan.CRASHING)].get_legend_handles_labels()
+        figure.legend(*entries, loc="outside lower center", ncols=4, frameon=False)
         return figure
 
-    def _draw(self, axes: Axes, situation: str) -> None:
-        seeds = self.by_seed(plan.DEFAULTS, situation)
-        curves = [self._by_share(plan.DEFAULTS, situation, x) for x in seeds]
+    def _mean_curve(self, system: str, situation: str) -> dict[float, float]:
+        """Returns the mean loss at each share that all seeds have run."""
+        curves = [self._by_share(system, situation, x) for x in self.by_seed(system, situation)]
         shares = sorted(set.intersection(*map(set, curves))) if curves else []
-        means = [statistics.fmean(x[share] for x in curves) for share in shares]
-        axes.plot(shares, means, "o-", color=_OUR_COLOR, lw=2.4, label=SYSTEMS[plan.DEFAULTS])
+        return {share: statistics.fmean(x[share] for x in curves) for share in shares}
+
+    def _draw(self, axes: Axes, situation: str) -> None:
+        for system, color in _OUR_COLORS.items():
+            if curve := self._mean_curve(system, situation):
+                axes.plot([*curve], [*curve.values()], "o-", c=color, lw=2.4, label=SYSTEMS[system])
+        defaults = self._mean_curve(plan.DEFAULTS, situation)
         for system, style in _STYLES.items():
             if losses := self.by_seed(system, situation).values():
                 loss = statistics.fmean(losses)
                 axes.plot(1, loss, linestyle="", markersize=7, label=SYSTEMS[system], **style)
         if ratios := self.ratios(plan.DEFAULTS, situation, [plan.TORCHFT]):
             loss = statistics.fmean(self.by_seed(plan.TORCHFT, situation).values())
-            ratio = ratio_at(loss, dict(zip(shares, means, strict=True)))
+            ratio = ratio_at(loss, defaults)
             arrow = {"arrowstyle": "->", "linestyle": "--", "shrinkA": 5}
             axes.annotate("", (ratio.value, loss), (1, loss), arrowprops=arrow)
             summary = f"{_mean(ratios)} of torchft's time"
             best = self.ratios(plan.DEFAULTS, situation, plan.ALTERNATIVES)
             if best != ratios:
                 summary += f",\n{_mean(best)} of the best alternative's"
-            axes.set_title(summary, fontsize=10, color=_OUR_COLOR)
-        axes.annotate(SITUATIONS[situation], (0.5, 1.16), xycoords="axes fraction", **_HEADING)
-        axes.set(xlim=(0.45, max([1, *shares]) + 0.06), xticks=(0.5, 0.75, 1))
+            if planned := self.ratios(plan.PLANNED, situation, plan.ALTERNATIVES):
+                summary += f",\nor {_mean(planned)} as planned"
+            axes.set_title(summary, fontsize=10, color=_OUR_COLORS[plan.DEFAULTS])
+        axes.annotate(SITUATIONS[situation], (0.5, 1.24), xycoords="axes fraction", **_HEADING)
+        axes.set(xlim=(0.45, max([1, *defaults]) + 0.06), xticks=(0.5, 0.75, 1))
         axes.spines[["top", "right"]].set_visible(False)
 
     def publish(self) -> None:
@@ -198,19 +249,29 @@ class Report:
         parts = (
             "The wall time with which this project ends at another system's final loss, over that "
             f"system's time; {version_of('torchft')}. ± is the standard deviation over the seeds, "
-            "and < or > marks a loss beyond those of our runs. An empty cell was not measured.",
-            self._ratio_table(),
+            "and < or > marks a loss beyond those of our runs. An empty cell was not measured. "
+            "A *counted* rival trained in one process, and its steps give its time. A rival at a "
+            "*faster pace* had shorter steps than this project, so its real waits cost it more.",
+            self._ratio_table(plan.DEFAULTS, "The defaults' time"),
+            self._ratio_table(plan.PLANNED, "The time with the plan's settings"),
+            self._ratio_table(plan.CLASSIC, "The time with the recipe classic"),
+            _table(
+                "Step; seeds; commits",
+                [(name, partial(self.origin, x)) for x, name in SYSTEMS.items()],
+            ),
             f"All systems have the same wall time here: {plan.BUDGET} steps, or "
             f"{BUDGETS[plan.CRASHING]} with eight learners. Losses are held-out nats per byte. "
             "Goodput is the share of the learners' time in inner steps.",
             self._figure_table("Final loss", "loss", 3),
             self._figure_table("Goodput", "goodput", 2, ("The limit", self._availability)),
+            self._figure_table("Measured H", "h", 1),
             self._settings(),
             "Every run follows. It is disturbed, and does not count, if the machine woke the "
             f"learners late for over {MAX_LATE:.0%} of their steps, or caused a fault over "
-            f"{MAX_DELAY:.0f} steps late. Of the others, a row's last counts. Bits are per "
-            "parameter and step, and the load is the machine's load average. `training.jsonl` "
-            "also has the trials, and each run's commit.",
+            f"{MAX_DELAY:.0f} steps late. Of the others, a row's last counts, if it has its "
+            "cell's newest pace. Bits are per parameter and step, of which this project's link "
+            f"carries {plan.LINK_BITS:g}. The load is the machine's load average. "
+            "`training.jsonl` also has the trials.",
             self._every_run(),
         )
         data = {
@@ -219,6 +280,7 @@ class Report:
                 "ratios": {
                     x: list(map(str, self.ratios(plan.DEFAULTS, case, [x]))) for x in _STYLES
                 },
+                "planned": list(map(str, self.ratios(plan.PLANNED, case, plan.ALTERNATIVES))),
             }
             for case in SITUATIONS
         }
