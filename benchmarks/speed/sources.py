@@ -14,7 +14,6 @@ import click
 from benchmarks.harness.output import publish
 from benchmarks.speed.measuring import bars
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.store_format import seal
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
 from diloco_fleet.report.text import markdown_table
@@ -28,9 +27,9 @@ from synchronizer_server.core.records import AccountRecord, RoundRecord
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.rpc.convert import places_from
 from synchronizer_server.stats.totals import make_record
+from synchronizer_server.store.envelope import Envelope, encode_record
 from synchronizer_server.store.record_json import (
     record_from_json,
-    record_to_dict,
     record_to_json,
 )
 
@@ -84,11 +83,11 @@ class LeasingFleet:
             self._coverage[name].on_merged(self._step % SETTINGS.num_fragments, 0, pushed)
         with self._at_leader():
             record = self._commit()
-            cost.num_bytes = len(seal(record_to_dict(record)))
+            cost.num_bytes = len(_seal(record))
             text = record_to_json(record)
         began = time.process_time()
         self._at_standby = record_from_json(text)
-        seal(record_to_dict(self._at_standby))
+        _seal(self._at_standby)
         cost.standby_s = time.process_time() - began
         return cost
 
@@ -142,6 +141,10 @@ class LeasingFleet:
                 for name, coverage in self._coverage.items()
             },
         )
+
+
+def _seal(record: RoundRecord) -> bytes:
+    return encode_record(Envelope(record=record, logs=(), durability="disk", forced=True))
 
 
 def _make_data() -> LeasedData:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Role, Strategy, TensorSpec, build_layout
+from decoupled_diloco.values.canonical import Encoded, canonical_json, canonical_object
 
 STORE_FORMAT: Final = 1
 """Format of the run's description, buffers, data positions, manifests, and records without logs."""
@@ -47,7 +48,6 @@ FRAGMENT_NAME: Final = re.compile(r"fragment-(\d{4,18})-(\d{10,18})\.safetensors
 ENTRY_NAME: Final = re.compile(r"gradient-(\d{4,18})-(\d{10,18})\.bin")
 
 _CHECKSUM: Final = "checksum"
-_CANONICAL: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), allow_nan=False)
 
 
 def group_name(group: int) -> str:
@@ -77,20 +77,9 @@ def entry_name(fragment: int, global_step: int) -> str:
 
 def seal(content: Mapping[str, object]) -> bytes:
     """Returns one line of canonical JSON: the content, and its SHA-256 under ``checksum``."""
-    # The keys are sorted, so the checksum goes between two halves that are encoded only once.
-    before = _members({key: value for key, value in content.items() if key < _CHECKSUM})
-    after = _members({key: value for key, value in content.items() if key > _CHECKSUM})
-    checksum = hashlib.sha256(_object_of(before, after)).hexdigest()
-    return _object_of(before, _members({_CHECKSUM: checksum}), after) + b"\n"
-
-
-def _members(content: Mapping[str, object]) -> bytes:
-    """Returns a JSON object without its braces."""
-    return _CANONICAL.encode(content)[1:-1].encode()
-
-
-def _object_of(*members: bytes) -> bytes:
-    return b"{" + b",".join(filter(None, members)) + b"}"
+    members = {key: Encoded(canonical_json(x)) for key, x in content.items() if key != _CHECKSUM}
+    checksum = hashlib.sha256(canonical_object(members).encode()).hexdigest()
+    return canonical_object({**members, _CHECKSUM: checksum}).encode() + b"\n"
 
 
 def unseal(data: bytes, formats: tuple[int, ...] = (STORE_FORMAT,)) -> dict[str, Any]:

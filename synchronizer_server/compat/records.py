@@ -18,10 +18,11 @@ import re
 from dataclasses import replace
 from typing import Any, Final
 
+from decoupled_diloco.values.canonical import canonical_json
 from synchronizer_server.core.data.records import MarkRecord
 from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.records import AccountRecord, RoundRecord
-from synchronizer_server.core.strict_json import canonical_json, corrupt, form_of, strict_json
+from synchronizer_server.core.strict_json import corrupt, form_of, strict_json
 
 COMPATIBLE_FORMAT: Final = 3
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from decoupled_diloco.values.canonical import canonical_json
 from decoupled_diloco.values.packed_places import PackedPlaces
 from synchronizer_server.core.data.records import (
     DataRange,
@@ -22,7 +23,7 @@ from synchronizer_server.core.data.source_record import (
     read_ranges,
     write_ranges,
 )
-from synchronizer_server.core.strict_json import canonical_json, corrupt, expect, form_of
+from synchronizer_server.core.strict_json import corrupt, expect, form_of
 
 _SOURCES: Final = form_of(tuple[SourceRecord, ...])
 _PLACES: Final = form_of(Mapping[str, PackedPlaces])

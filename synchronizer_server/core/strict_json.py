@@ -22,15 +22,6 @@ _DIGEST: Final = re.compile(f"[0-9a-f]{{{2 * DIGEST_BYTES}}}")
 T = TypeVar("T")
 
 
-def canonical_json(value: object) -> str:
-    """Returns ``value`` as JSON with sorted keys and no white space.
-
-    Raises:
-        ValueError: for a NaN or an infinity.
-    """
-    return json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False)
-
-
 def strict_json(text: str | bytes, where: str) -> object:
     """Parses JSON without the leniency of ``json``: no repeated keys, no NaN, no infinity.
 
@@ -113,7 +104,7 @@ def form_of(kind: object) -> JsonForm:
     assert isinstance(kind, type), f"{kind} has no JSON form"
     if hasattr(kind, "read_json") and hasattr(kind, "write_json"):
         return JsonForm(kind.read_json, kind.write_json)
-    return _SIMPLE.get(kind) or _object_of(kind)
+    return _SIMPLE.get(kind) or form_of_fields(kind)
 
 
 def take(left: dict[str, object], key: str, form: JsonForm, where: str) -> Any:  # noqa: ANN401
@@ -130,7 +121,9 @@ def expect(value: object, kind: type[T], name: str, where: str) -> T:
     return value
 
 
-def _object_of(kind: type) -> JsonForm:
+@cache
+def form_of_fields(kind: type) -> JsonForm:
+    """Returns the form of a class as an object with one key per field."""
     forms = {key: form_of(hint) for key, hint in get_type_hints(kind).items()}
     writers = [(key, form.write) for key, form in forms.items()]
 

@@ -26,9 +26,10 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.values.canonical import canonical_json
 from synchronizer_server.compat.peers import comparable_settings, settings_as_text
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.core.strict_json import canonical_json, strict_json
+from synchronizer_server.core.strict_json import strict_json
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.record_json import (
     record_to_json,

@@ -16,13 +16,14 @@ from decoupled_diloco.storage.store_format import (
     seal,
     unseal,
 )
+from decoupled_diloco.values.canonical import Encoded
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.record_json import (
     record_from_dict,
-    record_to_dict,
+    record_to_json,
 )
 
 
@@ -54,7 +55,7 @@ def decode_run(data: bytes) -> tuple[str, RunDescription]:
 def encode_record(envelope: Envelope, *, is_snapshot: bool = False) -> bytes:
     """Returns the bytes of a record file."""
     content: dict[str, object] = {
-        "record": record_to_dict(envelope.record),
+        "record": Encoded(record_to_json(envelope.record)),
         "durability": envelope.durability,
         "forced": envelope.forced,
     }

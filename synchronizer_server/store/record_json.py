@@ -7,8 +7,10 @@ one object in which readers accept and preserve unknown keys.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
+from decoupled_diloco.values.canonical import Encoded, canonical_object
 from synchronizer_server.compat.records import (
     COMPATIBLE_FORMAT,
     fits_format_3,
@@ -17,7 +19,6 @@ from synchronizer_server.compat.records import (
 )
 from synchronizer_server.core.records import RoundRecord, check_consistent
 from synchronizer_server.core.strict_json import (
-    canonical_json,
     check_format,
     expect,
     form_of,
@@ -57,7 +58,9 @@ def record_from_dict(value: object) -> RoundRecord:
 
 def record_to_json(record: RoundRecord) -> str:
     """Returns a record as canonical JSON: sorted keys, no white space, no NaN."""
-    return canonical_json(record_to_dict(record))
+    fields = record_to_dict(replace(record, leases=()))
+    leases = ",".join([lease.text for lease in record.leases])
+    return canonical_object({**fields, "leases": Encoded(f"[{leases}]")})
 
 
 def record_from_json(text: str | bytes) -> RoundRecord:

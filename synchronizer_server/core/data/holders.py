@@ -5,31 +5,13 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from typing import Final
 
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.data.records import DataLease, DataRange
+from synchronizer_server.core.data.records import DataLease, DataRange, LeaseRecord
 
 _MAX_REQUESTS: Final = 8
-
-
-@dataclass(slots=True, kw_only=True)
-class OpenLease:
-    """A lease whose samples from ``merged_to`` on are neither merged nor returned."""
-
-    lease: DataLease
-    merged_to: int
-
-    @property
-    def rest(self) -> DataRange:
-        """The unmerged remainder."""
-        where = self.lease.where
-        return DataRange(where.epoch, self.merged_to, where.stop)
-
-    def find_stop(self, lease_id: int, position: int) -> int:
-        """Returns where its samples end that precede a position in this lease or a later one."""
-        stop = self.lease.where.stop
-        return max(min(position, stop), self.merged_to) if lease_id == self.lease.lease_id else stop
 
 
 @dataclass(slots=True, kw_only=True)
@@ -37,6 +19,7 @@ class Holder:
     """One incarnation that has, or had, leases.
 
     Attributes:
+        learner_id: the holder.
         incarnation: the holder's incarnation.
         leases: its leases that are not merged, in order of their ids.
         in_use: id of the lease that it last reported training on. Until its first report, the
@@ -46,8 +29,9 @@ class Holder:
         num_good_leases: its leases that followed such a merge, since its last trial of a suspect.
     """
 
+    learner_id: str
     incarnation: Incarnation
-    leases: dict[int, OpenLease] = field(default_factory=dict)
+    leases: dict[int, LeaseRecord] = field(default_factory=dict)
     in_use: int = 0
     requests: OrderedDict[str, DataLease] = field(default_factory=OrderedDict)
     has_merged: bool = False
@@ -56,7 +40,19 @@ class Holder:
     @property
     def num_untrained(self) -> int:
         """The number of leases that it has not started, according to its reports."""
-        return sum(lease_id > self.in_use for lease_id in self.leases)
+        return len(self.leases) - len(self._up_to(self.in_use))
+
+    def add(self, lease: DataLease) -> None:
+        """Adds a lease of which nothing is merged."""
+        self.leases[lease.lease_id] = LeaseRecord(
+            learner_id=self.learner_id,
+            incarnation=self.incarnation,
+            lease_id=lease.lease_id,
+            epoch=lease.where.epoch,
+            start=lease.where.start,
+            stop=lease.where.stop,
+            merged_to=lease.where.start,
+        )
 
     def answered(self, request_id: str, lease: DataLease) -> None:
         """Remembers the lease granted for a request."""
@@ -73,33 +69,28 @@ class Holder:
 
     def count_before(self, lease_id: int, position: int) -> int:
         """Returns the number of open samples before a position in a lease."""
-        count = 0
-        for own_id, open_lease in self.leases.items():
-            if own_id > lease_id:
-                break
-            count += open_lease.find_stop(lease_id, position) - open_lease.merged_to
-        return count
+        return sum(x.find_stop(lease_id, position) - x.merged_to for x in self._up_to(lease_id))
 
     def cut(self, lease_id: int, position: int) -> list[DataRange]:
         """Ends a lease at a position. Returns the range that this frees, if there is one."""
-        open_lease = self.leases.get(lease_id)
-        if open_lease is None or position >= open_lease.lease.where.stop:
+        lease = self.leases.get(lease_id)
+        if lease is None or position >= lease.stop:
             return []
-        if position <= open_lease.merged_to:
+        if position <= lease.merged_to:
             return [self.leases.pop(lease_id).rest]
-        where = open_lease.lease.where
-        open_lease.lease = DataLease(lease_id=lease_id, where=replace(where, stop=position))
-        return [replace(where, start=position)]
+        self.leases[lease_id] = replace(lease, stop=position)
+        return [DataRange(lease.epoch, position, lease.stop)]
 
     def advance_to(self, lease_id: int, position: int) -> Iterator[DataRange]:
         """Removes and yields the open samples before a position in a lease."""
-        for own_id, open_lease in list(self.leases.items()):
-            if own_id > lease_id:
-                break
-            where = open_lease.lease.where
-            stop = open_lease.find_stop(lease_id, position)
-            if stop > open_lease.merged_to:
-                yield DataRange(where.epoch, open_lease.merged_to, stop)
-                open_lease.merged_to = stop
-            if stop == where.stop:
-                del self.leases[own_id]
+        for lease in self._up_to(lease_id):
+            stop = lease.find_stop(lease_id, position)
+            if stop > lease.merged_to:
+                yield DataRange(lease.epoch, lease.merged_to, stop)
+            if stop == lease.stop:
+                del self.leases[lease.lease_id]
+            elif stop > lease.merged_to:
+                self.leases[lease.lease_id] = replace(lease, merged_to=stop)
+
+    def _up_to(self, lease_id: int) -> list[LeaseRecord]:
+        return list(takewhile(lambda x: x.lease_id <= lease_id, self.leases.values()))

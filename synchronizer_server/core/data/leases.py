@@ -488,8 +488,7 @@ class DataLeases:
                 continue
             lease_id, position = self._marks[learner_id].newest.unnamed or (0, 0)
             in_use = holder.leases.get(lease_id) or next(iter(holder.leases.values()))
-            where = in_use.lease.where
-            found[learner_id] = (min(max(position, where.start), where.stop), where.stop)
+            found[learner_id] = (min(max(position, in_use.start), in_use.stop), in_use.stop)
         return found
 
 

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import pairwise
+from typing import Final
+from weakref import WeakValueDictionary
 
+from decoupled_diloco.values.canonical import canonical_json
 from decoupled_diloco.values.data_sources import DataSource
-from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.strict_json import corrupt
+from synchronizer_server.core.strict_json import corrupt, form_of_fields
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -92,9 +95,12 @@ class LeaseWish:
     num_samples: int = 0
 
 
-@frequent
+@dataclass(frozen=True)
 class LeaseRecord:
-    """A range of data leased to one incarnation.
+    """A range of data leased to one incarnation, until all its samples are merged or returned.
+
+    A learner holds hundreds in reserve, and a round changes few of them. Consecutive round records
+    therefore share these objects, so that each is encoded, or checked by a standby, only once.
 
     Attributes:
         learner_id: the holder.
@@ -113,6 +119,43 @@ class LeaseRecord:
     start: int
     stop: int
     merged_to: int
+
+    @property
+    def where(self) -> DataRange:
+        """The whole range."""
+        return DataRange(self.epoch, self.start, self.stop)
+
+    @property
+    def rest(self) -> DataRange:
+        """The unmerged remainder."""
+        return DataRange(self.epoch, self.merged_to, self.stop)
+
+    def find_stop(self, lease_id: int, position: int) -> int:
+        """Returns where its samples end that precede a position in this lease or a later one."""
+        if lease_id != self.lease_id:
+            return self.stop
+        return max(min(position, self.stop), self.merged_to)
+
+    @cached_property
+    def text(self) -> str:
+        """Its canonical JSON."""
+        return canonical_json(self.write_json())
+
+    def write_json(self) -> object:
+        """Returns an object with one key per field."""
+        return form_of_fields(LeaseRecord).write(self)
+
+    @classmethod
+    def read_json(cls, value: object, where: str) -> LeaseRecord:
+        """Reads what `write_json` returned. Raises ``STORE_CORRUPT``, naming ``where``."""
+        spelling = repr(value)  # Unlike equality, it tells 1 from 1.0 and from true.
+        if (lease := _IN_USE.get(spelling)) is None:
+            lease = _IN_USE[spelling] = form_of_fields(cls).read(value, where)
+        return lease
+
+
+_IN_USE: Final[WeakValueDictionary[str, LeaseRecord]] = WeakValueDictionary()
+"""The checked leases, for as long as a round record refers to them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,16 +270,18 @@ def check_data(data: DataRecord, leases: Sequence[LeaseRecord], path: str = "rec
             raise corrupt(f"{where}.returned[{index}]", "the range is empty")
     if (data.length and data.position >= data.length) or (not data.length and data.epoch):
         raise corrupt(where, f"position {data.position} of epoch {data.epoch} is out of range")
-    open_ranges = [DataRange(x.epoch, x.merged_to, x.stop) for x in leases]
-    ranges = sorted([*open_ranges, *data.returned])
-    for before, after in pairwise(ranges):
-        if before.epoch == after.epoch and before.stop > after.start:
-            raise corrupt(where, f"{after} overlaps another range")
-    for found in ranges:
-        whole = found.epoch < data.epoch and found.stop <= data.length
-        if not whole and not (found.epoch == data.epoch and found.stop <= data.position):
-            raise corrupt(where, f"{found} was never leased")
-    num_open = sum(x.num_samples for x in ranges)
+    # Thousands of tuples are built and sorted several times faster than as many `DataRange`.
+    ranges = [(x.epoch, x.merged_to, x.stop) for x in leases]
+    ranges += [(x.epoch, x.start, x.stop) for x in data.returned]
+    ranges.sort()
+    for (epoch, _, stop), after in pairwise(ranges):
+        if after < (epoch, stop):
+            raise corrupt(where, f"{DataRange(*after)} overlaps another range")
+    for epoch, start, stop in ranges:
+        whole = epoch < data.epoch and stop <= data.length
+        if not whole and not (epoch == data.epoch and stop <= data.position):
+            raise corrupt(where, f"{DataRange(epoch, start, stop)} was never leased")
+    num_open = sum(stop - start for _, start, stop in ranges)
     if num_open + data.num_merged != data.num_issued:
         raise corrupt(
             where,

@@ -9,13 +9,14 @@ from __future__ import annotations
 from bisect import insort
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import Final
 
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.free_ranges import FreeRanges, overlapping
-from synchronizer_server.core.data.holders import Holder, OpenLease
+from synchronizer_server.core.data.holders import Holder
 from synchronizer_server.core.data.records import (
     DataLease,
     DataRange,
@@ -60,13 +61,8 @@ class SourceLeases:
         self._suspects = Suspects()
         self.holders: dict[str, Holder] = {}
         for lease in sorted(record.leases, key=lambda x: x.lease_id):
-            holder = self.holders.setdefault(
-                lease.learner_id, Holder(incarnation=lease.incarnation)
-            )
-            where = DataRange(lease.epoch, lease.start, lease.stop)
-            holder.leases[lease.lease_id] = OpenLease(
-                lease=DataLease(lease_id=lease.lease_id, where=where), merged_to=lease.merged_to
-            )
+            holder = Holder(learner_id=lease.learner_id, incarnation=lease.incarnation)
+            self.holders.setdefault(lease.learner_id, holder).leases[lease.lease_id] = lease
 
     # -- handing out -----------------------------------------------------------------------------
 
@@ -94,7 +90,7 @@ class SourceLeases:
         return self._free.take(length, self._suspects.ranges)
 
     def _open(self, holder: Holder, lease: DataLease) -> None:
-        holder.leases[lease.lease_id] = OpenLease(lease=lease, merged_to=lease.where.start)
+        holder.add(lease)
         self._next_lease_id = max(self._next_lease_id, lease.lease_id + 1)
         self._record = None
 
@@ -103,7 +99,8 @@ class SourceLeases:
         holder = self.holders.get(learner_id)
         if holder is None or holder.incarnation != incarnation:
             assert holder is None or not holder.leases, "leases are moved or returned at Join"
-            holder = self.holders[learner_id] = Holder(incarnation=incarnation)
+            holder = Holder(learner_id=learner_id, incarnation=incarnation)
+            self.holders[learner_id] = holder
         return holder
 
     # -- progress --------------------------------------------------------------------------------
@@ -224,7 +221,7 @@ class SourceLeases:
         others = self._rests_of_others(learner_id, previous)
         for claim in claims if has_missed else _unsettled(claims, own_leases):
             known = own_leases.get(claim.lease_id)
-            if known is not None and not _fits(claim.where, known.lease.where, may_be_cut):
+            if known is not None and not _fits(claim.where, known.where, may_be_cut):
                 return f"lease {claim.lease_id} covers a different range"
             if known is None:
                 why = self._why_not(others, claim, longest, has_missed)
@@ -287,7 +284,7 @@ class SourceLeases:
         before = self.holders.pop(learner_id, None)
         newest = max((x.lease_id for x in claims), default=0)
         num_returned = 0
-        holder = Holder(incarnation=to, in_use=newest)
+        holder = Holder(learner_id=learner_id, incarnation=to, in_use=newest)
         if before is not None:
             # From an incarnation older than `previous`, keep only the leases that are claimed.
             claimed = {x.lease_id for x in claims} if previous is not None else set()
@@ -301,7 +298,7 @@ class SourceLeases:
             num_returned = self._return(before, lost)
             if may_be_cut:
                 num_returned += self._free_gaps(before, claims, min(claimed, default=0))
-            holder.leases = before.leases
+            holder.leases = {x.lease_id: replace(x, incarnation=to) for x in before.leases.values()}
         for claim in sorted(claims, key=lambda x: x.lease_id):
             if claim.lease_id in holder.leases:
                 continue
@@ -359,19 +356,8 @@ class SourceLeases:
     @property
     def leases(self) -> tuple[LeaseRecord, ...]:
         """The leases that are not merged, for a round record."""
-        return tuple(
-            LeaseRecord(
-                learner_id=learner_id,
-                incarnation=holder.incarnation,
-                lease_id=x.lease.lease_id,
-                epoch=x.lease.where.epoch,
-                start=x.lease.where.start,
-                stop=x.lease.where.stop,
-                merged_to=x.merged_to,
-            )
-            for learner_id, holder in sorted(self.holders.items())
-            for x in holder.leases.values()
-        )
+        by_holder = (holder.leases.values() for _, holder in sorted(self.holders.items()))
+        return tuple(chain.from_iterable(by_holder))
 
     def count_totals(self, merged_to: Mapping[str, PackedPlaces]) -> DataTotals:
         """Returns the totals, as if each learner's leases were merged up to its given places."""
@@ -384,7 +370,7 @@ class SourceLeases:
             if place and learner_id in self.holders and place[0] < self._next_lease_id:
                 merged += self.holders[learner_id].count_before(*place)
         leases = (x for holder in self.holders.values() for x in holder.leases.values())
-        num_open = sum(x.lease.where.stop - x.merged_to for x in leases)
+        num_open = sum(x.stop - x.merged_to for x in leases)
         return DataTotals(
             length=self.source.length,
             issued=issued,

@@ -12,11 +12,11 @@ from functools import cached_property
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
+from decoupled_diloco.values.canonical import canonical_json
 from decoupled_diloco.values.data_sources import SOURCE_NAME, SOURCE_SEED, DataSource
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.records import DataRange, DataRecord, LeaseRecord, check_data
 from synchronizer_server.core.strict_json import (
-    canonical_json,
     corrupt,
     expect,
     form_of,

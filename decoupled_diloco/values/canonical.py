@@ -1,0 +1,28 @@
+"""Canonical JSON, in which a value has one spelling: sorted keys, no white space and no NaN."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+_ENCODER: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), allow_nan=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Encoded:
+    """A value whose canonical JSON is already known."""
+
+    text: str
+
+
+def canonical_json(value: object) -> str:
+    """Returns the text of a value. Raises ``ValueError`` for a NaN or an infinity."""
+    return value.text if isinstance(value, Encoded) else _ENCODER.encode(value)
+
+
+def canonical_object(members: Mapping[str, object]) -> str:
+    """Like `canonical_json`, for an object of which some members are `Encoded`."""
+    texts = (f"{canonical_json(key)}:{canonical_json(members[key])}" for key in sorted(members))
+    return f"{{{','.join(texts)}}}"
