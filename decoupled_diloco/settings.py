@@ -372,7 +372,7 @@ class RunSettings:
     def resolved(self, strategy: str = Strategy.BALANCED) -> RunSettings:
         """Returns these settings with ``strategy`` in place of ``auto``.
 
-        Release 0.1.0 does not know ``auto``. Until the layout is fixed, its default stands in.
+        Not every peer knows ``auto``, so ``balanced`` stands in until the layout is fixed.
         """
         return replace(self, strategy=str(strategy)) if self.strategy == AUTO else self
 

@@ -37,6 +37,7 @@ from decoupled_diloco.v1 import (
 )
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.capacity.check import check_capacity, has_usual_memory
+from synchronizer_server.compat.owners import IDLE_WARNING
 from synchronizer_server.election.leadership import Candidate
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
@@ -448,11 +449,8 @@ async def serve_until_stopped(settings: ServerSettings, serving: Awaitable[None]
 
 
 async def serve_owner(settings: ServerSettings) -> int:
-    """Stands in for an owner of release 0.1.0 until SIGTERM or SIGINT; returns the exit code."""
-    logger.warning(
-        "`diloco-synchronizer own` is deprecated, and this process only answers health checks: the "
-        "leader does its work. To scale out, run shards; see docs/scale-out.md"
-    )
+    """Stands in for an owner until SIGTERM or SIGINT; returns the exit code."""
+    logger.warning(IDLE_WARNING)
     return await _until_stopped(run_idle(settings))
 
 

@@ -11,7 +11,6 @@ from decoupled_diloco.codecs.base import (
     codec_in_force,
     codec_names,
     get_codec,
-    released_name,
 )
 from decoupled_diloco.codecs.chunks import (
     CHUNK_BYTES,
@@ -45,5 +44,4 @@ __all__ = [
     "iter_chunks",
     "join_payloads",
     "payload_digest",
-    "released_name",
 ]

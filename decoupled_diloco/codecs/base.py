@@ -152,15 +152,6 @@ def get_codec(name: str) -> Codec:
     )
 
 
-def released_name(name: str) -> str:
-    """Returns the name under which release 0.1.0 decodes a codec's payloads.
-
-    int2 differs from ``int4+zstd`` only in how the sender chooses the scales.
-    """
-    kind, block = get_codec(name).format
-    return Codec(Format(Kind.INT4, block), is_packed=True).name if kind is Kind.INT2 else name
-
-
 def check_codecs(settings: RunSettings) -> None:
     """Checks the codecs that settings of a run name.
 

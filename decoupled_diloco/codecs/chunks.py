@@ -39,7 +39,7 @@ def payload_digest(payload: Payload, protocol: int = UNNEGOTIATED) -> bytes:
 
 
 def agreed_chunk_bytes(offered: int) -> int:
-    """Returns the chunk size for a peer that offers one. Release 0.1.0 offers 0."""
+    """Returns the chunk size for a peer's offer, which is 0 if it makes none."""
     return min(max(offered, CHUNK_BYTES), MAX_CHUNK_BYTES)
 
 

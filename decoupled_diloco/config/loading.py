@@ -407,3 +407,9 @@ def cli_errors(main: Callable[P, object]) -> Callable[P, NoReturn]:
 def _fail(reason: Reason, message: str, *, exit_code: int | None = None) -> NoReturn:
     click.echo(f"error: {reason}: {' '.join(message.split())}", err=True)
     sys.exit(CATALOGUE[reason].exit_code if exit_code is None else exit_code)
+
+
+def as_written(name: str, origin: Origin, section: str) -> str:
+    """Returns a setting's name as the user wrote it."""
+    spellings = {"flag": "--" + name.replace("_", "-"), "env": ENV_PREFIX + name.upper()}
+    return spellings.get(origin, f"[{section}] {name}")

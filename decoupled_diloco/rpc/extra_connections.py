@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
+from decoupled_diloco.compat.wire import EMPTY_FETCH
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.rpc.rotating import RotatingConnection
@@ -204,10 +205,7 @@ class ExtraConnections:
 
     async def _probe(self) -> int:
         """Measures one round trip, and returns the connections that the synchronizer allows."""
-        # Release 0.1.0 takes this for the fetch of an unknown update, and sends nothing.
-        request = pb.WatchRequest(
-            watcher_id="probe", fetch=types_pb2.UpdateName(), asks_for_stripes=True
-        )
+        request = pb.WatchRequest(watcher_id="probe", fetch=EMPTY_FETCH, asks_for_stripes=True)
         loop = asyncio.get_running_loop()
         offer = pb.StripeOffer(max_connections=1)
         began = loop.time()
@@ -239,7 +237,7 @@ class DownloadStripes(Collector):
         self._request = pb.WatchRequest(
             watcher_id=watcher_id,
             incarnation=incarnation,
-            fetch=types_pb2.UpdateName(),  # so that release 0.1.0 would send nothing
+            fetch=EMPTY_FETCH,
             transfer_id=self.transfer_id,
         )
         self._numbers = itertools.count(1)

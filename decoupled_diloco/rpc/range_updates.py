@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from decoupled_diloco.codecs import Codec, Stager, get_codec
+from decoupled_diloco.compat.wire import EMPTY_FETCH
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Coded
 from decoupled_diloco.layout import Range
 from decoupled_diloco.rpc.wire import malformed, version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version
 
 _MAX_DELTAS: Final = 64
@@ -26,7 +26,7 @@ def range_request(
         held=None if held is None else version_to(held),
         result=version_to(result),
     )
-    return pb.WatchRequest(watcher_id=watcher_id, fetch=types_pb2.UpdateName(), range=wanted)
+    return pb.WatchRequest(watcher_id=watcher_id, fetch=EMPTY_FETCH, range=wanted)
 
 
 class _Payload(NamedTuple):

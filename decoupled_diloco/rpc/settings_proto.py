@@ -2,116 +2,28 @@
 
 from __future__ import annotations
 
-import functools
 import json
-import logging
-from dataclasses import astuple
-from typing import Any, Final
+from typing import Any
 
 from decoupled_diloco.codecs import check_codecs
-from decoupled_diloco.config.fields import parse_value, settings_of
+from decoupled_diloco.compat.settings import (
+    WITHOUT_FIELD,
+    PartlyServedSettings,
+    read_fields,
+    write_fields,
+)
+from decoupled_diloco.config.fields import parse_value
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.layout import AUTO, Strategy
+from decoupled_diloco.served_settings import ServedSettings
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import types_pb2
-
-logger = logging.getLogger(__name__)
-
-_FIELDS: Final = {
-    "run_id": "run_id",
-    "num_fragments": "num_fragments",
-    "sync_interval": "sync_interval",
-    "overlap": "overlap",
-    "quorum": "quorum",
-    "num_learners": "num_learners",
-    "strategy": "strategy",
-    "codec_up": "codec_up",
-    "codec_down": "codec_down",
-    "error_feedback": "error_feedback",
-    "error_feedback_decay": "error_feedback_decay",
-    "total_global_steps": "total_global_steps",
-    "heartbeat_timeout_s": "heartbeat_timeout_seconds",
-    "heartbeat_interval_s": "heartbeat_interval_seconds",
-    "push_timeout_s": "push_timeout_seconds",
-    "trainer_json": "trainer_json",
-    "lease_timeout_s": "lease_timeout_seconds",
-    "data_mode": "data",
-    "data_length": "data_length",
-    "data_lease_length": "data_lease_length",
-}
-"""The settings that earlier releases read, with their fields. A new setting needs no entry."""
-
-_OTHERS: Final = tuple(x for x in settings_of(RunSettings) if x.name not in _FIELDS)
-
-_UNSENT: Final = frozenset(
-    x.name for x in _OTHERS if x.since in ("0.1.0", "0.2.0", "0.3.0", "0.4.0")
-)
-"""A leader of these releases keeps these settings to itself. Later ones are at their defaults."""
-
-
-class ServedSettings(RunSettings):
-    """Settings that a leader has checked. They equal `RunSettings` with the same values."""
-
-    __slots__ = ()
-
-    def __post_init__(self) -> None:
-        """Checks nothing, because the outer optimizer need not be installed here."""
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, RunSettings) and astuple(self) == astuple(other)
-
-    __hash__ = RunSettings.__hash__
-
-
-class PartlyServedSettings(ServedSettings):
-    """The settings of a leader before release 0.5.0.
-
-    Released scripts format and copy the `unknown` ones, so reading one can only warn.
-    """
-
-    __slots__ = ()
-
-    @property
-    def unknown(self) -> frozenset[str]:
-        """See `RunSettings`."""
-        return _UNSENT
-
-    def resolved(self, strategy: str = Strategy.BALANCED) -> RunSettings:
-        """See `RunSettings`. It does not warn."""
-        if self.strategy != AUTO:
-            return self
-        values = {x.name: object.__getattribute__(self, x.name) for x in settings_of(RunSettings)}
-        values["strategy"] = str(strategy)
-        return PartlyServedSettings(**values)
-
-    def __getattribute__(self, name: str) -> Any:  # noqa: ANN401 - any attribute
-        if name in _UNSENT:
-            _warn_once(self.run_id)
-        return super().__getattribute__(name)
-
-
-@functools.cache
-def _warn_once(run_id: str) -> None:
-    logger.warning(
-        "the leader of run %s is older than release 0.5.0 and does not send these settings, so "
-        "they show their defaults instead of the run's values: %s; upgrade the synchronizers",
-        run_id,
-        ", ".join(sorted(_UNSENT)),
-    )
 
 
 def settings_to_proto(settings: RunSettings) -> types_pb2.RunSettings:
     """Returns the message with every setting that is known."""
-    fields = {field: getattr(settings, name) for name, field in _FIELDS.items()}
-    message = types_pb2.RunSettings(**fields)
-    message.strategy = settings.resolved().strategy
-    message.strategy_is_auto = settings.strategy == AUTO
-    if settings.error_feedback_decay < 1:
-        message.error_feedback = False
-    else:
-        message.ClearField("error_feedback_decay")
+    message = write_fields(settings)
     if not settings.unknown:
-        message.others_json = json.dumps({x.name: getattr(settings, x.name) for x in _OTHERS})
+        message.others_json = json.dumps({x.name: getattr(settings, x.name) for x in WITHOUT_FIELD})
     return message
 
 
@@ -121,14 +33,7 @@ def settings_from_proto(message: types_pb2.RunSettings) -> RunSettings:
     Raises:
         UsageError: if the message holds invalid settings.
     """
-    values = {name: getattr(message, field) for name, field in _FIELDS.items()}
-    if message.strategy_is_auto:
-        values["strategy"] = AUTO
-    if message.HasField("error_feedback_decay"):
-        values["error_feedback"] = True
-    else:
-        del values["error_feedback_decay"]
-    values["push_floor_s"] = min(message.push_timeout_seconds, 1.0)
+    values = read_fields(message)
     check_codecs(RunSettings(**values))
     if not message.others_json:
         return PartlyServedSettings(**values)
@@ -144,4 +49,4 @@ def _read_others(text: str) -> dict[str, Any]:
         raise UsageError(
             Reason.CONFIG_INVALID, f"{where} are no JSON object; check the synchronizer's version"
         ) from error
-    return {x.name: parse_value(x, sent[x.name], where) for x in _OTHERS if x.name in sent}
+    return {x.name: parse_value(x, sent[x.name], where) for x in WITHOUT_FIELD if x.name in sent}

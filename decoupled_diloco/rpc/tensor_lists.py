@@ -1,8 +1,8 @@
 """Fits the lists that name every tensor of a model into one message.
 
 The names of a mixture of experts take more than a message holds, but compress about fiftyfold. Such
-lists move into the message's field ``packed``. Each entry there is a zstd frame of a message of the
-same type that holds a part of them. Shorter lists stay where releases before 0.3.0 read them.
+lists move into the message's field ``packed``. Each item there is a zstd frame of a message of the
+same type that holds a part of them. Shorter lists stay where every release reads them.
 """
 
 from __future__ import annotations
@@ -13,14 +13,12 @@ from typing import Any, Final, TypeVar
 import zstandard
 from google.protobuf.message import DecodeError
 
+from decoupled_diloco.compat.wire import MAX_PLAIN_TENSORS
 from decoupled_diloco.layout.parts import check_num_tensors, impossible
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1.admin_pb2 import GetRunResponse
 from decoupled_diloco.v1.synchronizer_pb2 import JoinRequest, JoinResponse
-
-MAX_PLAIN_ENTRIES: Final = 20_000
-"""The most tensors that releases before 0.3.0 accept."""
 
 MAX_UNPACKED_BYTES: Final = 64 << 20
 """Limit on the lists of one message, which bounds the memory that a sender can claim."""
@@ -28,7 +26,7 @@ MAX_UNPACKED_BYTES: Final = 64 << 20
 _ROOM_BYTES: Final = MAX_MESSAGE_BYTES - (1 << 19)
 """For the lists, beside the settings and versions in the same message."""
 
-_ENTRIES_PER_FRAME: Final = 2048
+_ITEMS_PER_FRAME: Final = 2048
 _CHARACTERS_PER_FRAME: Final = 1 << 19
 _TEXT: Final = "export_names_json"
 """A text that may name every tensor too, and is packed with the lists."""
@@ -50,7 +48,7 @@ def packed(message: Listing) -> Listing:
     kind = type(message)
     count = _num_entries(message)
     check_num_tensors(count)
-    if count <= MAX_PLAIN_ENTRIES and message.ByteSize() <= MAX_MESSAGE_BYTES:
+    if count <= MAX_PLAIN_TENSORS and message.ByteSize() <= MAX_MESSAGE_BYTES:
         return message
     result = kind()
     compressor = zstandard.ZstdCompressor()
@@ -104,7 +102,7 @@ def unpacked(message: Listing) -> Listing:
 
 def _parts_of(message: Listing) -> Iterator[tuple[str, Any]]:
     """Yields the name of a field with each consecutive part of its value."""
-    sizes = dict.fromkeys(_FIELDS[type(message)], _ENTRIES_PER_FRAME)
+    sizes = dict.fromkeys(_FIELDS[type(message)], _ITEMS_PER_FRAME)
     for name, size in (sizes | {_TEXT: _CHARACTERS_PER_FRAME}).items():
         values = getattr(message, name, "")
         for at in range(0, len(values), size):

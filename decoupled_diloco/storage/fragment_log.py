@@ -10,6 +10,7 @@ from io import BufferedIOBase
 from itertools import pairwise
 from typing import Any, Final, NamedTuple, Self
 
+from decoupled_diloco.compat.stores import upgrade_fragment_log
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.outer_registry import MissingOptimizerError
@@ -128,14 +129,13 @@ class FragmentLog:
 
     @classmethod
     def from_json(cls, fragment: int, value: object) -> Self:
-        """Reads what `to_json` wrote, or the reference to a fragment's file in store format 1.
+        """Reads what `to_json` wrote.
 
         Raises:
-            ValueError: it is neither.
+            ValueError: it is malformed.
         """
         item: dict[str, Any] = dict(value) if isinstance(value, dict) else {}
-        if set(item) == {"term", "global_step", "num_bytes", "sha256"}:
-            item.update(checksum=item.pop("sha256"), log=[])
+        upgrade_fragment_log(item)
         if set(item) != {"term", "global_step", "num_bytes", "checksum", "log"}:
             raise ValueError("an entry of files has other keys")
         try:

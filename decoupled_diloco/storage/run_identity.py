@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco.compat.stores import stores_near
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects, presence
 from decoupled_diloco.storage.store_format import RUN_FILE, STORES_OF_A_RUN, seal, unseal
@@ -22,7 +23,7 @@ UID_KEY: Final = "run_uid"
 """The key of the uid in a run's description."""
 
 INHERITED_TOKENS_KEY: Final = "inherited_tokens"
-"""The key of a branch's `inherited_tokens`. Release 0.4.0 would refuse it as part of `Parent`."""
+"""The key of a branch's `inherited_tokens`. `compat.stores` says why it is not in `Parent`."""
 
 _PARENT_KEY: Final = "parent"
 _UID_BYTES: Final = 16
@@ -103,13 +104,12 @@ def uid_at(folder: Path | Url) -> str | None:
 
 
 def description_file(snapshot: Path) -> Path:
-    """Returns the file that describes a snapshot's run. Release 0.1.0 kept it only in the store.
+    """Returns the file that describes a snapshot's run.
 
     Raises:
         UsageError: RUN_NOT_FOUND if neither the snapshot nor a store beside it has one.
     """
-    above = snapshot.resolve().parent.parent
-    for folder in (snapshot, above, *(above / name for name in STORES_OF_A_RUN)):
+    for folder in (snapshot, *stores_near(snapshot, STORES_OF_A_RUN)):
         if presence.is_file(folder / RUN_FILE):
             return folder / RUN_FILE
     raise UsageError(

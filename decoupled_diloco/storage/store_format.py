@@ -24,7 +24,7 @@ SHARDED_FORMAT: Final = 3
 SHARDED_SNAPSHOT_FORMAT: Final = 4
 """Format of the record file of a snapshot that shards wrote. It has the keys of format 3.
 
-Release 0.2.0 cannot restore such a snapshot, and this number makes it say so.
+A reader of only that format cannot restore such a snapshot, and this number makes it say so.
 """
 
 EXPORT_NAMES_KEY: Final = "export_names"

@@ -10,7 +10,7 @@ from typing import Final
 from decoupled_diloco.errors import Reason, UsageError
 
 UNNAMED: Final = ""
-"""The name of a run's first unnamed source, which is the only one that releases to 0.6.0 know."""
+"""The name of a run's first unnamed source, which is the only one that every learner knows."""
 
 BY_LENGTH: Final = "unnamed-"
 """Followed by a length, it names other data for which a script has given no name."""

@@ -29,7 +29,7 @@ class DigestKind(Enum):
     XXH3 = auto()
     """XXH3-128 of the XXH3-128s of all slabs, followed by a fixed mark of 16 bytes."""
     SHA256 = auto()
-    """Ten times slower, and the only kind that release 0.1.0 knows."""
+    """Ten times slower, and the only kind in protocol 1 and store format 1."""
 
     @staticmethod
     def of(digest: bytes) -> DigestKind:

@@ -7,11 +7,10 @@ from pathlib import Path
 
 import click
 
-from decoupled_diloco.config.fields import newer_defaults, toml_value
 from decoupled_diloco.config.loading import click_options
-from decoupled_diloco.layout import AUTO
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import storage_errors, write_file
+from diloco_fleet.compat.settings import omit_newer_defaults
 from diloco_fleet.local.command_argument import TakesFiles
 from diloco_fleet.local.corpus_options import corpus_options
 from diloco_fleet.local.prepare import with_corpus, with_known_hash, write_run
@@ -87,8 +86,4 @@ def command(
 def _synchronizer_toml(resolved: Resolved) -> str:
     """Returns section ``[run]`` without the defaults that an earlier release would refuse."""
     text = resolved.run.to_toml(without=resolved.without_recipe().left_open)
-    # Release 0.1.0 knows the strategy, but not its default.
-    for name, value in (newer_defaults(RunSettings) | {"strategy": AUTO}).items():
-        if name != "recipe":  # A new run without it would be a fast one.
-            text = text.replace(f"\n{name} = {toml_value(value)}\n", "\n")
-    return text
+    return omit_newer_defaults(text)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.metadata
 import socket
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -22,6 +21,7 @@ from decoupled_diloco.telemetry.metrics import version
 from decoupled_diloco.v1.admin_pb2 import GetRunResponse
 from decoupled_diloco.v1.probe_pb2 import ProbeResponse
 from diloco_fleet.admin.status import REFUSALS
+from diloco_fleet.compat.status import comparable_torch_versions
 from diloco_fleet.doctor.client import Client
 from diloco_fleet.doctor.findings import Check, Finding, failed
 
@@ -133,15 +133,11 @@ def check_protection(client: Client, caller: str, role: Role) -> Finding:
 
 
 def check_versions(run: GetRunResponse, theirs: ProbeResponse | None) -> Finding:
-    """Compares protocol and release; ``theirs`` is None where no ping was answered.
-
-    PyTorch is compared only if both sides have it, which takes a synchronizer of release 0.1.0.
-    """
+    """Compares protocol and release; ``theirs`` is None where no ping was answered."""
     protocol = run.protocol_version or UNNEGOTIATED
-    their_torch = theirs.platform.torch_version if theirs else ""
-    our_torch = _torch_version() if their_torch else ""
+    our_torch, their_torch = comparable_torch_versions(theirs)
     here = _software(version(), our_torch)
-    there = _software(theirs.release, our_torch and their_torch) if theirs else "not known"
+    there = _software(theirs.release, their_torch) if theirs else "not known"
     both = f"{here} on both sides" if here == there else f"here {here}; there {there}"
     values: dict[str, float | str] = {"protocol": protocol, "here": here, "there": there}
     found = Finding(Check.VERSIONS, f"protocol {protocol}; {both}", values)
@@ -150,14 +146,6 @@ def check_versions(run: GetRunResponse, theirs: ProbeResponse | None) -> Finding
     if theirs and here != there:
         return found.warn("they work together; for exact replays, install the same everywhere")
     return found
-
-
-def _torch_version() -> str:
-    """Returns the version of the installed PyTorch, or an empty string if there is none."""
-    try:
-        return importlib.metadata.version("torch")
-    except importlib.metadata.PackageNotFoundError:
-        return ""
 
 
 def _software(release: str, torch_version: str) -> str:

@@ -34,7 +34,7 @@ class _Target:
         name: how the report names it.
         address: its advertised address.
         status: its synchronizer's view of it; None if these credentials may not read that.
-        is_owner: whether it is an owner of release 0.1.0.
+        is_owner: whether it is an owner, the predecessor of a shard; see `compat.status`.
     """
 
     name: str

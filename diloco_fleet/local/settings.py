@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Final, get_args
+from typing import Any, Final
 
 from decoupled_diloco.config.fields import (
     Group,
@@ -30,6 +30,7 @@ from decoupled_diloco.config.loading import (
     ENV_PREFIX,
     Loaded,
     Origin,
+    as_written,
     check_environ,
     given_variables,
     load_settings,
@@ -47,6 +48,7 @@ from decoupled_diloco.recipe_choice import (
 from decoupled_diloco.recipes import CLASSIC, DECIDING, LONG_INTERVAL, find_outdated
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
+from diloco_fleet.compat.settings import owners_as_shards
 from diloco_fleet.local.process import Restart
 from diloco_fleet.run_files import RunFiles
 from learner_client.config.automatic import select
@@ -327,7 +329,7 @@ class Resolved:
         origin = self.run.origins["data_length"]
         if run.data_mode == "leases" and run.data_length not in (0, num_windows):
             differs = (
-                f"{_source('data_length', origin, 'run')} is {run.data_length}, but the shipped "
+                f"{as_written('data_length', origin, 'run')} is {run.data_length}, but the shipped "
                 f"trainer's corpus has {num_windows} samples"
             )
             # The file of a resumed run holds the length that was derived before.
@@ -423,7 +425,7 @@ def resolve(
         UsageError: CONFIG_UNKNOWN_KEY, CONFIG_INVALID, CONFIG_CONFLICT, QUORUM_ABOVE_LEARNERS.
     """
     sources = _Sources(flags, _own_variables(environ), file, stored, unkept)
-    fleet, warnings = _owners_as_shards(_load_fleet(sources))
+    fleet, warnings = owners_as_shards(_load_fleet(sources))
     if not fleet.value.command:
         check_environ(environ, SECTIONS.values())  # only a user's command could read the others
     # An unchanged trainer states its own length.
@@ -524,7 +526,7 @@ def _check_sites(fleet: Loaded[FleetSettings], num_learners: int) -> None:
     if fleet.value.sites > num_learners:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            f"{_source('sites', fleet.origins['sites'], 'fleet')} is {fleet.value.sites}, but "
+            f"{as_written('sites', fleet.origins['sites'], 'fleet')} is {fleet.value.sites}, but "
             f"there are only {num_learners} learners; give fewer sites or more learners",
         )
 
@@ -554,7 +556,7 @@ def resolve_resumed(
     if resolved.run.value.run_id != run_id:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            f"{_source('run_id', resolved.run.origins['run_id'], 'run')} is "
+            f"{as_written('run_id', resolved.run.origins['run_id'], 'run')} is "
             f"{resolved.run.value.run_id!r}, but {stored.parent} holds run {run_id!r}; leave the "
             "id out",
         )
@@ -597,7 +599,7 @@ def _load_fleet(sources: _Sources) -> Loaded[FleetSettings]:
         if getattr(fleet.value, name):
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"{_source(name, fleet.origins[name], 'fleet')} needs a command, as in: "
+                f"{as_written(name, fleet.origins[name], 'fleet')} needs a command, as in: "
                 "diloco run -- python train.py",
             )
     return dataclasses.replace(fleet, value=value)
@@ -607,47 +609,16 @@ def _absolute(location: Path | Url | None) -> Path | Url | None:
     return location.absolute() if isinstance(location, Path) else location
 
 
-def _owners_as_shards(
-    fleet: Loaded[FleetSettings],
-) -> tuple[Loaded[FleetSettings], tuple[str, ...]]:
-    """Replaces the deprecated ``owners`` by ``shards``; also returns the warning, if one is due.
-
-    If both are given, the usual order decides: flag, variable, file.
-    """
-    owners = fleet.value.owners
-    shards = fleet.value.shards
-    origins = dict(fleet.origins)
-    if owners is None:
-        return fleet, ()
-    origin = origins["owners"]
-    old, new = (_source(name, origin, "fleet") for name in ("owners", "shards"))
-    if origin == origins["shards"] and owners not in (0, shards - 1):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"{old} {owners} stands for {owners + 1} shards, but {new} is {shards}; "
-            f"give only {new}",
-        )
-    precedence = get_args(Origin).index
-    if precedence(origin) < precedence(origins["shards"]):
-        shards = owners + 1
-        origins["shards"] = origin
-    value = dataclasses.replace(fleet.value, shards=shards, owners=None)
-    fleet = dataclasses.replace(fleet, value=value, origins={**origins, "owners": "default"})
-    if origin == "file" and not owners:  # every run of release 0.1.0 stored this default
-        return fleet, ()
-    return fleet, (f"warning: {old} is deprecated; use {new}, which is {shards} for this run",)
-
-
 def _refuse_trainer_settings(fleet: Loaded[FleetSettings], sources: _Sources) -> None:
     """Refuses, by name, the settings that a user's command would silently ignore."""
     in_files = _read(sources.stored, "trainer") | _read(sources.file, "trainer")
-    given = [_source(name, "file", "trainer") for name in in_files]
+    given = [as_written(name, "file", "trainer") for name in in_files]
     of_run = {x.name for x in settings_of(RunSettings)}
     for name in (x.name for x in settings_of(TrainSettings) if x.name not in of_run):
         if sources.flags.get(name) is not None:
-            given.append(_source(name, "flag", "trainer"))
+            given.append(as_written(name, "flag", "trainer"))
         elif ENV_PREFIX + name.upper() in sources.environ:
-            given.append(_source(name, "env", "trainer"))
+            given.append(as_written(name, "env", "trainer"))
     defaults = FleetSettings()
     for name in TRAINER_ONLY:
         origin = fleet.origins[name]
@@ -655,19 +626,13 @@ def _refuse_trainer_settings(fleet: Loaded[FleetSettings], sources: _Sources) ->
             continue
         # The file of a resumed run repeats every default.
         if origin in {"flag", "env"} or getattr(fleet.value, name) != getattr(defaults, name):
-            given.append(_source(name, origin, "fleet"))
+            given.append(as_written(name, origin, "fleet"))
     if given:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"{', '.join(given)}: only for the shipped trainer, which a command replaces; the "
             "command's own arguments go after --",
         )
-
-
-def _source(name: str, origin: Origin, section: str) -> str:
-    """A setting as the user wrote it."""
-    spellings = {"flag": "--" + name.replace("_", "-"), "env": ENV_PREFIX + name.upper()}
-    return spellings.get(origin, f"[{section}] {name}")
 
 
 def _load_trainer(

@@ -9,6 +9,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, Final
 
+from decoupled_diloco.compat.wire import RELAYS_SINCE
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.rpc.rotating import RotatingConnection
@@ -94,7 +95,7 @@ class Relay:
     def _report(self, address: str, error: DilocoError) -> None:
         text = error.message
         if error.reason is Reason.UNIMPLEMENTED:
-            text = "it is not a synchronizer of release 0.4.0 or later, which relays need"
+            text = f"it is not a synchronizer of release {RELAYS_SINCE} or later, which relays need"
         is_ordinary = error.reason in _ORDINARY
         text += (
             "; retrying" if is_ordinary else "; retrying, but check --synchronizer if this lasts"

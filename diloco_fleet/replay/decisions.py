@@ -11,8 +11,9 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1.tape_pb2 import TapeRecord, TapeTerm
+from diloco_fleet.compat.tapes import unrecorded_events
 from synchronizer_server.core.effects import Effect, PublishRound
-from synchronizer_server.core.events import Event, LayoutFixed
+from synchronizer_server.core.events import Event
 from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.tape.inputs import from_json, to_json
@@ -89,11 +90,8 @@ def _feed(tape: Iterable[TapeRecord], decided: Decided) -> None:
             continue
         assert core is not None, "input 0 starts it"
         decided.virtual_s += record.at - core.state.now
-        if record.input.num_fragments != core.state.num_fragments:
-            # Tapes up to release 0.4.0 have no event for this.
-            strategy = core.state.settings.strategy
-            fixed = LayoutFixed(num_fragments=record.input.num_fragments, strategy=strategy)
-            core.handle(fixed, record.at)
+        for event in unrecorded_events(core.state, record.input):
+            core.handle(event, record.at)
         # Use the recorded time, because a sum of delays would differ in the last bit.
         effects = core.handle(given, record.at)
         _compare(core, record, effects)

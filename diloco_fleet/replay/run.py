@@ -19,7 +19,7 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.tape_pb2 import TapeContribution, TapeRound
 from decoupled_diloco.values.versions import DigestKind, Version, digest_of
-from diloco_fleet.replay import released_merge
+from diloco_fleet.compat import torch_merge
 from diloco_fleet.replay.host import (
     VECTOR,
     Host,
@@ -259,14 +259,14 @@ class _Stage:
         settings = self._settings[merge.term.term]
         use_threads(merge.term.platform.threads)
         contributions = [
-            released_merge.Contribution(
+            torch_merge.Contribution(
                 Sum(self._received(merge, item, copy)).dense(),
                 item.weight,
                 None if base is None else self._states[base].state.published,
             )
             for item, (copy, base) in zip(merge.round.contributions, merge.pushes, strict=True)
         ]
-        return released_merge.merge(
+        return torch_merge.merge(
             self._layout.fragments[merge.round.fragment],
             settings,
             self._states[merge.before].state,

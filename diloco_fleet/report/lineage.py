@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from decoupled_diloco.telemetry.blocks import RoundBlock
 from decoupled_diloco.telemetry.records import Applied
-from decoupled_diloco.values.versions import DigestKind
+from diloco_fleet.compat.journals import digests_conflict
 from diloco_fleet.report.records import Round, RunMetrics, Step
 from diloco_fleet.run_files import FLEET, is_synchronizer
 
@@ -130,9 +130,7 @@ def lost_rounds(
             return True
         if (record := final.get(applied.global_step)) is None:
             return False
-        # A learner of release 0.1.0 notes SHA-256 digests, whichever kind the leader notes.
-        is_comparable = bool(record.digest) and _kind_of(record.digest) is _kind_of(applied.digest)
-        return record.term != applied.term or (is_comparable and record.digest != applied.digest)
+        return record.term != applied.term or digests_conflict(record.digest, applied.digest)
 
     return {
         (applied.term, applied.global_step)
@@ -167,13 +165,6 @@ def count_lost_rounds(metrics: RunMetrics) -> int:
 def _last_surviving(term: int, terms: Sequence[Leadership], head: int) -> int:
     """The highest global step of a term that can be on the final lineage."""
     return min([head, *(entry.global_step for entry in terms if entry.term > term)])
-
-
-def _kind_of(digest: str) -> DigestKind:
-    try:
-        return DigestKind.of(bytes.fromhex(digest))
-    except ValueError:  # a damaged line
-        return DigestKind.SHA256
 
 
 def leader_changes(metrics: RunMetrics) -> tuple[LeaderChange, ...]:

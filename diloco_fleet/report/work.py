@@ -21,7 +21,7 @@ class WorkShares:
 
 
 def work_shares(metrics: RunMetrics) -> tuple[WorkShares | None, dict[str, WorkShares]]:
-    """Returns the fleet's shares and each learner's. Releases up to 0.4.0 recorded none."""
+    """Returns the fleet's shares and each learner's, or none if the journal has no account."""
     account = {name: x for name, x in sorted(_newest_account(metrics).items()) if x.settled}
     if not account:
         return None, {}

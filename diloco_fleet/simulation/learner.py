@@ -45,7 +45,7 @@ class SimulatedLearner(Process):
         is_hostile: whether it falsifies its pushes.
 
     Attributes:
-        knows_shards: if False, it sends and receives whole fragments, as release 0.1.0 does.
+        knows_shards: if False, it sends and receives whole fragments through the leader.
         site: its site; empty without one.
         num_steps: the inner steps of all its runs.
         slow_until, slowdown: until that virtual time, steps take that many times longer.

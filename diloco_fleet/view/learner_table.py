@@ -14,6 +14,7 @@ from rich.text import Text
 from decoupled_diloco.text import printable
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import loss_text
+from diloco_fleet.compat.status import recent_loss
 
 _STATE_STYLES: Final = {
     "live": "green", "expected": "yellow", "disconnected": "yellow", "gone": "red", "left": "dim",
@@ -66,12 +67,12 @@ class LearnerTable:
         leave = list(_LEAST_FIRST)
         if not any(restarts for _, restarts in self.processes.values()):
             leave.sort(key=lambda name: name != "restarts")  # the column is empty
+        # Not every leader fills the next two columns; see `compat.status`.
         if not any(x.HasField("merged_share") for x in self.status.learners):
-            # A leader before release 0.5.0 keeps no account.
             shown.remove("in model")
             leave.remove("in model")
         releases = {x.release for x in self.status.learners} - {""}
-        if not releases:  # A leader before release 0.6.0 knows none.
+        if not releases:
             shown.remove("release")
             leave.remove("release")
         elif len(releases) > 1:  # It shows how far an upgrade is.
@@ -119,17 +120,12 @@ def shown_state(learner: admin_pb2.LearnerStatus) -> str:
     return "quarantine" if learner.quarantine and learner.state == "live" else learner.state
 
 
-def shown_loss(learner: admin_pb2.LearnerStatus) -> float:
-    """Returns a learner's recent loss. A leader before release 0.3.0 has only the last one."""
-    return learner.recent_loss if learner.HasField("recent_loss") else learner.loss
-
-
 def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str | Text]:
     """Returns the cells of a learner's row by column name."""
     rest = learner.dropped + learner.refused
     return {
         "step": f"{learner.local_step:,}",
-        "loss": loss_text(shown_loss(learner)) if learner.HasField("loss") else "-",
+        "loss": loss_text(recent_loss(learner)) if learner.HasField("loss") else "-",
         "tokens/s": f"{learner.tokens_per_second:,.0f}",
         # A learner that has left no longer applies updates.
         "behind": "-" if learner.state in _HAS_LEFT else str(learner.versions_behind),

@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
+from decoupled_diloco.compat.wire import MAX_PLAIN_TENSORS
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.channel import (
     ADMIN_DEADLINE_S,
@@ -17,7 +18,7 @@ from decoupled_diloco.rpc.channel import (
 )
 from decoupled_diloco.rpc.extra_connections import ExtraConnections
 from decoupled_diloco.rpc.rotating import ChannelStubs, RotatingConnection
-from decoupled_diloco.rpc.tensor_lists import MAX_PLAIN_ENTRIES, packed, unpacked
+from decoupled_diloco.rpc.tensor_lists import packed, unpacked
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
 
@@ -92,7 +93,7 @@ class GrpcTransport:
             if sent.packed and request.tensors and "no trainable tensors" in error.message:
                 raise UsageError(
                     Reason.LAYOUT_IMPOSSIBLE,
-                    f"the limit of synchronizers before release 0.3.0 is {MAX_PLAIN_ENTRIES:,} "
+                    f"the limit of synchronizers before release 0.3.0 is {MAX_PLAIN_TENSORS:,} "
                     f"tensors; upgrade the one at {self._address}",
                 ) from None
             raise

@@ -52,8 +52,8 @@ def check_capacity(
     """Compares a model with this machine, or with the latest reports of the shards. It blocks.
 
     Raises:
-        UsageError: CONFIG_CONFLICT, with the figures and the number of shards that would do. A
-            learner of release 0.1.0 stops for this code, but would retry after a new one.
+        UsageError: CONFIG_CONFLICT, with the figures and the number of shards that would do.
+            Every learner stops for this code, whereas an old one would retry after a new code.
     """
     if shards:
         check_norms_fit(layout, run)

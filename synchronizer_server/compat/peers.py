@@ -9,8 +9,10 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Self
 
-from decoupled_diloco.codecs import agreed_chunk_bytes, released_name
+from decoupled_diloco.codecs import agreed_chunk_bytes
+from decoupled_diloco.compat.wire import basic_name
 from decoupled_diloco.config.fields import newer_defaults
+from decoupled_diloco.outer import OuterOptimizer
 from decoupled_diloco.protocol import (
     PROTOCOL_VERSION,
     UNNEGOTIATED,
@@ -37,6 +39,7 @@ class StandbySupport:
         max_curve_names: the most names of evaluations that it reads. Release 0.6.0 takes 32.
         applies_log: whether it takes log entries. Otherwise it needs whole states, and records
             with SHA-256 digests.
+        knows_auto_strategy: whether it takes the strategy that the leader chooses for ``auto``.
     """
 
     protocol: int
@@ -45,6 +48,7 @@ class StandbySupport:
     keeps_curves: bool
     max_curve_names: int
     applies_log: bool
+    knows_auto_strategy: bool
 
     @classmethod
     def of(cls, hello: replication_pb2.ReplicateHello) -> Self:
@@ -59,6 +63,7 @@ class StandbySupport:
             keeps_curves=hello.keeps_curves,
             max_curve_names=hello.max_curve_names or 32,
             applies_log=hello.applies_log,
+            knows_auto_strategy=hello.keeps_buffers,  # Both came with release 0.2.0.
         )
 
 
@@ -87,7 +92,7 @@ class LeaderSupport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardSupport:
-    """The abilities of a shard. One of release 0.2.0 has none of them.
+    """The abilities of a shard. One of release 0.2.0 has none of them, and takes no parts.
 
     Attributes:
         can_damp: whether it scales a round's merged gradient as told.
@@ -139,8 +144,10 @@ class ReporterSupport:
 class WatcherSupport:
     """The abilities of a learner or an observer that receives updates.
 
+    One of release 0.1.0 has protocol 1, checks only SHA-256, and has none of the others.
+
     Attributes:
-        is_current: whether it is newer than release 0.1.0.
+        knows_all_codecs: whether it knows those that are not basic; see `basic_name`.
         protocol: the protocol version, which selects the checksum of payloads.
         digest_kind: the digest by which it verifies a published copy.
         fetches_ranges: whether it can fetch updates from shards.
@@ -149,7 +156,7 @@ class WatcherSupport:
         max_chunk_bytes: the largest chunk that both sides accept.
     """
 
-    is_current: bool
+    knows_all_codecs: bool
     protocol: int
     digest_kind: DigestKind
     fetches_ranges: bool
@@ -162,7 +169,7 @@ class WatcherSupport:
         """Decodes a request, which carries no protocol version."""
         is_current = request.checks_xxh3
         return cls(
-            is_current=is_current,
+            knows_all_codecs=is_current,
             protocol=PROTOCOL_VERSION if is_current else UNNEGOTIATED,
             digest_kind=DigestKind.XXH3 if is_current else DigestKind.SHA256,
             fetches_ranges=is_current and request.fetches_ranges,
@@ -173,7 +180,7 @@ class WatcherSupport:
 
     def codec_name(self, codec: str) -> str:
         """Returns the name by which the watcher knows a codec."""
-        return codec if self.is_current else released_name(codec)
+        return codec if self.knows_all_codecs else basic_name(codec)
 
 
 def settings_as_text(settings: RunSettings, protocol: int) -> dict[str, object]:
@@ -204,3 +211,13 @@ def comparable_settings(
     elif leader.newest < newest:
         theirs = settings_as_text(RunSettings(run_id=settings.run_id), newest) | theirs
     return mine, theirs
+
+
+def knows_flattening(info: shard_pb2.ShardInfo, settings: RunSettings) -> bool:
+    """Whether a shard has the run's kind of flattening, and leaves it out when it is told to.
+
+    Shards can leave it out since release 0.6.0, and spare lookup tables since 0.7.0.
+    """
+    if OuterOptimizer.named(settings.outer_optimizer).spares_lookup_tables:
+        return info.can_skip_flattening and info.can_spare_tables
+    return info.can_skip_flattening

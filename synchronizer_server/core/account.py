@@ -248,7 +248,10 @@ class Account:
             num_left -= num_pending
 
     def _estimate(self, trained: int, merged: int, local_step: int) -> AccountRecord:
-        """Completes a record of release 0.4.0 or earlier, assuming half a sync of pending work."""
+        """Completes a record of release 0.4.0 or earlier, assuming half a sync of pending work.
+
+        Tapes hold such records as they were read, so their replay needs this rule in the core.
+        """
         settings = self._pace.settings
         per_sync = settings.sync_interval * trained // max(local_step, 1)
         num_settled = self._pace.num_fragments * max(trained - per_sync // 2, 0)

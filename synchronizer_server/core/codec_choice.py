@@ -21,13 +21,13 @@ class CodecCost:
         codec: name of the codec.
         num_bytes: bytes on the wire.
         cpu_s: time to encode and decode it, seconds.
-        is_released: whether learners of release 0.1.0 know the codec.
+        is_basic: whether every learner knows the codec, however old it is.
     """
 
     codec: str
     num_bytes: float
     cpu_s: float
-    is_released: bool = True
+    is_basic: bool = True
 
 
 class CodecChoice:
@@ -43,11 +43,11 @@ class CodecChoice:
             lambda: deque(maxlen=RECENT_PUSHES)
         )
         self._byte_s: dict[str, float] = {}
-        self._is_current: dict[str, bool] = {}
+        self._knows_all: dict[str, bool] = {}
 
-    def record_version(self, learner_id: str, *, is_current: bool) -> None:
-        """Records whether a learner is newer than release 0.1.0. Until then it counts as old."""
-        self._is_current[learner_id] = is_current
+    def record_support(self, learner_id: str, *, knows_all: bool) -> None:
+        """Records whether a learner knows all codecs. Until then it gets only the basic ones."""
+        self._knows_all[learner_id] = knows_all
 
     def observe(self, learner_id: str, num_bytes: int, seconds: float) -> None:
         """Records the bytes of a push, complete or not, and the time since its header.
@@ -76,16 +76,16 @@ class CodecChoice:
 
         This is the most exact codec that takes at most half of ``interval_s``, the time between two
         rounds. If none does, it is the fastest. Only codecs that all of them know are chosen.
-        Without a measurement it is the smallest codec of release 0.1.0.
+        Without a measurement it is the smallest basic codec.
         """
         byte_s = self.byte_s(learner_ids)
-        released = [x for x in self._costs if x.is_released]
+        basic = [x for x in self._costs if x.is_basic]
         if byte_s is None:
-            return released[-1].codec
-        are_current = all(self._is_current.get(x) for x in learner_ids)
+            return basic[-1].codec
+        allows_all = all(self._knows_all.get(x) for x in learner_ids)
         in_time_s = _SHARE_OF_INTERVAL * interval_s
 
         def seconds(cost: CodecCost) -> float:
             return max(num_elements * (cost.cpu_s + cost.num_bytes * byte_s), in_time_s)
 
-        return min(self._costs if are_current else released, key=seconds).codec
+        return min(self._costs if allows_all else basic, key=seconds).codec

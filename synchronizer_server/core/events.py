@@ -68,7 +68,7 @@ class LearnerJoined(Event):
         protocol: the protocol version negotiated with it.
         site: the datacenter that it states to be in; empty if it states none.
         data_length: the samples per epoch that its claims belong to; 0 if it states none.
-        sources: its claims in every source, which replace ``claims`` since release 0.7.0.
+        sources: its claims in every source. If it states any, they replace ``claims``.
     """
 
     learner_id: str
@@ -88,7 +88,7 @@ class StreamOpened(Event):
     """A learner's report stream opened, so the learner can be pulled.
 
     Attributes:
-        reports_preparing: False for a learner of release 0.1.0, which sends no `PushPreparing`.
+        reports_preparing: False for a learner that never sends `PushPreparing`.
     """
 
     learner_id: str
@@ -174,7 +174,8 @@ class DataRequested(Event):
 
     Attributes:
         data_length: the samples per epoch that its script declares; 0 for endless data.
-        wishes: since release 0.7.0, the leases that it asks for. Each gets one `GrantData`.
+        wishes: the leases that it asks for. Each gets one `GrantData`. Without any, it asks for
+            one lease of the unnamed source.
     """
 
     learner_id: str

@@ -17,9 +17,9 @@ from decoupled_diloco.codecs import (
     MAX_CHUNK_BYTES,
     codec_in_force,
     get_codec,
-    released_name,
     zstd,
 )
+from decoupled_diloco.compat.wire import basic_name
 from synchronizer_server.core.codec_choice import CodecChoice, CodecCost
 from synchronizer_server.core.state import CoreState
 
@@ -40,7 +40,7 @@ def measure_cost(name: str) -> CodecCost:
         codec=name,
         num_bytes=len(codec.encode(probe)) / len(probe),
         cpu_s=min(timer.repeat(repeat=3, number=1)) / len(probe),
-        is_released=released_name(name) == name,
+        is_basic=basic_name(name) == name,
     )
 
 
@@ -62,9 +62,9 @@ class AutoCodecs:
         """See `CodecChoice.observe`."""
         self._choice.observe(learner_id, num_bytes, seconds)
 
-    def record_version(self, learner_id: str, *, is_current: bool) -> None:
-        """See `CodecChoice.record_version`."""
-        self._choice.record_version(learner_id, is_current=is_current)
+    def record_support(self, learner_id: str, *, knows_all: bool) -> None:
+        """See `CodecChoice.record_support`."""
+        self._choice.record_support(learner_id, knows_all=knows_all)
 
     def up(self, learner_id: str, fragment: int) -> str:
         """Returns the codec for a push, chosen for that learner's link."""

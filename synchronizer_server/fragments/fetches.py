@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 
-from decoupled_diloco.codecs import agreed_chunk_bytes, cut_payload, get_codec
+from decoupled_diloco.codecs import cut_payload, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Coded
 from decoupled_diloco.layout import Range
@@ -80,7 +80,7 @@ async def cut_to(
 
 
 async def messages_of(
-    update: Update, request: pb.WatchRequest, stripes: WatchStripes
+    update: Update, chunk_bytes: int, stripes: WatchStripes
 ) -> AsyncGenerator[pb.WatchResponse, None]:
     """Yields the header and the chunks of one result of `updates_for`."""
     encoding = types_pb2.Encoding(
@@ -96,7 +96,6 @@ async def messages_of(
         encoding=encoding,
         range_digest=update.range_digest or update.result.digest,
     )
-    chunk_bytes = agreed_chunk_bytes(request.max_chunk_bytes)
     async for message in stripes.send(header, update.payload, chunk_bytes):
         yield message
 

@@ -10,7 +10,8 @@ from decoupled_diloco.rpc.data_sources import source_to
 from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.data_sources import BY_LENGTH, DataSource, check_num_sources
+from decoupled_diloco.values.data_sources import DataSource, check_num_sources
+from synchronizer_server.compat.learners import named_sources_error
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import DataLease
@@ -107,20 +108,13 @@ def check_sources(state: CoreState, stated: Iterable[DataSource], *, knows_sourc
     """Checks that a learner fits the run's sources, and that the run has room for the stated ones.
 
     Raises:
-        DilocoError: PROTOCOL_MISMATCH for a learner before release 0.7.0 in a run with named
-            sources; CONFIG_CONFLICT beyond `MAX_SOURCES`.
+        DilocoError: PROTOCOL_MISMATCH for a learner that cannot read the run's named sources;
+            CONFIG_CONFLICT beyond `MAX_SOURCES`.
     """
     if state.data is None:
         return
     if state.data.has_named and not knows_sources:
-        name = next(filter(None, state.data.sources))
-        origin = " (a further or very long data set gets such a name)"
-        raise DilocoError(
-            Reason.PROTOCOL_MISMATCH,
-            "this run has named data sources, which the learner's release cannot read, such as "
-            f"{name!r}{origin if name.startswith(BY_LENGTH) else ''}; upgrade the learner to 0.7.0 "
-            "or later",
-        )
+        raise named_sources_error(state.data.sources)
     if new := [x.name for x in stated if x.name not in state.data.sources]:
         check_num_sources([*state.data.sources, *new])
 

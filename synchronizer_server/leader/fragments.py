@@ -10,6 +10,9 @@ from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.capacity.flattening import Hub
+from synchronizer_server.compat.watch import (
+    RangeFetch,
+)
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.arrivals import Arrivals
@@ -192,7 +195,7 @@ class Fragments(Protocol):
         """
 
     def fetch_range(
-        self, request: pb.WatchRequest, stripes: WatchStripes
+        self, fetch: RangeFetch, stripes: WatchStripes
     ) -> AsyncGenerator[pb.WatchResponse, None]:
         """Answers the fetch of a range or a part that came to the leader. Raises DilocoError."""
 

@@ -32,6 +32,7 @@ from decoupled_diloco.values.data_sources import UNNAMED
 from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.compat.learners import release_of, schedule_warning
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import DataLease, SourceClaims
 from synchronizer_server.core.length import RunLength
@@ -147,7 +148,7 @@ class JoinHandler:
                 known = await self._grant(learner_id, request, protocol)
                 self._remember((learner_id, request.request_id), known)
                 self.labels[learner_id] = {k[:64]: v[:256] for k, v in request.labels.items()}
-                self.releases[learner_id] = _release_of(request)
+                self.releases[learner_id] = one_line(release_of(request))[:_MAX_RELEASE_CHARACTERS]
                 warning = self._fingerprints.warning(request)
                 self._engine.deps.warnings.set(Reason.DATA_MISMATCH, learner_id, warning)
                 self._fingerprints.add(request)
@@ -246,13 +247,8 @@ class JoinHandler:
 
     def _check_follows_tokens(self, request: pb.JoinRequest) -> None:
         deps = self._engine.deps
-        if deps.settings.total_tokens and not request.follows_tokens:
-            deps.warnings.warn(
-                Reason.SCHEDULE_NOT_FITTED,
-                request.learner_id,
-                "its release does not know total_tokens. It trains and stops with the others, but "
-                "its learning rate does not follow the tokens; upgrade it to 0.5.0 or later",
-            )
+        if warning := schedule_warning(request, deps.settings):
+            deps.warnings.warn(Reason.SCHEDULE_NOT_FITTED, request.learner_id, warning)
 
     def _check_uid(self, request: pb.JoinRequest) -> None:
         """Refuses a learner that holds merged versions of another run with the same id.
@@ -324,8 +320,8 @@ class JoinHandler:
         if engine.layout is None:
             settings = engine.deps.settings
             replicas = engine.deps.replicas
-            if replicas is not None and replicas.leader.has_old_standby:
-                # It computes the layout from its own settings, which the handshake has compared.
+            if replicas is not None and not replicas.leader.allows_auto_strategy:
+                # A standby computes the layout from its settings, which the handshake has compared.
                 settings = settings.resolved()
             layout, settled = await runner.submit(
                 lambda: first_layout(settings, tensors, request.layout_fingerprint, self._has_room)
@@ -566,15 +562,6 @@ class JoinHandler:
             if known == proposed:
                 return proposed
             self._engine.handle(ev.IncarnationTaken(learner_id=learner_id, number=known.number))
-
-
-def _release_of(request: pb.JoinRequest) -> str:
-    """Returns a learner's release. One before 0.6.0 shows it only by the fields that it knows."""
-    if request.release:
-        return one_line(request.release)[:_MAX_RELEASE_CHARACTERS]
-    if request.follows_tokens:
-        return "0.5.0"
-    return "0.2.0-0.4.0" if request.newest_protocol_version else "0.1.0"
 
 
 def _read_tensors(request: pb.JoinRequest) -> tuple[list[TensorSpec], list[FrozenTensor]]:

@@ -18,6 +18,9 @@ from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.capacity.flattening import Hub
+from synchronizer_server.compat.watch import (
+    RangeFetch,
+)
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments import fetches
@@ -264,10 +267,10 @@ class LocalFragments:
         return state.digests[kind]
 
     async def fetch_range(
-        self, request: pb.WatchRequest, stripes: WatchStripes
+        self, fetch: RangeFetch, stripes: WatchStripes
     ) -> AsyncGenerator[pb.WatchResponse, None]:
         """See `Fragments`."""
-        wanted = request.range
+        wanted = fetch.wanted
         runner = self._committer.digest_runner
         if wanted.shard:
             raise malformed(_NO_SHARDS)
@@ -275,7 +278,7 @@ class LocalFragments:
             raise DilocoError(Reason.UNKNOWN_FRAGMENT, f"there is no fragment {wanted.fragment}")
         whole = Range(0, 0, self._committer.merger.num_elements(wanted.fragment))
         for update in await fetches.updates_for(self._updates, wanted, whole, runner, self.kept):
-            async for message in fetches.messages_of(update, request, stripes):
+            async for message in fetches.messages_of(update, fetch.max_chunk_bytes, stripes):
                 yield message
 
     async def keep_only(self, versions: Collection[FragmentVersion]) -> None:

@@ -1,7 +1,7 @@
 """Gets the ranges of a push to the shards, and their verdict back to the core.
 
-A current learner sends each range itself, to its shard or through the leader. A learner of
-release 0.1.0 sends the whole payload, which is cut here.
+A learner sends each range itself, to its shard or through the leader. One that does not know
+shards sends the whole payload, which is cut here.
 """
 
 from __future__ import annotations

@@ -29,11 +29,14 @@ from decoupled_diloco.v1.synchronizer_pb2 import (
     PushHeader,
     PushRequest,
     PushResponse,
-    WatchRequest,
     WatchResponse,
 )
 from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.capacity.flattening import NO_KERNELS, Hub
+from synchronizer_server.compat.peers import knows_flattening
+from synchronizer_server.compat.watch import (
+    RangeFetch,
+)
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
@@ -53,7 +56,7 @@ from synchronizer_server.rpc.stripes import (
     WatchStripes,
 )
 from synchronizer_server.runner import completed
-from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards, knows_flattening
+from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
 from synchronizer_server.shards.snapshots import SnapshotTransfer
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.logs import Cut
@@ -458,14 +461,11 @@ class ShardedFragments:
         return [update]
 
     def fetch_range(
-        self, request: WatchRequest, stripes: WatchStripes
+        self, fetch: RangeFetch, stripes: WatchStripes
     ) -> AsyncGenerator[WatchResponse, None]:
         """Passes it on to its shard; see `Fragments`."""
-        passed_on = WatchRequest()
-        passed_on.CopyFrom(request)
-        passed_on.ClearField("transfer_id")  # The caller's stripes end here.
-        link = self.ranges.link_to(request.range.shard)
-        return stripes.spread(WatchResponse, relay_fetch(link, passed_on))
+        link = self.ranges.link_to(fetch.wanted.shard)
+        return stripes.spread(WatchResponse, relay_fetch(link, fetch.for_shard()))
 
     async def keep_only(self, versions: Collection[FragmentVersion]) -> None:
         """See `Fragments`."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from statistics import median_low
 
-from decoupled_diloco.layout import Share
 from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.wire import held_to, incarnation_to
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.values.counts import MAX_COUNT
+from synchronizer_server.compat.owners import shards_as_owners
 from synchronizer_server.core.data.records import DataTotals
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.roster import Learner
@@ -59,7 +59,9 @@ def status_message(
         record_term=engine.deps.claim.term,
         replication=None if engine.deps.replicas is None else _replication(engine.deps.replicas),
         data=data_status(engine),
-        owners=_owners(engine),
+        owners=shards_as_owners(
+            engine.deps.shards.views if engine.deps.shards else (), engine.layout
+        ),
         shards=shard_statuses(engine.deps.shards),
         newest_protocol_version=ours().newest_on_wire,
         warnings=engine.deps.warnings.to_messages(),
@@ -283,22 +285,3 @@ def _versions_behind(published: Sequence[int], learner: Learner) -> int:
     if len(published) != len(learner.known_global_steps):
         return len(published)
     return sum(a != b for a, b in zip(published, learner.known_global_steps, strict=True))
-
-
-def _owners(engine: Engine) -> list[pb.OwnerStatus]:
-    """Describes the connected shards for clients of release 0.1.0."""
-    shards = engine.deps.shards
-    layout = engine.layout
-    if shards is None or layout is None:
-        return []
-    fragments = range(layout.num_fragments)
-    return [
-        pb.OwnerStatus(
-            address=x.address,
-            fragments=[p for p in fragments if Share(x.number, len(shards)).range_of(layout, p)],
-            num_rounds=x.num_rounds,
-            num_relayed=x.num_relayed,
-        )
-        for x in shards.views
-        if x.is_connected
-    ]

@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from functools import partial
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.raw_chunks import raw_messages
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
-from decoupled_diloco.rpc.wire import held_from, incarnation_from, malformed, version_to
+from decoupled_diloco.rpc.wire import held_from, incarnation_from, version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.compat.peers import WatcherSupport
+from synchronizer_server.compat.watch import (
+    CutLoan,
+    PayloadFetch,
+    RangeFetch,
+    SeedQuery,
+    Stripe,
+    StripeQuery,
+    Subscription,
+    decode_watch,
+)
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_sender
@@ -36,42 +45,35 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
     """
     check_id(request.watcher_id, "watcher_id")
     learner_id = _learner(engine, request)
-    _check(engine, request)
-    if request.asks_for_stripes:
-        yield pb.WatchResponse(stripe_offer=OFFER)
-        return
     is_seeded = engine.core.state.seeded
-    if request.asks_for_seed and not is_seeded:
-        yield pb.WatchResponse(seed_progress=_seed_progress(engine))
-        return
-    if request.asks_for_seed:
-        engine.fragments.check_serving()  # Its error shows a joining learner the shards' progress.
-        return
-    if request.reader_id and is_seeded and engine.fragments.keeps_cuts and not engine.closed:
-        yield pb.WatchResponse(cut=await engine.cuts.lend(request, engine.clock_message()))
-        return
-    if request.stripe or request.HasField("range"):
-        serve = _serve_stripe if request.stripe else _serve_range
-        async with contextlib.aclosing(serve(engine, request, learner_id)) as messages:
-            async for message in messages:
-                yield message
-        return
-    peer = engine.limits.hold(
-        "watch", learner_id or "", MAX_PER_PEER if learner_id else MAX_OBSERVERS
-    )
-    with peer:
-        if request.HasField("fetch"):
-            # Counted separately, because the learner's watch may be blocked until this fetch ends.
-            budget_key = f"fetches of {learner_id or ''}"
-            await engine.outflow.room(budget_key, _most_bytes(engine, learner_id))
-            payload = engine.updates.payload_of(request.fetch)
-            with engine.outflow.sending(budget_key, len(payload)):
-                for message in raw_messages(pb.WatchResponse, payload):
-                    yield message
+    lends_cuts = is_seeded and engine.fragments.keeps_cuts and not engine.closed
+    operation = decode_watch(request, lends_cuts=lends_cuts)
+    _check_run(engine, request)
+    match operation:
+        case StripeQuery():
+            yield pb.WatchResponse(stripe_offer=OFFER)
             return
-        with engine.striped_watches.sending(learner_id, request) as stripes:
-            async for message in _serve(engine, request, learner_id, stripes):
-                yield message
+        case SeedQuery():
+            if is_seeded:  # The error shows a joining learner the shards' progress.
+                engine.fragments.check_serving()
+            else:
+                yield pb.WatchResponse(seed_progress=_seed_progress(engine))
+            return
+        case CutLoan():
+            yield pb.WatchResponse(cut=await engine.cuts.lend(operation, engine.clock_message()))
+            return
+        case Stripe():
+            messages = _serve_stripe(engine, operation, learner_id)
+        case RangeFetch():
+            messages = _serve_range(engine, operation, learner_id)
+        case PayloadFetch():
+            messages = _serve_payload(engine, operation, learner_id)
+        case Subscription():
+            check_fenced = partial(_learner, engine, request)
+            messages = _serve_updates(engine, operation, learner_id, check_fenced)
+    async with contextlib.aclosing(messages):
+        async for message in messages:
+            yield message
 
 
 def _seed_progress(engine: Engine) -> pb.SeedProgress:
@@ -89,76 +91,101 @@ def _seed_progress(engine: Engine) -> pb.SeedProgress:
 
 
 async def _serve_stripe(
-    engine: Engine, request: pb.WatchRequest, learner_id: str | None
+    engine: Engine, stripe: Stripe, learner_id: str | None
 ) -> AsyncGenerator[pb.WatchResponse, None]:
     most = MAX_STRIPES if learner_id else MAX_OBSERVERS * (MAX_CONNECTIONS - 1)
     with engine.limits.hold("stripe", learner_id or "", most):
-        stripe = engine.striped_watches.serve(learner_id, request)
-        async with contextlib.aclosing(stripe) as messages:
+        messages = engine.striped_watches.serve(learner_id, stripe)
+        async with contextlib.aclosing(messages):
             async for message in messages:
                 yield message
 
 
 async def _serve_range(
-    engine: Engine, request: pb.WatchRequest, learner_id: str | None
+    engine: Engine, fetch: RangeFetch, learner_id: str | None
 ) -> AsyncGenerator[pb.WatchResponse, None]:
     """Serves a range or a part to a caller that cannot reach its shard, or if there is none."""
-    wanted = request.range
+    wanted = fetch.wanted
     # While a site has no relay, its updates are counted when they are announced.
     site = engine.sites.of(learner_id) if engine.sites.route(learner_id) else None
     most = MAX_PER_PEER * (max(engine.fragments.max_parts, 1) if wanted.stop else 1)
     with (
         engine.limits.hold(f"shard {wanted.shard} fetch", learner_id or "", most),
-        engine.striped_watches.sending(learner_id, request) as stripes,
+        engine.striped_watches.sending(learner_id, fetch) as stripes,
     ):
-        async with contextlib.aclosing(engine.fragments.fetch_range(request, stripes)) as messages:
+        async with contextlib.aclosing(engine.fragments.fetch_range(fetch, stripes)) as messages:
             async for message in messages:
                 if site is not None and message.HasField("header"):
                     num_bytes = message.header.encoding.payload_bytes
-                    site.count_direct(request.watcher_id, wanted.result.global_step, num_bytes)
+                    site.count_direct(fetch.watcher_id, wanted.result.global_step, num_bytes)
                 yield message
 
 
-async def _serve(
-    engine: Engine, request: pb.WatchRequest, learner_id: str | None, stripes: WatchStripes
-) -> AsyncIterator[pb.WatchResponse]:
+async def _serve_payload(
+    engine: Engine, fetch: PayloadFetch, learner_id: str | None
+) -> AsyncGenerator[pb.WatchResponse, None]:
+    with _hold_watch(engine, learner_id):
+        # Counted separately, because the learner's watch may be blocked until this fetch ends.
+        budget_key = f"fetches of {learner_id or ''}"
+        await engine.outflow.room(budget_key, _most_bytes(engine, learner_id))
+        payload = engine.updates.payload_of(fetch.name)
+        with engine.outflow.sending(budget_key, len(payload)):
+            for message in raw_messages(pb.WatchResponse, payload):
+                yield message
+
+
+async def _serve_updates(
+    engine: Engine,
+    subscription: Subscription,
+    learner_id: str | None,
+    check_fenced: Callable[[], object],
+) -> AsyncGenerator[pb.WatchResponse, None]:
     watcher: _Watcher | None = None
     wants_caught_up = True
-    while True:
-        published = engine.deps.committer.published
-        if watcher is None and engine.core.state.seeded:
-            watcher = _Watcher(engine, request, learner_id, stripes)
-        sent = False
-        if watcher is not None:
-            for fragment in watcher.stale_fragments():
-                async with contextlib.aclosing(watcher.update(fragment)) as messages:
-                    async for message in messages:
-                        yield message
-                sent = True
-            if sent and engine.closed and not engine.fragments.is_serving:
-                raise engine.close_error  # or it would wait for the shards for ever
-            if not sent and wants_caught_up:
-                wants_caught_up = not watcher.support.wants_one_caught_up
-                yield pb.WatchResponse(caught_up=pb.CaughtUp(clock=engine.clock_message()))
-        if not sent:
-            if not engine.closed:  # or it was closed while this watcher was being served
-                await published.wait()
-            if engine.closed:
-                raise engine.close_error
-            _learner(engine, request)
+    with (
+        _hold_watch(engine, learner_id),
+        engine.striped_watches.sending(learner_id, subscription) as stripes,
+    ):
+        while True:
+            published = engine.deps.committer.published
+            if watcher is None and engine.core.state.seeded:
+                watcher = _Watcher(engine, subscription, learner_id, stripes)
+            sent = False
+            if watcher is not None:
+                for fragment in watcher.stale_fragments():
+                    async with contextlib.aclosing(watcher.update(fragment)) as messages:
+                        async for message in messages:
+                            yield message
+                    sent = True
+                if sent and engine.closed and not engine.fragments.is_serving:
+                    raise engine.close_error  # or it would wait for the shards for ever
+                if not sent and wants_caught_up:
+                    wants_caught_up = not watcher.support.wants_one_caught_up
+                    yield pb.WatchResponse(caught_up=pb.CaughtUp(clock=engine.clock_message()))
+            if not sent:
+                if not engine.closed:  # or it was closed while this watcher was being served
+                    await published.wait()
+                if engine.closed:
+                    raise engine.close_error
+                check_fenced()
+
+
+def _hold_watch(engine: Engine, learner_id: str | None) -> contextlib.AbstractContextManager[None]:
+    most = MAX_PER_PEER if learner_id else MAX_OBSERVERS
+    return engine.limits.hold("watch", learner_id or "", most)
 
 
 class _Watcher:
     """The versions that one watcher holds, under the digests that it knows them by.
 
-    A watcher of release 0.1.0 checks only SHA-256, and a checkpoint of that release holds such
-    digests.
+    Those may be of another `DigestKind` than the leader's, because the watcher checks only that
+    kind, or has read them from a checkpoint.
     """
 
     def __init__(
         self,
         engine: Engine,
-        request: pb.WatchRequest,
+        subscription: Subscription,
         learner_id: str | None,
         stripes: WatchStripes,
     ) -> None:
@@ -166,12 +193,12 @@ class _Watcher:
         self._stripes = stripes
         self._learner_id = learner_id
         self._yielder = Yielder(engine.core.state, engine.deps.clock)
-        self.support = WatcherSupport.of(request)
+        self.support = subscription.support
         self._announces = False
-        self._guessed = held_from(request.guessed, engine.updates.num_fragments)
-        self._held = self._guessed | held_from(request.held, engine.updates.num_fragments)
+        self._candidates = held_from(subscription.candidates, engine.updates.num_fragments)
+        self._held = self._candidates | held_from(subscription.held, engine.updates.num_fragments)
         if learner_id is not None:
-            engine.rounds.codecs.record_version(learner_id, is_current=self.support.is_current)
+            engine.rounds.codecs.record_support(learner_id, knows_all=self.support.knows_all_codecs)
 
     def stale_fragments(self) -> list[int]:
         """Returns the fragments that differ at the watcher, least recently updated first."""
@@ -227,8 +254,8 @@ class _Watcher:
         # The watcher may skip an announced version, so no later update can build on one unasked.
         self._announces |= bool(max_parts or (support.fetches_ranges and addresses))
         version = engine.updates.version(fragment)
-        guess = self._guessed.pop(fragment, None)
-        if guess is None or guess.digest != version.digest:
+        candidate = self._candidates.pop(fragment, None)
+        if candidate is None or candidate.digest != version.digest:
             if not self._announces:
                 return None
             self._count(*self._expected_fetch(fragment), is_relayed=route is not None)
@@ -290,10 +317,7 @@ def _learner(engine: Engine, request: pb.WatchRequest) -> str | None:
     return request.watcher_id
 
 
-def _check(engine: Engine, request: pb.WatchRequest) -> None:
-    # Some roles may only open stripes, so a stripe's request must not ask for anything else.
-    if request.stripe and (request.reader_id or request.asks_for_seed):
-        raise malformed("a watch that opens a stripe also asks for a cut or for the seed")
+def _check_run(engine: Engine, request: pb.WatchRequest) -> None:
     run_id = engine.deps.settings.run_id
     if request.run_id and request.run_id != run_id:
         raise DilocoError(

@@ -24,6 +24,7 @@ from decoupled_diloco.recipes import (
     has_short_interval,
 )
 from decoupled_diloco.settings import RunSettings
+from synchronizer_server.compat.stores import former_defaults
 from synchronizer_server.store.stored_settings import (
     ALWAYS_KEPT,
     check_settings,
@@ -151,9 +152,7 @@ def _kept_in_listing(
 ) -> dict[str, Any]:
     """Returns the stored values that replace the defaults although all settings are listed."""
     kept = {name: x for name, x in stored.items() if name in _KEPT_IN_LISTINGS}
-    if recipe == stored.get("recipe") == FAST and stored.get("outer_optimizer") == "isoloco-wide":
-        # It was the recipe's own in release 0.6.0, so no listing of that run has ever named it.
-        kept["outer_optimizer"] = stored["outer_optimizer"]
+    kept |= former_defaults(stored, recipe)
     count = stored.get("num_fragments")
     is_of_recipe = count in (RECIPES[FAST]["num_fragments"], LONG_INTERVAL["num_fragments"])
     follows = "num_fragments" not in given or stored.get("sync_interval") == count

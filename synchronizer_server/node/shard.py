@@ -115,7 +115,7 @@ class ShardProcess:
 
 
 async def run_idle(settings: ServerSettings) -> None:
-    """Answers health checks until cancelled, in place of an owner of release 0.1.0."""
+    """Answers health checks until cancelled, in place of an owner; see `compat.owners`."""
     ports = Ports(settings, RunSettings(), settings.security(), Refusals())
     await ports.start()
     try:

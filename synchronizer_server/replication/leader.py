@@ -96,8 +96,8 @@ class ReplicationLeader:
         self._limits = StreamLimits(refusals)
         self._changes = ChangeLogger(logger)
         self.num_unproven = 0
-        self.has_old_standby = False
-        """Whether a standby of release 0.1.0 has connected in this term."""
+        self.allows_auto_strategy = True
+        """Whether every standby that has connected in this term knows the strategy ``auto``."""
         self.protocols: dict[str, int] = {}
         self.stripes = StripedWatches()
 
@@ -233,7 +233,7 @@ class ReplicationLeader:
         )
         self._outboxes[standby_id] = outbox
         self.protocols[standby_id] = protocol
-        self.has_old_standby |= not support.keeps_buffers
+        self.allows_auto_strategy &= support.knows_auto_strategy
         self._events.connected(standby_id)
         return outbox
 

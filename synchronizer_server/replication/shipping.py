@@ -52,8 +52,8 @@ class Shipper:
         damaged: the fragments whose files could not be read in this term, shared by all streams.
             They are sent from memory.
         protocol: the protocol version of the standby's stream.
-        applies_log: whether it takes log entries. A standby of release 0.1.0 needs whole states
-            instead, and records with SHA-256 digests.
+        applies_log: whether it takes log entries. Otherwise it needs whole states, and records
+            with SHA-256 digests.
     """
 
     def __init__(

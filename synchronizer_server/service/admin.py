@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+from decoupled_diloco.compat.wire import MAX_PLAIN_TENSORS
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.protocol import agree, protocol_range
 from decoupled_diloco.rpc.curves import curves_to
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
-from decoupled_diloco.rpc.tensor_lists import MAX_PLAIN_ENTRIES, packed
+from decoupled_diloco.rpc.tensor_lists import packed
 from decoupled_diloco.rpc.wire import tensors_to
 from decoupled_diloco.storage.store_format import export_names, unshared_parameters
 from decoupled_diloco.v1 import admin_pb2 as pb
@@ -140,7 +141,7 @@ class AdminService(rpc.AdminServiceServicer):
                 self._listed = layout, _listing_of(layout, {})
             return self._listed[1]
 
-        if layout is None or self._listed[0] is layout or len(layout.tensors) <= MAX_PLAIN_ENTRIES:
+        if layout is None or self._listed[0] is layout or len(layout.tensors) <= MAX_PLAIN_TENSORS:
             return usual()
         return await committer.store_runner.submit(usual)
 

@@ -9,11 +9,11 @@ import grpc.aio
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import owner_pb2, owner_pb2_grpc, shard_pb2_grpc
+from synchronizer_server.compat.owners import owner_refusal
 from synchronizer_server.rpc.answers import Context, refuse
 from synchronizer_server.rpc.limits import StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
 
-_NO_OWNERS: Final = "this synchronizer needs no owners; stop this one, and see docs/scale-out.md"
 _NO_SHARD: Final = "this process is a synchronizer; give the address of `diloco-synchronizer shard`"
 
 
@@ -31,9 +31,8 @@ class _Misdirected(owner_pb2_grpc.OwnerServiceServicer, shard_pb2_grpc.ShardServ
     async def Own(
         self, request_iterator: AsyncIterator[object], context: Context
     ) -> AsyncIterator[owner_pb2.OwnResponse]:
-        """An owner of release 0.1.0 retries after this reason, so its deployment keeps running."""
         yield owner_pb2.OwnResponse(challenge=owner_pb2.OwnerChallenge())
-        await self._refuse(request_iterator, context, DilocoError(Reason.NOT_LEADING, _NO_OWNERS))
+        await self._refuse(request_iterator, context, owner_refusal())
 
     async def Control(
         self, request_iterator: AsyncIterator[object], context: Context

@@ -16,6 +16,12 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
+from synchronizer_server.compat.watch import (
+    RangeFetch,
+    Stripe,
+    StripeQuery,
+    decode_watch,
+)
 from synchronizer_server.fragments.fetches import messages_of
 from synchronizer_server.fragments.staging import most_pushes, read_header, stream_kind
 from synchronizer_server.fragments.updates import Update
@@ -202,28 +208,32 @@ class RangeService(rpc.SynchronizerServiceServicer):
     async def _fetch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
         if not request.HasField("fetch"):
             raise _not_leading()
-        if request.asks_for_stripes:
-            yield pb.WatchResponse(stripe_offer=OFFER)
-        elif request.stripe:
-            check_id(request.watcher_id, "watcher_id")
-            with self._limits.hold("fetch stripe", request.watcher_id, MAX_STRIPES):
-                async with aclosing(self._fetches.serve(request.watcher_id, request)) as messages:
-                    async for message in messages:
+        watcher_id = request.watcher_id
+        match decode_watch(request, lends_cuts=False):
+            case StripeQuery():
+                yield pb.WatchResponse(stripe_offer=OFFER)
+            case Stripe() as stripe:
+                check_id(watcher_id, "watcher_id")
+                with self._limits.hold("fetch stripe", watcher_id, MAX_STRIPES):
+                    async with aclosing(self._fetches.serve(watcher_id, stripe)) as messages:
+                        async for message in messages:
+                            yield message
+            case RangeFetch() as fetch:
+                with self._fetches.sending(watcher_id, fetch) as stripes:
+                    async for message in self._updates(fetch, stripes):
                         yield message
-        elif request.HasField("range"):  # without one, a learner is testing its route
-            with self._fetches.sending(request.watcher_id, request) as stripes:
-                async for message in self._updates(request, stripes):
-                    yield message
+            case _:
+                return  # A learner is testing its route.
 
     async def _updates(
-        self, request: pb.WatchRequest, stripes: WatchStripes
+        self, fetch: RangeFetch, stripes: WatchStripes
     ) -> AsyncGenerator[pb.WatchResponse, None]:
-        async with aclosing(self._holder.updates(request.range)) as updates:
+        async with aclosing(self._holder.updates(fetch.wanted)) as updates:
             async for update in updates:
                 if update is None:
                     yield pb.WatchResponse()
                     continue
-                async for message in messages_of(update, request, stripes):
+                async for message in messages_of(update, fetch.max_chunk_bytes, stripes):
                     yield message
                 self._holder.totals.bytes_down += len(update.payload)
 

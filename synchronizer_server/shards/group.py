@@ -20,7 +20,7 @@ import grpc.aio
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Range, Share, ranges_of
-from decoupled_diloco.outer import FragmentState, OuterOptimizer
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.channel import (
     MAX_LISTING_MESSAGE_BYTES,
     ChannelOpener,
@@ -35,7 +35,7 @@ from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version, digest_of_slabs
-from synchronizer_server.compat.peers import ShardSupport
+from synchronizer_server.compat.peers import ShardSupport, knows_flattening
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.kept import FragmentVersion
 from synchronizer_server.merge.flattening import may_skip_flattening
@@ -121,12 +121,12 @@ class Shards:
 
     @property
     def can_damp(self) -> bool:
-        """Whether all shards can damp a round. Those of release 0.2.0 cannot."""
+        """Whether all shards can damp a round."""
         return all(view.support.can_damp for view in self.views)
 
     @property
     def max_parts(self) -> int:
-        """The most parts of a range that every shard takes. Those of release 0.2.0 take none."""
+        """The most parts of a range that every shard takes; 0 if one takes only whole ranges."""
         return min(view.info.max_parts for view in self.views)
 
     @property
@@ -562,10 +562,3 @@ class Group:
     def _checkpoint(self, fragment: int, version: Version, part: Range) -> RangeFile:
         share = Share(part.shard, len(self.links))
         return RangeFile(share, fragment, Position.of(version), is_entry=False)
-
-
-def knows_flattening(info: pb.ShardInfo, settings: RunSettings) -> bool:
-    """Whether a shard has the run's kind of flattening, and leaves it out when it is told to."""
-    if OuterOptimizer.named(settings.outer_optimizer).spares_lookup_tables:
-        return info.can_skip_flattening and info.can_spare_tables
-    return info.can_skip_flattening

@@ -237,7 +237,7 @@ class Resharding:
         await self._begin_move(group)
         for fragment, version in enumerate(cut.record.versions):
             state = await runner.submit(partial(cut.state, fragment))
-            # Only XXH3 digests can be put together from ranges, and release 0.1.0 stored others.
+            # Only XXH3 digests can be put together from ranges, and a record may hold others.
             versions.append(dataclasses.replace(version, digest=await runner.submit(state.digest)))
             await group.write_state(fragment, version, state, runner)
             del state

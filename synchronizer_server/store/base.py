@@ -397,7 +397,7 @@ def check_install(
 
 
 def _is_same(record: RoundRecord, tip: RoundRecord) -> bool:
-    """Compares two records. A standby of release 0.1.0 was sent other kinds of digests."""
+    """Compares two records. Their digests may differ in kind; see `StandbySupport.applies_log`."""
     is_alike = all(map(Version.may_equal, record.versions, tip.versions))
     return is_alike and record_to_json(replace(record, versions=tip.versions)) == record_to_json(
         tip

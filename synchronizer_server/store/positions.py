@@ -20,7 +20,7 @@ class ShardPosition(NamedTuple):
     restored_places: bytes = b""
 
     def to_row(self) -> list[int | str]:
-        """Returns JSON values. Releases before 0.6.0 read only those without `restored_places`."""
+        """Returns JSON values. Empty `restored_places` are left out; see `compat.stores`."""
         parts = self[1:] if self.restored_places else (self.starts, self.places)
         return [self.local_step, *(base64.b64encode(x).decode() for x in parts)]
 

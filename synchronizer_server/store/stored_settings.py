@@ -15,13 +15,14 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
-from decoupled_diloco.config.fields import newer_defaults, settings_of
+from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.recipes import LONG_INTERVAL, has_short_interval
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.run_identity import inherited_tokens, parent_of
+from synchronizer_server.compat.stores import required_settings
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.envelope import decode_record
@@ -39,7 +40,7 @@ ALWAYS_KEPT: Final = (
     "outer_optimizer", "outer_learning_rate", "outer_momentum", "outer_tile", "trainer_json",
     "weighting", "recipe",
 )  # fmt: skip
-"""Those that the state depends on. Up to release 0.5.0, the file yields only these."""
+"""Those that the state depends on. Every settings file yields at least these."""
 
 _FILE: Final = "settings.json"
 
@@ -180,8 +181,7 @@ def _trainer(text: str) -> dict[str, Any]:
 def _decode(data: bytes, path: Path) -> dict[str, Any]:
     try:
         found: dict[str, Any] = dict(json.loads(data))
-        completed: dict[str, Any] = newer_defaults(RunSettings) | found
-        values = {name: completed[name] for name in ALWAYS_KEPT}
+        values = required_settings(found, ALWAYS_KEPT)
         values |= {name: found[name] for name in STORED if name in found}
         RunSettings(**values)
     except MissingOptimizerError:

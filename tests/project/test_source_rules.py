@@ -29,6 +29,11 @@ PICKLING_IN_MULTIPROCESSING = {
     *("Queue", "SimpleQueue", "JoinableQueue", "recv"),
 }
 OWNED_STATE = re.compile(r"(exchange(\.counts)?\.\w+|core\.state\..+|\bround_\.\w+)$")
+RELEASE = re.compile(r'(?<![\d.])(?<!since=")0[._][1-9]\d?[._]0(?!\.?\d)')
+MAY_NAME_A_RELEASE = {
+    "decoupled_diloco/config/fields.py",  # the default of `since`
+    "synchronizer_server/core/account.py",  # a rule that the replay of old tapes needs
+}
 
 
 def files(*folders: str) -> list[Path]:
@@ -114,6 +119,17 @@ def test_functions_are_short():
 def test_an_overlong_function_is_caught():
     long_function = "def f():\n" + "    pass\n" * MAX_FUNCTION_LINES
     assert list(too_long(long_function)) == ["function f of 61 lines"]
+
+
+def test_only_compat_packages_name_releases():
+    paths = files("decoupled_diloco", "synchronizer_server", "diloco_fleet")
+    naming = [x.relative_to(ROOT) for x in paths if RELEASE.search(x.read_text())]
+    assert {str(x) for x in naming if "compat" not in x.parts} == MAY_NAME_A_RELEASE
+
+
+def test_a_release_is_told_from_other_numbers():
+    text = 'As in 0.1.0. _of_0_3_0, since="0.2.0", 10.1.0.0, 0.0.0.0, torch 2.6.0, 0.5'
+    assert RELEASE.findall(text) == ["0.1.0", "0_3_0"]
 
 
 def test_shared_state_has_one_writer():

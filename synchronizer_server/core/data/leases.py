@@ -358,8 +358,8 @@ class DataLeases:
             has_missed: True if leases granted after its term's last record may since have been
                 granted to another learner and merged.
             snapshot: the snapshot that the process resumes from; empty for none.
-            sources: its claims in every source, which replace ``claims``. A learner before release
-                0.7.0 states none, and does not choose the length of its leases.
+            sources: its claims in every source, which replace ``claims``. A learner that states
+                none does not choose the length of its leases.
         """
         if not (claims or sources):
             return None

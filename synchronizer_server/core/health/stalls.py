@@ -60,7 +60,7 @@ class StallDetector:
             step_s: the usual duration of its steps; None until it has reported two.
             now: the time of the heartbeat.
             idle_s: the learner's own measure of its pause, which leaves out evaluations and
-                intended pauses. A learner before release 0.3.0 sends none.
+                intended pauses. Without it, the time since its last step decides.
         """
         progress = self._learners.setdefault(learner_id, _Progress(now))
         if progress.is_stalled or not self._stall_after_s:

@@ -80,7 +80,7 @@ class MistakeMonitor:
         """Takes a change of a learner's membership state."""
         name = change.learner_id
         state = self._state
-        # A learner before release 0.3.0 sends no signals, and gives this reason after SIGTERM too.
+        # A learner without signals gives this reason after SIGTERM too; see `compat.learners`.
         has_ended = change.reason == SCRIPT_ENDED and name in self._openings
         self._rates.forget(name)
         self._steps_without_tokens.pop(name, None)

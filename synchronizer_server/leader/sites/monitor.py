@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from decoupled_diloco.compat.wire import RELAYS_SINCE
 from decoupled_diloco.errors import Reason
 from synchronizer_server.core.roster import Learner, Roster
 from synchronizer_server.leader.dependencies import Dependencies
@@ -74,7 +75,7 @@ class SiteMonitor:
             return (
                 f"no learner has fetched an update from {relay}. Check that they reach that "
                 "address, which the relay's --advertise sets, and that any shards are of release "
-                "0.4.0 or later"
+                f"{RELAYS_SINCE} or later"
             )
         return (
             f"no learner names this site, so {relay} is idle. Give the learners' DILOCO_SITE and "

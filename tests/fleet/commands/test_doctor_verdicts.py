@@ -92,7 +92,7 @@ def test_shards_divide_the_needs_and_leave_their_synchronizer_the_snapshots():
 def test_torch_is_compared_only_if_both_sides_have_it(
     monkeypatch, our_torch, theirs, status, there
 ):
-    monkeypatch.setattr(contact, "_torch_version", lambda: our_torch)
+    monkeypatch.setattr("diloco_fleet.compat.status._torch_version", lambda: our_torch)
     run = GetRunResponse(protocol_version=ours().newest)
     found = contact.check_versions(run, ProbeResponse(release=version(), platform=theirs))
     assert (found.status, found.values["there"]) == (status, f"diloco {version()}{there}")

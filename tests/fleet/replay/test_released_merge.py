@@ -10,7 +10,7 @@ from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.replay.released_merge import Contribution, merge
+from diloco_fleet.compat.torch_merge import Contribution, merge
 from tests.support.kernels import portable
 
 

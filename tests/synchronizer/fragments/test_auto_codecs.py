@@ -89,7 +89,7 @@ def test_int2_is_chosen_only_for_measured_links_of_learners_that_all_know_it():
     for name in ("new", "old", "unknown"):
         choice.observe(name, 1000, 1.0)
     for name in ("new", "old", "unmeasured"):
-        choice.record_version(name, is_current=name != "old")
+        choice.record_support(name, knows_all=name != "old")
     assert choice.choose(["new"], MILLION, 1.0) == "int2"
     for names in (["old"], ["unknown"], ["unmeasured"], ["new", "old"], ["new", "unknown"], []):
         assert choice.choose(names, MILLION, 1.0) == "int4+zstd"

@@ -1,7 +1,7 @@
 """The merge arithmetic of release 0.1.0, which its tapes need to replay bit for bit.
 
 That release merged with PyTorch, and did not round the merged gradient. Every operation here, and
-the size of every slab, decides some last bit: do not tidy the arithmetic.
+the size of every portion, decides some last bit: do not tidy the arithmetic.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from decoupled_diloco.outer import FragmentState, OuterSettings
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.merge.accumulate import MIN_DIRECTION, MIN_NORM
 
-_SLAB: Final = 1 << 17
+_PORTION: Final = 1 << 17
 _NORM_BLOCK: Final = 1024
 _MAX_RELATIVE_WEIGHT: Final = 2.0**20
 
@@ -73,7 +73,7 @@ def merge(
 def _step(exact: Tensor, momentum: Tensor, gradient: Tensor, settings: OuterSettings) -> None:
     ahead = settings.momentum * (1 - settings.momentum if settings.heloco else 1)
     for x, b, d in zip(
-        *(torch.split(v, _SLAB // 2) for v in (exact, momentum, gradient)), strict=True
+        *(torch.split(v, _PORTION // 2) for v in (exact, momentum, gradient)), strict=True
     ):
         direction = b.mul_(settings.momentum).add_(d)
         if settings.nesterov and settings.momentum > 0:
@@ -113,10 +113,10 @@ class _Block(NamedTuple):
         return by_unit.narrow(0, self.unit, self.rows)
 
     def tiles(self, vector: Tensor) -> Sequence[Tensor]:
-        return torch.split(self.of(vector), _SLAB, dim=1)
+        return torch.split(self.of(vector), _PORTION, dim=1)
 
     def norms(self, vector: Tensor) -> Tensor:
-        if self.columns <= _SLAB:
+        if self.columns <= _PORTION:
             return _row_norms(self.of(vector))
         norm = _by_blocks(self.tiles(vector))
         if not _is_sure(float(norm)):
@@ -133,7 +133,7 @@ def _blocks_of(pieces: Sequence[Piece], granularity: str | None) -> Iterator[_Bl
     for piece in pieces:
         rows = piece.rows if granularity == "row" else 1
         columns = piece.num_elements // rows
-        step = max(1, _SLAB // columns)
+        step = max(1, _PORTION // columns)
         for row in range(0, rows, step):
             yield _Block(start + row * columns, unit + row, min(step, rows - row), columns)
         start = start + piece.num_elements

@@ -1,0 +1,1 @@
+"""Conversions of the messages, settings and files of earlier releases that all sides share."""

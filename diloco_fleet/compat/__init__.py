@@ -1,0 +1,1 @@
+"""Lets the fleet tools work with the settings, leaders, journals and tapes of earlier releases."""
