@@ -290,7 +290,7 @@ class _Stage:
         vector = Sum(sent, Term(owed, decay)) if is_owed and owed is not None else Sum(sent)
         payload = up.encode(vector, residual=lost, compress=False)
         if lost is not None:
-            feedback.accepted(p, term=term, global_step=merge.round.global_step, residual=lost)
+            feedback.keep(p, term=term, global_step=merge.round.global_step, residual=lost)
         return up.view(payload, len(sent))
 
     def _digest(self, name: Name, state: FragmentState) -> bytes:

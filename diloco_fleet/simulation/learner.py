@@ -100,7 +100,7 @@ class SimulatedLearner(Process):
         self.exchange = exchange = learner._root.exchange
         observe(loop, exchange.offer, self._on_update)
         observe(loop, exchange.on_update_applied, self._on_applied)
-        observe(loop, exchange.pull, self._on_pull)
+        observe(loop, exchange.answer_pull, self._on_pull)
         observe(loop, exchange.on_push_result, self._on_push_answered)
         num_tokens = rng.choice((16, 24, 32))
         try:

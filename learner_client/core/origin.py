@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Origin:
-    """The identity and history of a run. All of it is empty for releases before 0.3.0.
+    """The identity and history of a run. All of it is empty if the leader reports none.
 
     Attributes:
         run_uid: the run's unique id.

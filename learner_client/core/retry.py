@@ -18,7 +18,7 @@ REJOIN: Final = frozenset({Reason.UNKNOWN_LEARNER, Reason.STALE_TERM, Reason.LEA
 LEAVES: Final = frozenset(
     {Reason.FENCED, Reason.NOT_LEADING, Reason.PERMISSION_DENIED, Reason.IDENTITY_MISMATCH}
 )
-"""Rejections of a push that end the whole session, not just that push."""
+"""Rejections of a push that end the whole connection, not just that push."""
 
 
 def is_fatal(error: DilocoError) -> bool:

@@ -30,7 +30,7 @@ class Count:
         branch_step: that of the run in which it was recorded.
         has_own_schedule: whether the schedule begins at that step.
         late_steps: where the fleet's schedule stood when this count began.
-        plateaus: the state of each scheduler that follows a metric. Release 0.5.0 lacks it.
+        plateaus: the state of each scheduler that follows a metric. A record may lack it.
         restored: the record at a restored snapshot, if the data since then is skipped.
     """
 

@@ -1,11 +1,16 @@
-"""Computes which elements travel between which ranks.
+"""Computes which elements travel between which ranks. It sends nothing itself.
 
-A rank *holds* a box of each of its tensors. It also *owns* a range of a vector in which tensors lie
-end to end. Where a box meets a range, they share a few *blocks*. This covers uneven and empty
-shards, replicas, pipeline stages and meshes of any shape without special cases.
+A *box* is a start and a stop in each dimension of a tensor. A rank *holds* a box of each of its
+tensors, which is its *shard*. It also *owns* a range of a vector in which tensors lie end to end.
+Where a box meets a range, they share a few *blocks*. This covers uneven and empty shards, replicas,
+pipeline stages and meshes of any shape without special cases.
 
-A block enters each machine once. Its holders there form a *group*, of which one receives it from
-the owner and passes it on to the others.
+An owner reads each block from one of its *sources*, the holders that train it, and writes it back
+to all holders. On that way, a block enters each machine once. Its holders there form a *group*, of
+which one receives it from the owner and passes it on to the others.
+
+Messages carry no description of their blocks. Each rank computes its own `Routing`, so both ends
+must arrive at the same blocks in the same order.
 """
 
 from __future__ import annotations
@@ -32,7 +37,7 @@ from learner_client.model.boxes import (
 from learner_client.model.sharding import Holders, Shard, Sharding
 
 _MAX_IMBALANCE: Final = 9 / 8
-"""Ranges whose lengths differ by more keep their owners, who take turns at the longer ones."""
+"""Ranges whose lengths differ by a larger factor keep their owners, who take turns at long ones."""
 
 _MAX_COMPARISONS: Final = 1_000
 """Bounds the search for owners. It gains little where many tensors lie on many ranks."""
@@ -100,7 +105,7 @@ class Parcel(NamedTuple):
     @property
     def receiver(self) -> int:
         """The rank that gets it from the owner."""
-        return _receiver(self.owner, self.group)
+        return _choose_receiver(self.owner, self.group)
 
 
 class Routing(NamedTuple):
@@ -124,9 +129,9 @@ class Routing(NamedTuple):
     outbound: Sequence[Parcel]
 
     def without(self, rank: int) -> Routing:
-        """Returns it without the blocks that stay on a rank, which both holds and owns them."""
+        """Returns this routing without the blocks that ``rank`` would send to itself."""
         reads, sources, writes = (
-            {other: x for other, x in blocks.items() if other != rank}
+            {other: listed for other, listed in blocks.items() if other != rank}
             for blocks in (self.reads, self.sources, self.writes)
         )
         inbound = [x for x in self.inbound if x.owner != rank]
@@ -151,42 +156,46 @@ class Vector:
         self._groups: dict[tuple[Sharding, Shard], tuple[int, ...]] = {}
         self.starts = list(itertools.accumulate((volume(x.box) for x in runs), initial=0))
 
-    def with_nearest_owners(self, ranges: tuple[Range, ...]) -> tuple[Range, ...]:
-        """Exchanges ranges among their owners, so that each holds as much of its own as it can.
+    def assign_nearest_owners(self, ranges: tuple[Range, ...]) -> tuple[Range, ...]:
+        """Exchanges ranges among their owners, so that each owns elements that it also holds.
 
-        A fragment of one tensor that is sharded by rows then hardly travels at all.
+        A range's ``shard`` is its owner. The largest overlaps are matched first. A fragment of one
+        tensor that is sharded by rows then hardly travels at all.
         """
         sizes = [x.num_elements for x in ranges]
         num_shards = sum(len(x.placement.sharding.shards) for x in self._runs)
         if max(sizes) > _MAX_IMBALANCE * min(sizes) or num_shards > _MAX_COMPARISONS:
             return ranges
-        held = Counter[tuple[Range, int]]()
-        for number, (span, rank, num_elements) in enumerate(self._overlaps(ranges)):
+        overlap = Counter[tuple[Range, int]]()
+        for number, (part, rank, num_elements) in enumerate(self._overlaps(ranges)):
             if number == _MAX_COMPARISONS:
                 return ranges
-            held[span, rank] += num_elements
-        free = {x.shard for x in ranges}
+            overlap[part, rank] += num_elements
+        free_ranks = {x.shard for x in ranges}
         owners = dict[Range, int]()
-        for span, rank in sorted(held, key=lambda x: (-held[x], x[0].start, x[1])):
-            if rank in free and span not in owners:
-                owners[span] = rank
-                free.remove(rank)
-        owners |= zip([x for x in ranges if x not in owners], sorted(free), strict=True)
+        for part, rank in sorted(
+            overlap, key=lambda pair: (-overlap[pair], pair[0].start, pair[1])
+        ):
+            if rank in free_ranks and part not in owners:
+                owners[part] = rank
+                free_ranks.remove(rank)
+        owners |= zip([x for x in ranges if x not in owners], sorted(free_ranks), strict=True)
         return tuple(x._replace(shard=owners[x]) for x in ranges)
 
     def routing(self, rank: int, ranges: Mapping[int, Sequence[int]]) -> Routing:
         """Returns a rank's routing, given the start and stop of each owner's range."""
-        reads, inbound = self._as_holder(rank, ranges)
+        reads, inbound = self._route_as_holder(rank, ranges)
         writes: dict[int, list[Block]] = {}
         for parcel in inbound:
             writes.setdefault(parcel.owner, []).extend(parcel.blocks)
         start, stop = ranges.get(rank, (0, 0))
-        sources, outbound = self._as_owner(rank, start, stop)
+        sources, outbound = self._route_as_owner(rank, start, stop)
         return Routing(stop - start, reads, sources, writes, inbound, outbound)
 
-    def _as_holder(
+    def _route_as_holder(
         self, rank: int, ranges: Mapping[int, Sequence[int]]
     ) -> tuple[Blocks, list[Parcel]]:
+        """Returns the blocks that a rank sends to each owner, and the parcels that it gets back."""
         reads = defaultdict[int, list[Block]](list)
         parcels = defaultdict[tuple[int, tuple[int, ...]], list[Block]](list)
         for owner, sharding, shard, block in self._held_by(rank, ranges):
@@ -196,13 +205,14 @@ class Vector:
         # All ranks sort their parcels, so that any two agree on the order of their messages.
         return dict(sorted(reads.items())), [Parcel(*x, parcels[x]) for x in sorted(parcels)]
 
-    def _as_owner(self, rank: int, start: int, stop: int) -> tuple[Blocks, list[Parcel]]:
+    def _route_as_owner(self, rank: int, start: int, stop: int) -> tuple[Blocks, list[Parcel]]:
+        """Returns the blocks that an owner reads from each source, and the parcels for holders."""
         sources = defaultdict[int, list[Block]](list)
         parcels = defaultdict[tuple[int, ...], list[Block]](list)
         for run, shard, block in self._blocks_within(start, stop):
             sharding = run.placement.sharding
             group = self._group_of(sharding, shard, rank)
-            if _receiver(rank, group) == shard.rank:
+            if _choose_receiver(rank, group) == shard.rank:
                 parcels[group].append(block)
             if sharding.source_for(shard.box, rank, len(self._machines)) == shard:
                 sources[shard.rank].append(block)
@@ -214,56 +224,62 @@ class Vector:
             return (shard.rank,)
         if (sharding, shard) not in self._groups:
             # A rank may hold a box under two tied names, and then needs it twice.
-            alike = defaultdict[tuple[int, int], list[Shard]](list)
-            for each in sharding.by_box[shard.box]:
-                alike[self._machines[each.rank], each.name_index].append(each)
-            for shards in alike.values():
+            by_machine_and_name = defaultdict[tuple[int, int], list[Shard]](list)
+            for replica in sharding.by_box[shard.box]:
+                by_machine_and_name[self._machines[replica.rank], replica.name_index].append(
+                    replica
+                )
+            for shards in by_machine_and_name.values():
                 group = tuple(x.rank for x in shards)
                 self._groups |= {(sharding, x): group for x in shards}
         return self._groups[sharding, shard]
 
     def _overlaps(self, ranges: Iterable[Range]) -> Iterator[tuple[Range, int, int]]:
         """Yields the range, the rank and the number of elements of each block of a source."""
-        for span in ranges:
-            for i in self._runs_within(span.start, span.stop):
-                run = self._runs[i]
-                at = self.starts[i]
+        for part in ranges:
+            for index in self._runs_within(part.start, part.stop):
+                run = self._runs[index]
+                run_start = self.starts[index]
                 sharding = run.placement.sharding
-                for cut in _cuts(run, span.start - at, span.stop - at):
+                for cut in _cut_into_boxes(run, part.start - run_start, part.stop - run_start):
                     for box in sharding.meeting(cut):
                         size = volume(intersection(cut, box) or ())
-                        yield from ((span, x.rank, size) for x in sharding.sources.get(box, ()))
+                        yield from ((part, x.rank, size) for x in sharding.sources.get(box, ()))
 
     def _blocks_within(self, start: int, stop: int) -> Iterator[tuple[Run, Shard, Block]]:
         """Yields all holders' blocks of one range."""
-        for i in self._runs_within(start, stop):
-            run = self._runs[i]
+        for index in self._runs_within(start, stop):
+            run = self._runs[index]
             sharding = run.placement.sharding
-            cuts = _cuts(run, start - self.starts[i], stop - self.starts[i])
+            cuts = _cut_into_boxes(run, start - self.starts[index], stop - self.starts[index])
             for box in sorted({x for cut in cuts for x in sharding.meeting(cut)}):
                 for shard in sharding.by_box[box]:
-                    for block in _blocks_of(run, shard, cuts, self.starts[i] - start):
+                    for block in _blocks_of(run, shard, cuts, self.starts[index] - start):
                         yield run, shard, block
 
     def _held_by(
         self, rank: int, ranges: Mapping[int, Sequence[int]]
     ) -> Iterator[tuple[int, Sharding, Shard, Block]]:
-        """Yields one holder's blocks, each after its owner, its sharding and its shard."""
-        if not (spans := sorted((start, stop, owner) for owner, (start, stop) in ranges.items())):
+        """Yields the owner, the sharding, the shard and the block for all that one rank holds."""
+        owned = sorted((start, stop, owner) for owner, (start, stop) in ranges.items())
+        if not owned:
             return
-        starts, stops, _ = zip(*spans, strict=True)
-        for i in self._runs_within(starts[0], stops[-1]):
-            run = self._runs[i]
-            at = self.starts[i]
+        starts, stops, _ = zip(*owned, strict=True)
+        for index in self._runs_within(starts[0], stops[-1]):
+            run = self._runs[index]
+            run_start = self.starts[index]
             sharding = run.placement.sharding
             for shard in sharding.by_rank.get(rank, ()):
                 if (box := intersection(shard.box, run.box)) is None:
                     continue
-                first = bisect.bisect_right(stops, at + _position(run, (a for a, _ in box)))
-                end = bisect.bisect_right(starts, at + _position(run, (b - 1 for _, b in box)))
-                for start, stop, owner in spans[first:end]:
-                    cuts = _cuts(run, start - at, stop - at)
-                    for block in _blocks_of(run, shard, cuts, at - start):
+                # Only the ranges between the box's first and last element can meet it.
+                first_element = _position_in(run, (low for low, _ in box))
+                last_element = _position_in(run, (high - 1 for _, high in box))
+                first = bisect.bisect_right(stops, run_start + first_element)
+                end = bisect.bisect_right(starts, run_start + last_element)
+                for start, stop, owner in owned[first:end]:
+                    cuts = _cut_into_boxes(run, start - run_start, stop - run_start)
+                    for block in _blocks_of(run, shard, cuts, run_start - start):
                         yield owner, sharding, shard, block
 
     def _runs_within(self, start: int, stop: int) -> range:
@@ -287,12 +303,12 @@ def keys_of(blocks: Blocks) -> list[BlockKey]:
     return [block.key(owner) for owner, each in blocks.items() for block in each]
 
 
-def _receiver(owner: int, group: Sequence[int]) -> int:
-    """The ranks of a group take turns from owner to owner, so all pass on about as much."""
+def _choose_receiver(owner: int, group: Sequence[int]) -> int:
+    """Returns the rank that gets a group's parcel. It varies by owner, to spread the work."""
     return group[owner % len(group)]
 
 
-def _position(run: Run, element: Iterable[int]) -> int:
+def _position_in(run: Run, element: Iterable[int]) -> int:
     """Returns the position in a run of an element, given by its indices in the whole tensor."""
     position = 0
     for index, (start, stop) in zip(element, run.box, strict=True):
@@ -300,23 +316,29 @@ def _position(run: Run, element: Iterable[int]) -> int:
     return position
 
 
-def _cuts(run: Run, start: int, stop: int) -> list[Box]:
+def _cut_into_boxes(run: Run, start: int, stop: int) -> list[Box]:
     """Returns the boxes of the whole tensor that lie between two positions in a run."""
     shape = shape_of(run.box)
     return [
-        tuple((a + first, b + first) for (a, b), (first, _) in zip(box, run.box, strict=True))
+        tuple(
+            (low + origin, high + origin)
+            for (low, high), (origin, _) in zip(box, run.box, strict=True)
+        )
         for box in boxes_between(shape, max(start, 0), min(stop, prod(shape)))
     ]
 
 
-def _blocks_of(run: Run, shard: Shard, cuts: Iterable[Box], at: int) -> Iterator[Block]:
-    """Yields a shard's blocks in the `_cuts` of a range, where the run has position ``at``."""
+def _blocks_of(run: Run, shard: Shard, cuts: Iterable[Box], run_offset: int) -> Iterator[Block]:
+    """Yields a block wherever a shard meets one of ``cuts``, a run's boxes within one range.
+
+    ``run_offset`` is where the run begins in that range. It is negative if the run begins earlier.
+    """
     for cut in cuts:
-        if (both := intersection(cut, shard.box)) is not None:
+        if (overlap := intersection(cut, shard.box)) is not None:
             yield Block(
                 run.placement.name_of(shard),
-                index_within(both, shard.box),
-                shape_of(both),
+                index_within(overlap, shard.box),
+                shape_of(overlap),
                 dense_strides(shape_of(run.box)),
-                at + _position(run, (a for a, _ in both)),
+                run_offset + _position_in(run, (low for low, _ in overlap)),
             )

@@ -1,4 +1,8 @@
-"""An island's persistent buffers. Each is read from its lowest rank, and written on all."""
+"""The persistent buffers of a model that is spread over ranks, such as BatchNorm's statistics.
+
+Each buffer is read from its *owner*, the lowest rank that has it, and written on all that have it.
+Rank 0 calls the base class's methods, and orders the other training threads to take part.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,7 @@ class IslandBuffers(ModuleBuffers):
         """Overwrites the buffers on all ranks that hold them."""
         payload = bytearray(safetensors.torch.save(dict(tensors)))
         with self._ranks.order(self._receive, len(payload)):
-            self._broadcast(payload)
+            self._broadcast_and_write(payload)
 
     def _sizes(self) -> dict[str, int | None]:
         return super()._sizes() | self._remote_sizes
@@ -72,23 +76,24 @@ class IslandBuffers(ModuleBuffers):
         sizes = ranks.share(len(payload))
         with reaching_ranks():
             if payload:
-                dist.send(_bytes(payload), ROOT_RANK, ranks.group)
+                dist.send(_as_tensor(payload), ROOT_RANK, ranks.group)
             for rank, num_bytes in enumerate(sizes if ranks.is_root else ()):
                 if num_bytes:
-                    dist.recv(_bytes(received := bytearray(num_bytes)), rank, ranks.group)
+                    received = bytearray(num_bytes)
+                    dist.recv(_as_tensor(received), rank, ranks.group)
                     copies |= safetensors.torch.load(bytes(received))
         return copies
 
     def _receive(self, num_bytes: int) -> None:
-        self._broadcast(bytearray(num_bytes))
+        self._broadcast_and_write(bytearray(num_bytes))
 
-    def _broadcast(self, payload: bytearray) -> None:
+    def _broadcast_and_write(self, payload: bytearray) -> None:
         with reaching_ranks():
-            dist.broadcast(_bytes(payload), ROOT_RANK, self._ranks.group)
+            dist.broadcast(_as_tensor(payload), ROOT_RANK, self._ranks.group)
         tensors = safetensors.torch.load(bytes(payload))
         elsewhere = self._owners.keys() - persistent_buffers(self.module).keys()
         super().write({name: x for name, x in tensors.items() if name not in elsewhere})
 
 
-def _bytes(payload: bytearray) -> torch.Tensor:
+def _as_tensor(payload: bytearray) -> torch.Tensor:
     return torch.frombuffer(payload, dtype=torch.uint8)

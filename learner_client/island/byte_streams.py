@@ -65,7 +65,7 @@ class ByteStream:
         self.starts = self._vector.starts
 
     def read(self, call: Call, windows: Windows) -> Tensor:
-        """Returns the bytes of this rank's window, uint8 on the CPU."""
+        """Collects each window from the ranks that hold it. Returns this rank's, as CPU uint8."""
         routing = self._routing(windows)
         flat = host_vector(transfers.size_of(routing.reads), torch.uint8)
         transfers.pack(routing.reads, self._bytes_of, flat)

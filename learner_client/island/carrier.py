@@ -1,8 +1,14 @@
-"""Rank 0's side of the divided work on fragments: it directs the ranks and holds no values.
+"""Rank 0's side of the work on an island's fragments: it directs the ranks and holds no values.
 
-Each rank sends and fetches its own parts. If one cannot, or the synchronizer takes no parts, rank 0
-*relays*: it joins the encoded parts of a push, and cuts each update. The ranks still do the
-arithmetic then, and the synchronizer gets the same values.
+A fragment is a part of the model as one vector, of which each rank owns a *range*. Rank 0 refers to
+a value, such as the run's *published copy* of a fragment, by a *handle*, and the ranks know it by
+that handle's number. They free their shares once the handle is gone, so a method must keep it until
+their job has ended.
+
+A *part* is what one rank exchanges with one shard of the synchronizer, or with a leader that has no
+shards. Each rank sends and fetches its own parts. If one cannot, or the synchronizer takes no
+parts, rank 0 *relays*: it joins the encoded parts of a push, and cuts each update. The ranks still
+do the arithmetic then, and the synchronizer gets the same values.
 """
 
 from __future__ import annotations
@@ -10,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import itertools
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -31,9 +36,15 @@ from learner_client.island.shares import PushValues, Shares, UpdateValues, cut_c
 from learner_client.model.captures import Capture
 from learner_client.model.handles import Handle, PublishedHandle, ResidualHandle
 from learner_client.sync.carrier import Carrier, Encoded, Fetched, PushFormat
-from learner_client.sync.push_messages import Parts, combined, count_shards, encode_for, ranges_at
+from learner_client.sync.push_messages import (
+    Parts,
+    combine_encodings,
+    count_shards,
+    encode_for,
+    ranges_at,
+)
 from learner_client.sync.routes import Routes
-from learner_client.sync.updates import RangeChange, StagedUpdate, change_of, check_digest
+from learner_client.sync.updates import RangeChange, StagedUpdate, check_digest, decode_range
 from learner_client.sync.uplink import Upload
 from learner_client.transport.tasks import cancel
 
@@ -41,7 +52,7 @@ _LOG = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_COUNT_S: Final = 3.0
+_COUNT_INTERVAL_S: Final = 3.0
 _MOST_RETRY_S: Final = 60.0
 """Seconds between the attempts of ranks that cannot reach the leader."""
 
@@ -76,19 +87,23 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         self._connections = connections if calls.world_size > 1 else None
         self.fetches_parts = self._connections is not None
         self._member: Membership | None = None
-        self._name = self._logged = ""
+        self._name = ""
+        self._has_warned = False
         self.are_connected = False
         self._probing: asyncio.Task[None] | None = None
 
     @property
     def tensors(self) -> tuple[TensorSpec, ...]:
-        """See ``Carrier``."""
+        """The names, shapes and dtypes of the whole model's trainable tensors."""
         return self._tensors
 
     # -- the ranks' connections ------------------------------------------------------------
 
     async def connect(self, routes: Routes, leader: str, caller: pb.WatchRequest) -> None:
-        """See ``Carrier``. Only the join waits to learn whether all ranks reach the leader."""
+        """Records the leader's address, and finds out whether all ranks reach it.
+
+        Only the first call waits for that answer. While a rank fails, a task keeps trying.
+        """
         if self._connections is None:
             return
         is_first = self._member is None
@@ -102,7 +117,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
             self._probing = asyncio.create_task(self._keep_probing(is_due=not is_first))
 
     async def aclose(self) -> None:
-        """See ``Carrier``."""
+        """Stops the attempts to connect the other ranks."""
         probing = self._probing
         self._probing = None
         if probing is not None:
@@ -116,7 +131,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
 
     @property
     def member(self) -> Membership:
-        """The first argument of those transfers, as of the last `connect`."""
+        """The leader's address and the learner's identity, as of the last `connect`."""
         assert self._member is not None, "connected"
         return self._member
 
@@ -124,7 +139,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         try:
             await self._calls.transfer(self.connections.reach, self.member)
         except DilocoError as error:
-            self._log(f"another rank cannot reach the leader: {error.message}")
+            self._warn_of_relaying(f"another rank cannot reach the leader: {error.message}")
         else:
             self.are_connected = True
 
@@ -136,33 +151,34 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
             await asyncio.sleep(backoff.failed(1.0))
             await self._probe()
 
-    def _on_lost(self, error: DilocoError) -> None:
+    def _fall_back_to_relaying(self, error: DilocoError) -> None:
         _LOG.info("%s: rank 0 takes over a transfer: %s", self._name, error)
         self.are_connected = False
         if self._probing is None or self._probing.done():
             self._probing = asyncio.create_task(self._keep_probing())
 
-    def _is_direct(self, parts: Sequence[Part], max_parts: int) -> bool:
+    def _can_ranks_transfer(self, parts: Sequence[Part], max_parts: int) -> bool:
+        """Whether each rank may move its own parts, of which a shard takes ``max_parts``."""
         if not self.are_connected:
             return False
         if not max_parts:
-            self._log("the synchronizer or a shard is of an earlier release")
+            self._warn_of_relaying("the synchronizer or a shard is of an earlier release")
         elif (most := max(x.siblings for x in parts)) > max_parts:
-            self._log(
+            self._warn_of_relaying(
                 f"{most} ranks would connect to a process that takes {max_parts}; raise the "
                 "synchronizer's max_peer_streams, or add shards"
             )
         return all(x.siblings <= max_parts for x in parts)
 
-    def _log(self, why: str) -> None:
-        if not self._logged:
+    def _warn_of_relaying(self, why: str) -> None:
+        if not self._has_warned:
             _LOG.warning("%s: rank 0 carries the bytes of all ranks, because %s", self._name, why)
-        self._logged = why
+        self._has_warned = True
 
     # -- published copies ------------------------------------------------------------------
 
     def read(self, fragment: Fragment) -> PublishedHandle:
-        """See ``Carrier``."""
+        """Copies a fragment from the model, and returns it as a published copy."""
         copy = self._held.add(Handle())
         published = self._held.add(PublishedHandle())
         self._mover.copy(fragment, copy)
@@ -173,23 +189,26 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
     def write(
         self, fragment: Fragment, published: PublishedHandle, pushed: Capture | None = None
     ) -> None:
-        """See ``Carrier``. It waits for the other ranks only if the update was not staged."""
+        """Writes a published copy into the model, and keeps the steps since ``pushed``, if given.
+
+        It waits for the other ranks only if the update was not staged in the background.
+        """
         self._mover.write(fragment, published, pushed)
 
     def stage_pushed(self, fragment: Fragment, published: PublishedHandle, pushed: Capture) -> None:
-        """See ``Carrier``."""
+        """Prepares ``pushed`` on all ranks in the background, so that `write` need not wait."""
         self._mover.stage_pushed(fragment, published, pushed)
 
     def capture(self, fragment: Fragment, capture: Capture) -> None:
-        """See ``Carrier``. Each rank keeps its blocks until a push needs them."""
+        """Has each rank copy its elements of a fragment. They travel only if a push needs them."""
         self._mover.copy(fragment, self._held.add(capture))
 
     def digest(self, fragment: Fragment, published: PublishedHandle) -> bytes:
-        """See ``Carrier``."""
+        """Returns a published copy's digest, for which each rank hashes its own range."""
         replies = self._calls.run(self._shares.digest, self._held.number(published))
-        return self._joined_digest(fragment, replies)
+        return self._join_digests(fragment, replies)
 
-    def _joined_digest(self, fragment: Fragment, replies: Sequence[bytes]) -> bytes:
+    def _join_digests(self, fragment: Fragment, replies: Sequence[bytes]) -> bytes:
         ranges = self._mover.parts(fragment)
         return digest_of_slabs(replies[x.rank] for x in ranges)
 
@@ -198,7 +217,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
     def encode_seed(
         self, fragment: Fragment, published: PublishedHandle, wanted: PushFormat
     ) -> Encoded:
-        """See ``Carrier``."""
+        """Encodes a fragment's initial weights for a new run."""
         return self._encode(fragment, wanted, PushValues(base=self._held.number(published)))
 
     def encode_push(
@@ -209,33 +228,39 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         feedback: ResidualHandle | None,
         wanted: PushFormat,
     ) -> Encoded:
-        """See ``Carrier``."""
+        """Encodes ``base - local``, plus ``feedback``, the codec's error in the last push."""
         has_feedback = wanted.feedback_decay is not None
         residual = self._held.add(ResidualHandle()) if has_feedback else None
-        use = PushValues(
+        values = PushValues(
             base=self._held.number(base),
             copy=self._held.number(local),
             feedback=self._held.number_or_none(feedback),
             residual=self._held.number_or_none(residual),
         )
-        return self._encode(fragment, wanted, use)._replace(residual=residual)
+        return self._encode(fragment, wanted, values)._replace(residual=residual)
 
-    def _encode(self, fragment: Fragment, wanted: PushFormat, use: PushValues) -> Encoded:
+    def _encode(self, fragment: Fragment, wanted: PushFormat, values: PushValues) -> Encoded:
+        """Has each rank encode its parts, and keep them for upload or return them for relaying."""
         parts = self._mover.parts(fragment, count_shards(wanted.shards))
-        payloads = self._held.add(Handle()) if self._is_direct(parts, wanted.max_parts) else None
-        use = use._replace(payloads=self._held.number_or_none(payloads))
-        replies = self._calls.run(self._shares.encode, fragment.index, wanted, use)
+        payloads = (
+            self._held.add(Handle()) if self._can_ranks_transfer(parts, wanted.max_parts) else None
+        )
+        values = values._replace(payloads=self._held.number_or_none(payloads))
+        replies = self._calls.run(self._shares.encode, fragment.index, wanted, values)
+        # A tensor counts as frozen only if every rank finds it so.
         frozen = sorted(set.intersection(*(set(x.frozen) for x in replies)))
-        encodings = _in_order(parts, (x.encodings for x in replies))
+        encodings = _order_like(parts, (x.encodings for x in replies))
         if payloads is None:
-            returned = _in_order(parts, (x.payloads for x in replies))
-            return _join(fragment, wanted, parts, encodings, returned)._replace(frozen=frozen)
-        by_shard = itertools.groupby(zip(parts, encodings, strict=True), lambda x: x[0].span.shard)
-        ranges = [combined([x for _, x in each], has_parts=True) for _, each in by_shard]
+            returned = _order_like(parts, (x.payloads for x in replies))
+            return _join_parts(fragment, wanted, parts, encodings, returned)._replace(frozen=frozen)
+        by_shard: dict[int, list[types_pb2.Encoding]] = {}
+        for part, encoding in zip(parts, encodings, strict=True):
+            by_shard.setdefault(part.elements.shard, []).append(encoding)
+        ranges = [combine_encodings(of_shard, has_parts=True) for of_shard in by_shard.values()]
         upload = partial(self._upload, parts, encodings, payloads)
         if not wanted.shards:
             return Encoded(ranges[0], Parts((), ranges[0].payload_bytes, upload), frozen=frozen)
-        whole = combined(ranges)
+        whole = combine_encodings(ranges)
         body = Parts(ranges, whole.payload_bytes, upload, wanted.shards)
         return Encoded(whole, body, frozen=frozen)
 
@@ -249,6 +274,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         header: pb.PushHeader,
         upload: Upload,
     ) -> None:
+        """Has each rank send its parts. If one fails, rank 0 collects and sends them all."""
         key = pb.PushHeader(
             learner_id=header.learner_id,
             incarnation=header.incarnation,
@@ -267,13 +293,13 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
                 number,
             )
         except DilocoError as error:
-            self._on_lost(error)
+            self._fall_back_to_relaying(error)
             replies = await asyncio.to_thread(self._take_payloads, payloads)
             for part, encoding, payload in zip(
-                parts, encodings, _in_order(parts, replies), strict=True
+                parts, encodings, _order_like(parts, replies), strict=True
             ):
-                own = Upload(upload.chunk_bytes)
-                await routes.upload(key, part_payload(part, encoding, payload, shards), own)
+                part_upload = Upload(upload.chunk_bytes)
+                await routes.upload(key, part_payload(part, encoding, payload, shards), part_upload)
         upload.record_sent()
 
     def _take_payloads(self, payloads: Handle) -> list[list[Payload]]:
@@ -284,21 +310,23 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
     async def fetch(
         self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
     ) -> Fetched[PublishedHandle] | None:
-        """See ``Carrier``."""
+        """Fetches an announced update, on all ranks if possible. Returns None if it is outdated."""
         if not self._mover.is_planned(fragment):
             await asyncio.to_thread(self._mover.plan, fragment)
-        spans = ranges_at(fragment, header.shard_addresses)
+        shard_ranges = ranges_at(fragment, header.shard_addresses)
         parts = self._mover.parts(fragment, count_shards(header.shard_addresses))
-        if self._is_direct(parts, header.max_parts):
+        if self._can_ranks_transfer(parts, header.max_parts):
             try:
                 return await self._fetch_parts(routes, fragment, header, request)
             except DilocoError as error:
-                self._on_lost(error)
-        if (ranges := await routes.fetch(header, request, spans)) is None:
+                self._fall_back_to_relaying(error)
+        if (ranges := await routes.fetch(header, request, shard_ranges)) is None:
             return None
 
         def apply(result: Version, held: PublishedHandle | None) -> PublishedHandle:
-            return self._relay(fragment, parts, [change_of(x) for x in ranges], result, held)
+            return self._apply_relayed(
+                fragment, parts, [decode_range(x) for x in ranges], result, held
+            )
 
         return Fetched(sum(x.num_bytes for x in ranges), apply)
 
@@ -319,8 +347,10 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         num_bytes = sum(filter(None, sizes))
         routes.record_chunk((fragment.index, "parts"), num_bytes)
 
-        def run(use: UpdateValues) -> list[bytes]:
-            return self._calls.run(self._shares.apply_fetched, number(fetched), fragment.index, use)
+        def run(values: UpdateValues) -> list[bytes]:
+            return self._calls.run(
+                self._shares.apply_fetched, number(fetched), fragment.index, values
+            )
 
         return Fetched(num_bytes, partial(self._apply, run, fragment))
 
@@ -329,7 +359,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         with contextlib.suppress(DilocoError):  # The fetch fails too.
             before = 0
             while True:
-                await asyncio.sleep(_COUNT_S)
+                await asyncio.sleep(_COUNT_INTERVAL_S)
                 total = sum(await self._calls.transfer(self.connections.count_chunks))
                 if total != before:
                     routes.record_chunk("other ranks", total)
@@ -338,13 +368,13 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
     def apply(
         self, fragment: Fragment, update: StagedUpdate, held: tuple[Version, PublishedHandle] | None
     ) -> PublishedHandle:
-        """See ``Carrier``."""
-        change = update.change(held)
+        """Divides an update that rank 0 has received among the ranks, and returns the new copy."""
+        change = update.decode(held)
         parts = self._mover.parts(fragment)
         base = None if held is None else held[1]
-        return self._relay(fragment, parts, [change], update.result, base)
+        return self._apply_relayed(fragment, parts, [change], update.result, base)
 
-    def _relay(
+    def _apply_relayed(
         self,
         fragment: Fragment,
         parts: Sequence[Part],
@@ -354,8 +384,10 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
     ) -> PublishedHandle:
         rows, data = cut_changes(parts, changes)
 
-        def run(use: UpdateValues) -> list[bytes]:
-            return self._calls.scatter(data, self._shares.apply_relayed, rows, fragment.index, use)
+        def run(values: UpdateValues) -> list[bytes]:
+            return self._calls.scatter(
+                data, self._shares.apply_relayed, rows, fragment.index, values
+            )
 
         return self._apply(run, fragment, result, held)
 
@@ -369,35 +401,35 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         """Runs a job that applies and stages an update, and checks the whole fragment's digest."""
         published = self._held.add(PublishedHandle())
         with self._mover.staging(fragment, published) as blocks:
-            use = UpdateValues(
+            values = UpdateValues(
                 base=self._held.number_or_none(held),
                 result=self._held.number(published),
                 blocks=self._held.number_or_none(blocks),
             )
-            replies = run(use)
+            replies = run(values)
             if DigestKind.of(result.digest) is DigestKind.XXH3:
-                digest = self._joined_digest(fragment, replies)
+                digest = self._join_digests(fragment, replies)
             else:
-                digest = self._sha256(fragment, published)
+                digest = self._compute_sha256(fragment, published)
             check_digest(fragment.index, digest, result)
         return published
 
-    def _sha256(self, fragment: Fragment, published: PublishedHandle) -> bytes:
-        """SHA-256 cannot be divided, so the ranges pass through rank 0 one after the other."""
+    def _compute_sha256(self, fragment: Fragment, published: PublishedHandle) -> bytes:
+        """Hashes the ranges on rank 0, one after the other, because SHA-256 cannot be divided."""
         hashed = hashlib.sha256()
         number = self._held.number(published)
-        for rank, *_ in self._mover.parts(fragment):
-            hashed.update(self._calls.run(self._shares.read_range, number, rank)[rank])
+        for part in self._mover.parts(fragment):
+            hashed.update(self._calls.run(self._shares.read_range, number, part.rank)[part.rank])
         return hashed.digest()
 
 
-def _in_order(parts: Sequence[Part], by_rank: Iterable[Sequence[T]]) -> list[T]:
+def _order_like(parts: Sequence[Part], by_rank: Iterable[Sequence[T]]) -> list[T]:
     """Takes each rank's items, one for each of its parts, and sorts them like ``parts``."""
     remaining = [iter(items) for items in by_rank]
     return [next(remaining[part.rank]) for part in parts]
 
 
-def _join(
+def _join_parts(
     fragment: Fragment,
     wanted: PushFormat,
     parts: Sequence[Part],
@@ -405,14 +437,13 @@ def _join(
     part_payloads: Sequence[Payload],
 ) -> Encoded:
     """Returns the push that a single process would have encoded."""
-    rows = list(zip(parts, encodings, part_payloads, strict=True))
 
     def join_range(wanted_part: slice) -> tuple[types_pb2.Encoding, Payload]:
         start, stop, _ = wanted_part.indices(fragment.num_elements)
-        own = [row for row in rows if start <= row[0].span.start < stop]
-        if len(own) == 1:
-            return own[0][1:]
-        payloads = [(payload, part.span.num_elements) for part, _, payload in own]
+        inside = [i for i, part in enumerate(parts) if start <= part.elements.start < stop]
+        if len(inside) == 1:
+            return encodings[inside[0]], part_payloads[inside[0]]
+        payloads = [(part_payloads[i], parts[i].elements.num_elements) for i in inside]
         payload = join_payloads(get_codec(wanted.codec), payloads, compress=wanted.compress)
         encoding = types_pb2.Encoding(
             codec=wanted.codec,

@@ -1,4 +1,12 @@
-"""One rank's own connections to the leader and the shards, which carry its parts."""
+"""One rank's own connections to the leader and the shards, which carry its parts.
+
+A *part* is the elements of a fragment that one rank exchanges with one shard of the synchronizer.
+Optimizer state travels between two learners in *windows* of bytes, and rank i moves the i-th window
+of a call in its own *lane*.
+
+Rank 0 starts each public method of `Connections` on all ranks at once, in their background event
+loops. The bytes stay on their ranks, in ``calls.held``, and ``number`` is their key there.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +95,7 @@ class Connections:
     async def reach(self, member: Membership) -> None:
         """Raises ``DilocoError`` unless this rank reaches the leader."""
         if self.own_routes is None:
-            await self._routes(member)
+            await self._routes_for(member)
             await self._ping(member.caller, PATIENCE_S)
 
     async def upload(
@@ -100,7 +108,7 @@ class Connections:
     ) -> None:
         """Sends this rank's parts of a push, which are the value ``number``."""
         encoded: Encodings = self._shares[number]
-        routes = await self._routes(member)
+        routes = await self._routes_for(member)
         uploads = [
             routes.upload(push, part_payload(*x, shards), Upload(chunk_bytes)) for x in encoded
         ]
@@ -109,14 +117,17 @@ class Connections:
     async def fetch(
         self, member: Membership, header: pb.UpdateHeader, request: pb.WatchRequest, number: int
     ) -> int | None:
-        """Keeps the result of `Routes.fetch` as the value ``number``, and returns its bytes."""
-        routes = await self._routes(member)
-        own = self._exchange.own_parts(header.fragment, len(header.shard_addresses))
+        """Fetches this rank's parts of an update, and keeps them as the value ``number``.
+
+        Returns their size in bytes, or None if the update is outdated.
+        """
+        routes = await self._routes_for(member)
+        parts = self._exchange.own_parts(header.fragment, len(header.shard_addresses))
         fetch = routes.fetch(
             header,
             request,
-            [x.span for x in own],
-            may_stripe=all(x.siblings <= MAX_STRIPED_SIBLINGS for x in own),
+            [x.elements for x in parts],
+            may_stripe=all(x.siblings <= MAX_STRIPED_SIBLINGS for x in parts),
         )
         if (ranges := await self._while_reachable(member.caller, fetch)) is None:
             return None
@@ -132,7 +143,7 @@ class Connections:
     ) -> None:
         """Sends the value ``number`` to a recovering peer, if this rank has a window."""
         if self._calls.rank < len(windows):
-            lane = await self._lane(member, lanes, windows)
+            lane = await self._make_lane(member, lanes, windows)
             await lane.send(self._shares[number])
 
     async def receive_window(
@@ -143,11 +154,11 @@ class Connections:
         data = memoryview(bytearray())
         if rank < len(windows):
             digest = digests[rank * DIGEST_BYTES : (rank + 1) * DIGEST_BYTES]
-            lane = await self._lane(member, lanes, windows)
+            lane = await self._make_lane(member, lanes, windows)
             data = await lane.receive(windows[rank].stop - windows[rank].start, digest)
         self._shares[number] = data
 
-    async def _lane(self, member: Membership, lanes: pb.Lanes, windows: Windows) -> Lane:
+    async def _make_lane(self, member: Membership, lanes: pb.Lanes, windows: Windows) -> Lane:
         rank = self._calls.rank
         window = pb.Window(key=lanes.key, number=windows[rank].start // lanes.window_bytes)
         shards = lanes.shard_addresses
@@ -157,9 +168,10 @@ class Connections:
             window=window,
         )
         address = shards[rank % len(shards)] if shards else ""
-        return Lane(await self._routes(member), address, hello)
+        return Lane(await self._routes_for(member), address, hello)
 
-    async def _routes(self, member: Membership) -> Routes:
+    async def _routes_for(self, member: Membership) -> Routes:
+        """Returns this rank's connections, and replaces them if the leader has changed."""
         if self.own_routes is not None:
             return self.own_routes
         if self._dialed is None or self._dialed.leader != member.leader:
@@ -170,14 +182,15 @@ class Connections:
             return routes
         return self._dialed.routes
 
-    async def _aclose(self, following: _Dialed | None = None) -> None:
+    async def _aclose(self, replacement: _Dialed | None = None) -> None:
         dialed = self._dialed
-        self._dialed = following
+        self._dialed = replacement
         if dialed is not None:
             await dialed.routes.aclose()
             await dialed.search.transport.aclose()
 
     async def _while_reachable(self, caller: pb.WatchRequest, work: Coroutine[Any, Any, T]) -> T:
+        """Awaits ``work`` and pings the leader meanwhile. A failed ping cancels it and raises."""
         if self.own_routes is not None:  # The learner notices the loss of its own connection.
             return await work
         task = asyncio.create_task(work)
@@ -217,10 +230,10 @@ def part_payload(
     part: Part, encoding: types_pb2.Encoding, payload: bytes | memoryview, shards: Sequence[str]
 ) -> RangePayload:
     """Returns an encoded part as `Routes.upload` takes it."""
-    address = shards[part.span.shard] if shards else ""
+    address = shards[part.elements.shard] if shards else ""
     may_stripe = part.siblings <= MAX_STRIPED_SIBLINGS
     return RangePayload(
-        part.span.shard, address, encoding, payload, part.number, may_stripe, len(shards) or 1
+        part.elements.shard, address, encoding, payload, part.number, may_stripe, len(shards) or 1
     )
 
 

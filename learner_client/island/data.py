@@ -1,4 +1,7 @@
-"""Leased data in an island. Rank 0 holds the data leases and gives each rank its share."""
+"""Leased data in an island. Rank 0 holds the data leases and gives each rank its share.
+
+A *lease* is a range of sample indices that the synchronizer has given to this learner.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from collections.abc import Callable, Iterator
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data.leased_data import Index, LeasedData, check_not_in_worker
 from learner_client.data.mixture import Mixture
-from learner_client.island.data_parallel import Batches
+from learner_client.island.data_parallel import BatchGroups
 from learner_client.island.rpc.ranks import Ranks
 
 
@@ -17,7 +20,7 @@ class IslandData:
 
     Args:
         ranks: the island's ranks.
-        batches: the ranks that share each batch, and so get the same samples.
+        batch_groups: the ranks that share each batch, and so get the same samples.
         leased: returns the learner's leased data. Only rank 0 calls it.
         on_end: a collective that is called when the data has ended.
 
@@ -28,16 +31,17 @@ class IslandData:
     def __init__(
         self,
         ranks: Ranks,
-        batches: Batches,
+        batch_groups: BatchGroups,
         leased: Callable[[], LeasedData],
         on_end: Callable[[], object],
     ) -> None:
         self._ranks = ranks
-        self._batches = batches
+        self._batch_groups = batch_groups
         self._leased = leased
         self._on_end = on_end
         self.ignores_epochs = False
-        # Rank 0 may be inside a collective when another rank fails, and reads these as it leaves.
+        # A rank reports its failure on a connection of its own, because rank 0 may be inside a
+        # collective then. Rank 0 looks there when it leaves the run.
         self._failures = ranks.new_star()
         self._has_failed = False
 
@@ -58,15 +62,17 @@ class IslandData:
         sizes = self._ranks.reduce("data.batch", int(num_samples), list)
         if min(sizes) < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_samples by rank is {sizes}; at least 0")
-        sizes = [max(sizes[rank] for rank in batch) for batch in self._batches]
+        group_sizes = [max(sizes[rank] for rank in group) for group in self._batch_groups]
         samples = self._ranks.on_root(
-            lambda: self._take(sum(sizes), length, shuffle_seed, mixture), may_wait=True
+            lambda: self._take(sum(group_sizes), length, shuffle_seed, mixture), may_wait=True
         )
         if samples is None:
             self._on_end()
             return None
-        own = next(i for i, batch in enumerate(self._batches) if self._ranks.rank in batch)
-        start = sum(sizes[:own])
+        own_group = next(
+            i for i, group in enumerate(self._batch_groups) if self._ranks.rank in group
+        )
+        start = sum(group_sizes[:own_group])
         return [(epoch, index) for epoch, index in samples[start : start + num_samples]]
 
     def indices(self, *, length: int = 0, shuffle_seed: int | None = None) -> Iterator[Index]:

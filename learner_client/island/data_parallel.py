@@ -1,12 +1,17 @@
-"""Finds out which ranks of an island train on the same batch, and counts each batch once."""
+"""Finds out which ranks of an island train on the same batch, and counts each batch once.
+
+Under tensor or pipeline parallelism, several ranks work on one batch. They form a *batch group*.
+Summing their tokens would overstate the island's work, and so its weight in the merge.
+"""
 
 from __future__ import annotations
 
 import functools
 import hashlib
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch.distributed as dist
 from torch import nn
@@ -25,36 +30,54 @@ _DATA_DIMENSION: Final = re.compile(r"dp|data|batch|replica|^ep$", re.IGNORECASE
 """Matches the names of the mesh dimensions along which ranks read different batches."""
 
 
-Batches = Sequence[Sequence[int]]
+BatchGroups = Sequence[Sequence[int]]
 """The ranks that share each batch of a step, by data-parallel rank."""
 
 
-def find_batches(
+class _Coordinate(NamedTuple):
+    """A rank's index in its data-parallel group, and that group's size.
+
+    ``holding`` is a digest of which elements the rank holds; None if the script gave the numbers.
+    """
+
+    group_rank: int
+    group_size: int
+    holding: str | None
+
+
+def find_batch_groups(
     ranks: Ranks,
     parts: Sequence[nn.Module],
     given: tuple[int, int] | None,
     blocks: Mapping[str, Sequence[Box]] | None = None,
-) -> Batches:
-    """Combines the ranks' arguments ``data_parallel``, or else infers it. A collective.
+) -> BatchGroups:
+    """Returns the batch groups, from each rank's ``given`` index and count, or from the model.
 
-    DDP, FSDP2 or a named mesh dimension gives a rank its place within a group. Ranks that have the
-    same place and hold the same elements are replicas, which the script keeps equal by itself.
-    ``blocks`` are those of the rank's placements.
+    It is a collective. DDP, FSDP2 or a named mesh dimension gives a rank its data-parallel index.
+    Ranks that have the same index and hold the same elements are replicas which the script keeps
+    equal by itself, so each has its own batch. ``parts`` are this rank's modules, and ``blocks``
+    the elements of its parameters as far as the script has described them.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` if the ranks' values do not fit together.
     """
-    own = ranks.on_each(
-        lambda: _inferred(parts, blocks) if given is None else [*map(int, given), None]
-    )
-    rows: list[Any] = ranks.share(own)
-    seen: dict[tuple[int, str], int] = {}
-    places = []
+
+    def locate() -> _Coordinate:
+        if given is None:
+            return _infer_coordinate(parts, blocks)
+        index, count = given
+        return _Coordinate(int(index), int(count), holding=None)
+
+    rows = [_Coordinate(*row) for row in ranks.share(ranks.on_each(locate))]
+    num_replicas = Counter[tuple[int, str | None]]()
+    group_of_rank = []
     for index, count, holding in rows:
-        replica = seen[index, holding] = seen.get((index, holding), -1) + 1
-        places.append(index if holding is None else index + count * replica)
-    degrees = {count * (1 if x is None else seen[index, x] + 1) for index, count, x in rows}
-    if len(degrees) > 1 or set(places) != set(range(degree := min(degrees))):
+        group_of_rank.append(index + count * num_replicas[index, holding])
+        if holding is not None:
+            num_replicas[index, holding] += 1
+    group_counts = {count * max(num_replicas[index, holding], 1) for index, count, holding in rows}
+    num_groups = min(group_counts)
+    if len(group_counts) > 1 or set(group_of_rank) != set(range(num_groups)):
         how = "are" if given is not None else "seem to be"
         raise UsageError(
             Reason.CONFIG_INVALID,
@@ -62,54 +85,61 @@ def find_batches(
             "rank; check that all ranks have the same model, or pass data_parallel on every rank, "
             "with one count and every index below it",
         )
-    batches: list[list[int]] = [[] for _ in range(degree)]
-    for rank, place in enumerate(places):
-        batches[place].append(rank)
-    return batches
+    groups: list[list[int]] = [[] for _ in range(num_groups)]
+    for rank, index in enumerate(group_of_rank):
+        groups[index].append(rank)
+    return groups
 
 
-def summed(steps: Sequence[Step], batches: Batches) -> Step:
+def combine_steps(steps: Sequence[Step], groups: BatchGroups) -> Step:
     """Combines the ranks' steps into the island's step, in which each batch counts once.
+
+    A step is its tokens, its loss and its samples. A group counts with its largest numbers, and the
+    groups' losses are weighted by their tokens.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for a negative count, or if only some ranks count samples.
     """
     tokens, _, samples = zip(*steps, strict=True)
     counted = [n for n in samples if n is not None]
-    if min(*tokens, *counted, 0) < 0 or len(counted) not in (0, len(steps)):
+    is_counted_by_some = 0 < len(counted) < len(steps)
+    if min(*tokens, *counted, 0) < 0 or is_counted_by_some:
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"by rank, num_tokens is {tokens} and num_samples {samples}; each must be >= 0, and "
             "num_samples must be given by all ranks or by none",
         )
-    sizes = [max(tokens[rank] for rank in batch) for batch in batches]
+    sizes = [max(tokens[rank] for rank in group) for group in groups]
     losses = [
         (size, loss)
-        for size, batch in zip(sizes, batches, strict=True)
-        if size and (loss := _loss_of([steps[rank] for rank in batch])) is not None
+        for size, group in zip(sizes, groups, strict=True)
+        if size and (loss := _loss_of([steps[rank] for rank in group])) is not None
     ]
     mean = sum(n * loss for n, loss in losses) / sum(n for n, _ in losses) if losses else None
-    num_samples = (
-        sum(max(counted[rank] for rank in batch) for batch in batches) if counted else None
-    )
+    num_samples = sum(max(counted[rank] for rank in group) for group in groups) if counted else None
     return sum(sizes), mean, num_samples
 
 
 def _loss_of(steps: Sequence[Step]) -> float | None:
-    """Returns a batch's loss. In a pipeline, only the last stage has one."""
-    losses = [(bool(n), loss) for n, loss, _ in steps if loss is not None]
+    """Returns a group's mean loss, over the ranks that also count tokens if there are any.
+
+    In a pipeline, only the last stage has a loss.
+    """
+    losses = [(bool(num_tokens), loss) for num_tokens, loss, _ in steps if loss is not None]
     chosen = [loss for has_tokens, loss in losses if has_tokens] or [loss for _, loss in losses]
     return sum(chosen) / len(chosen) if chosen else None
 
 
-def _inferred(parts: Sequence[nn.Module], blocks: object) -> list[object]:
+def _infer_coordinate(parts: Sequence[nn.Module], blocks: object) -> _Coordinate:
+    """Returns this rank's coordinate in its largest data-parallel group."""
     # Experts are sharded over fewer data-parallel ranks than the other parameters.
-    count, index = max(((n, i) for part in parts for i, n in _places(part)), default=(1, 0))
+    groups = ((size, index) for part in parts for index, size in _find_data_parallel_groups(part))
+    count, index = max(groups, default=(1, 0))
     holding = [(name, box_of(name, x)) for part in parts for name, x in part.named_parameters()]
-    return [index, count, hashlib.sha256(repr((holding, blocks)).encode()).hexdigest()]
+    return _Coordinate(index, count, hashlib.sha256(repr((holding, blocks)).encode()).hexdigest())
 
 
-def _ranks_of(module: Any) -> list[list[int]]:  # noqa: ANN401 - FSDP2's private state
+def _fsdp_ranks_of(module: Any) -> list[list[int]]:  # noqa: ANN401 - FSDP2's private state
     """Returns the ranks over which FSDP2 spreads each group of a module's parameters."""
     try:
         state = module._get_fsdp_state()
@@ -130,22 +160,22 @@ def _warn_of_unknown_meshes(name: str) -> None:
     )
 
 
-def _places(model: nn.Module) -> Iterator[tuple[int, int]]:
+def _find_data_parallel_groups(model: nn.Module) -> Iterator[tuple[int, int]]:
     """Yields this rank's index in each data-parallel group of a model, with the group's size."""
     for module in model.modules():
         if isinstance(module, DistributedDataParallel):
             yield module.process_group.rank(), module.process_group.size()
         elif isinstance(module, FSDPModule):
-            for members in _ranks_of(module):
+            for members in _fsdp_ranks_of(module):
                 yield members.index(dist.get_rank()), len(members)
     for mesh in {x.device_mesh for x in model.parameters() if isinstance(x, DTensor)}:
         index = 0
         count = 1
-        places = zip(
+        dimensions = zip(
             mesh.mesh_dim_names or (), mesh.get_coordinate() or (), mesh.shape, strict=False
         )
-        for name, at, size in places:
+        for name, coordinate, size in dimensions:
             if _DATA_DIMENSION.search(name):
-                index = index * size + at
-                count = count * size
+                index = index * size + coordinate
+                count *= size
         yield index, count

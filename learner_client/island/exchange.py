@@ -1,10 +1,15 @@
 """Moves fragments between the model and the ranks' ranges. Every rank runs the same code.
 
-The training thread only copies a rank's own blocks, out of the model or into it. The blocks travel
-to their owners when a fragment is pulled, and back before an update is offered, both in jobs.
+A fragment is a part of the model as one vector, of which each rank *owns* a range. The elements
+that a rank *holds* in its tensors may lie in any range, and travel there as *blocks*. A *flat*
+vector has a rank's blocks end to end. A holder that does not train a block is a *receiver*.
 
-To keep the steps since a push, each replica subtracts its own copy of the pushed step. An update
-therefore removes whatever difference the replicas had at that step.
+A step should not wait for that travel. The training thread therefore only copies a rank's own
+blocks, out of the model or into it. Background *jobs*, which all ranks run together, `gather` them
+at their owners for a push, and `spread` the run's *published copy* back before it is written.
+
+An update that keeps the steps since a push writes ``(now - pushed) + published``. Each replica
+subtracts its own copy of the pushed step, which removes whatever difference they had at that step.
 """
 
 from __future__ import annotations
@@ -41,15 +46,15 @@ from learner_client.model.transfers import Staged
 from learner_client.model.views import is_source
 
 _DTYPES: Final = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
-_EXACT: Final = ("float32", "float64")
-_WINDOW: Final = 1 << 22
+_EXACT_DTYPES: Final = ("float32", "float64")
+_PORTION: Final = 1 << 22
 """Elements that pass through each rank at a time when copies of the weights are refreshed."""
 
 
 class _Plan(NamedTuple):
     routing: Routing
     travelling: Routing
-    """The routing without this rank's own blocks. From host memory, those take no detour."""
+    """The routing without the blocks that stay on this rank, which a CPU model copies directly."""
     is_exact: bool
     """Whether the model holds the fragment's published copy without rounding."""
     reads: Regions
@@ -69,7 +74,7 @@ class _Copy(NamedTuple):
         flat: their values.
         replicas: a flat vector of the plan's ``replicas``; empty unless the copy may be kept.
         vector: this rank's range, with the blocks that ``routing`` leaves out, if there are any.
-        wait: the result of `Transfers.read`.
+        wait: blocks until the copy from the device is complete; None if it is already.
     """
 
     routing: Routing
@@ -123,7 +128,11 @@ class FragmentExchange:
 
     @torch.no_grad()
     def copy(self, fragment: int, number: int, released: Sequence[int], may_be_kept: bool) -> None:
-        """Copies this rank's blocks to the host. On a GPU, it does not wait for the transfer."""
+        """Copies this rank's blocks to the host, as the value ``number``. A GPU finishes later.
+
+        The values ``released`` are freed first. With ``may_be_kept``, an update may subtract the
+        copy, so it includes the blocks that another replica sends.
+        """
         plan = self._plans[fragment]
         with self._calls.in_order():
             self._calls.held.drop(released)
@@ -143,12 +152,12 @@ class FragmentExchange:
         weights = self._own.weights
         flat = host_vector(transfers.size_of(plan.travelling.reads))
         unsent = host_vector(transfers.size_of(replicas))
-        pairs = transfers.in_flat(plan.travelling.reads, weights, flat)
-        pairs += transfers.in_flat(replicas, weights, unsent)
+        pairs = transfers.pair_with_flat(plan.travelling.reads, weights, flat)
+        pairs += transfers.pair_with_flat(replicas, weights, unsent)
         vector = None
-        if own := plan.routing.reads.get(self._rank):
+        if staying := plan.routing.reads.get(self._rank):
             vector = host_vector(plan.routing.size)
-            pairs += transfers.in_range(own, weights, vector)
+            pairs += transfers.pair_with_range(staying, weights, vector)
         copy_all(pairs)
         return _Copy(plan.travelling, flat, unsent, vector)
 
@@ -182,7 +191,7 @@ class FragmentExchange:
     # -- in jobs ---------------------------------------------------------------------------
 
     def gather(self, call: Call, number: int) -> Tensor:
-        """Returns this rank's range of a copy, fp32 on the CPU."""
+        """Sends a copy's blocks to their owners, and returns this rank's range, fp32 on the CPU."""
         copy: _Copy = self._shares[number]
         if copy.wait is not None:
             copy.wait()
@@ -205,21 +214,26 @@ class FragmentExchange:
         return transfers.views_of_flat(plan.travelling.writes, flat) | own
 
     def add_pushed(self, call: Call, fragment: int, pushed: int, number: int) -> None:
-        """Adds a pushed copy, which has arrived on the host, to a result of `spread`."""
+        """Adds the copy ``pushed`` to the result of `spread`, so that `write` can subtract it."""
         plan = self._plans[fragment]
         staged = self._shares[number]
         if isinstance(staged, _OnHost):
-            self._shares[number] = staged._replace(pushed=self._pushed_blocks(call, plan, pushed))
+            self._shares[number] = staged._replace(
+                pushed=self._collect_pushed_blocks(call, plan, pushed)
+            )
             return
         copy: _Copy = self._shares[pushed]
         flat = copy.flat
+        # The copy serves as it is only if this rank writes exactly the blocks that it has sent.
         if plan.has_receivers or copy.routing.reads != plan.routing.writes:
-            blocks = self._pushed_blocks(call, plan, pushed)
+            blocks = self._collect_pushed_blocks(call, plan, pushed)
             flat = host_vector(len(staged.vector))
             pack([blocks[key] for key in keys_of(plan.routing.writes)], flat)
         self._shares[number] = staged._replace(pushed=self._own.transfers.pin(flat))
 
-    def _pushed_blocks(self, call: Call, plan: _Plan, number: int) -> dict[BlockKey, Tensor]:
+    def _collect_pushed_blocks(
+        self, call: Call, plan: _Plan, number: int
+    ) -> dict[BlockKey, Tensor]:
         """Returns the pushed step's blocks. Those that this rank trains are its own copies."""
         copy: _Copy = self._shares[number]
         blocks = {}
@@ -231,29 +245,37 @@ class FragmentExchange:
             blocks |= transfers.views_of_range(plan.routing.reads, self._rank, copy.vector)
         return blocks
 
-    def rounded(self, call: Call, fragment: int, vector: Tensor) -> Tensor:
-        """Returns this rank's range of a published copy as in ``Parameters.local_view_of``."""
-        routing, _, is_exact, *_ = self._plans[fragment]
-        if is_exact:
+    def round_like_model(self, call: Call, fragment: int, vector: Tensor) -> Tensor:
+        """Returns this rank's range of a published copy, rounded to the model's dtypes, in fp32.
+
+        A push is computed against this, so that the rounding does not count as training.
+        """
+        plan = self._plans[fragment]
+        if plan.is_exact:
             return vector
-        # Only a holder knows whether it has master weights.
+        routing = plan.routing
+        # Only a holder knows whether it has master weights, so it tells the owner each dtype.
         sends = {
-            owner: _codes([self._own.written_dtype(fragment, x.name) for x in blocks])
+            owner: _encode_dtypes(
+                [self._own.written_dtype(fragment, block.name) for block in blocks]
+            )
             for owner, blocks in routing.reads.items()
         }
-        own = {self._rank: sends.pop(self._rank)} if self._rank in sends else {}
-        codes = {
-            k: _codes([_DTYPES[0]] * len(x)) for k, x in routing.sources.items() if k not in own
+        staying = {self._rank: sends.pop(self._rank)} if self._rank in sends else {}
+        receives = {
+            source: torch.zeros(len(blocks), dtype=torch.uint8, device="cpu")
+            for source, blocks in routing.sources.items()
+            if source not in staying
         }
-        call.exchange(sends.items(), codes.items())
+        call.exchange(sends.items(), receives.items())
         view = host_vector(routing.size)
-        for source, each in (codes | own).items():
-            for block, code in zip(routing.sources[source], each.tolist(), strict=True):
+        for source, codes in (receives | staying).items():
+            for block, code in zip(routing.sources[source], codes.tolist(), strict=True):
                 block.within(view).copy_(block.within(vector).to(_DTYPES[code]))
         return view
 
     def refresh(self, call: Call) -> None:
-        """Copies weights from their sources to the holders that only receive, between steps."""
+        """Copies weights from the ranks that train them to the receivers, after a restore."""
         runs = [
             Run(whole_box(self._model.specs[name].shape), placement)
             for name, placement in self._model.placements.items()
@@ -262,15 +284,19 @@ class FragmentExchange:
         vector = Vector(runs, self._calls.machines)
         rank = self._rank
         weights = self._own.weights
-        starts = range(0, size := vector.starts[-1], _WINDOW)
-        for first in range(0, len(starts), count := self._calls.world_size):
-            windows = enumerate(starts[first : first + count])
-            routing = vector.routing(rank, {i: (at, min(at + _WINDOW, size)) for i, at in windows})
+        size = vector.starts[-1]
+        world_size = self._calls.world_size
+        starts = range(0, size, _PORTION)
+        for first in range(0, len(starts), world_size):
+            portions = {
+                owner: (start, min(start + _PORTION, size))
+                for owner, start in enumerate(starts[first : first + world_size])
+            }
+            routing = vector.routing(rank, portions)
             flat = host_vector(transfers.size_of(routing.reads))
-            own = transfers.gather(
-                call, rank, routing, transfers.pack(routing.reads, weights, flat)
-            )
-            transfers.unpack(routing.writes, weights, transfers.spread(call, rank, routing, own))
+            transfers.pack(routing.reads, weights, flat)
+            owned = transfers.gather(call, rank, routing, flat)
+            transfers.unpack(routing.writes, weights, transfers.spread(call, rank, routing, owned))
 
     def plan(self, _: Call, fragment: int, pieces: Sequence[Piece]) -> None:
         """Divides a fragment into the ranks' ranges, and finds the routes of its blocks."""
@@ -278,13 +304,14 @@ class FragmentExchange:
         runs = [Run(_box_of(x), self._model.placements[x.tensor]) for x in pieces]
         vector = Vector(runs, self._calls.machines)
         ranges = cut_fragment(fragment, vector.starts[-1], self._calls.world_size)
-        self._ranges[fragment] = ranges = relieve_root(fragment, vector.with_nearest_owners(ranges))
+        ranges = relieve_root(fragment, vector.assign_nearest_owners(ranges))
+        self._ranges[fragment] = ranges
         routing = vector.routing(self._rank, {x.shard: (x.start, x.stop) for x in ranges})
         replicas = self._replicas_in(routing)
         self._plans[fragment] = _Plan(
             routing=routing,
             travelling=routing.without(self._rank),
-            is_exact=all(self._model.specs[x.tensor].dtype in _EXACT for x in pieces),
+            is_exact=all(self._model.specs[x.tensor].dtype in _EXACT_DTYPES for x in pieces),
             reads=self._regions_of(routing.reads),
             writes=self._regions_of(routing.writes),
             replicas=replicas,
@@ -310,5 +337,5 @@ def _box_of(piece: Piece) -> Box:
     return tuple((piece.start, piece.stop) if dim == piece.dim else x for dim, x in enumerate(box))
 
 
-def _codes(dtypes: Sequence[torch.dtype]) -> Tensor:
+def _encode_dtypes(dtypes: Sequence[torch.dtype]) -> Tensor:
     return torch.tensor([_DTYPES.index(x) for x in dtypes], dtype=torch.uint8, device="cpu")

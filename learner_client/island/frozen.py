@@ -1,4 +1,9 @@
-"""Describes an island's frozen parameters for the join. The ranks share the hashing."""
+"""Describes an island's frozen parameters for the join. The ranks share the hashing.
+
+The synchronizer compares the digests of all learners' frozen weights, so a digest must not depend
+on the sharding. A tensor that some ranks hold *whole* is hashed by one of them, in turns. A tensor
+that is *spread* over ranks is first gathered on one.
+"""
 
 from __future__ import annotations
 
@@ -47,12 +52,12 @@ class IslandFrozen:
                     self._whole[name] = list(columns)[name_index]
             elif name in model.specs:  # Others cannot be read.
                 self._spread.append(self._spread_tensor(name))
-        _warn_of_frozen(ranks, own, model)
+        _warn_of_unequal_replicas(ranks, own, model)
         self._stream: ByteStream | None = None
         calls.jobs.add(self._hash_whole, self._hash_spread)
 
     def describe(self) -> tuple[FrozenTensor, ...]:
-        """See ``KnowsModel.frozen_tensors``. Only rank 0 calls it."""
+        """Has all ranks hash, and returns each readable frozen tensor. Only rank 0 calls it."""
         calls = self._calls
         specs = self._model.specs
         replies = calls.run(self._hash_whole) if self._names else []
@@ -77,7 +82,7 @@ class IslandFrozen:
         return SpreadTensor(name, spec.shape, dtype, self._model.placements[name])
 
     def _hash_whole(self, _: Call) -> dict[str, bytes]:
-        return _digests({name: self._own[local] for name, local in self._whole.items()})
+        return _hash_all({name: self._own[local] for name, local in self._whole.items()})
 
     def _hash_spread(self, call: Call, first: int) -> dict[str, bytes]:
         """Hashes the tensors from number ``first`` on, one on each rank."""
@@ -89,32 +94,38 @@ class IslandFrozen:
         starts = self._stream.starts[first : first + len(tensors) + 1]
         windows = [Window(i, starts[i], starts[i + 1]) for i in range(len(tensors))]
         data = self._stream.read(call, windows).clone()  # A view may be unaligned.
-        return _digests(
+        return _hash_all(
             {x.name: data.view(x.dtype).view(x.shape) for x in tensors[rank : rank + 1]}
         )
 
 
 def _whole_holders(*columns: Column[bool]) -> list[tuple[int, int]]:
+    """Returns each rank that holds a tensor whole, with the index of its name for it."""
     return [(rank, i) for rank, i, is_spread in cells_of(columns) if not is_spread]
 
 
-def _digests(tensors: Mapping[str, torch.Tensor]) -> dict[str, bytes]:
+def _hash_all(tensors: Mapping[str, torch.Tensor]) -> dict[str, bytes]:
     return {name: digest_of_weights(x) or b"" for name, x in tensors.items()}
 
 
-def _warn_of_frozen(ranks: Ranks, own: ModuleParameters, model: WholeModel) -> None:
-    """The join does not overwrite frozen weights that the run only compares. A collective."""
+def _warn_of_unequal_replicas(ranks: Ranks, own: ModuleParameters, model: WholeModel) -> None:
+    """Warns on rank 0 if the replicas of a frozen parameter differ. A collective.
+
+    The join makes them equal only if the run shares its frozen weights.
+    """
     fixed = [] if own.shares_frozen else [x for x in own.frozen if x in own.named]
     rows, _ = ranks.share_distinct(
         [
-            (x, repr(model.boxes[x]), _digest_of(own.named[x]))
-            for x in fixed
-            if model.has_replicas(x)
+            (name, repr(model.boxes[name]), _hash_sample(own.named[name]))
+            for name in fixed
+            if model.has_replicas(name)
         ]
     )
-    firsts: dict[tuple[str, str], str] = {}
-    for name, box, digest in (x for row in rows for x in row) if ranks.is_root else ():
-        if digest and firsts.setdefault((model.name_of(name), box), digest) != digest:
+    if not ranks.is_root:
+        return
+    first_digests: dict[tuple[str, str], str] = {}
+    for name, box, digest in (x for row in rows for x in row):
+        if digest and first_digests.setdefault((model.name_of(name), box), digest) != digest:
             _LOG.warning(
                 "the frozen parameter %r differs between the ranks, and is not made equal; "
                 'load it on every rank, or pass frozen_weights="shared"',
@@ -123,6 +134,6 @@ def _warn_of_frozen(ranks: Ranks, own: ModuleParameters, model: WholeModel) -> N
             return
 
 
-def _digest_of(tensor: torch.Tensor) -> str:
+def _hash_sample(tensor: torch.Tensor) -> str:
     is_offloaded = not local_tensor(tensor).untyped_storage().nbytes()
     return "" if is_offloaded else (digest_of_weights(spread_elements(tensor)) or b"").hex()

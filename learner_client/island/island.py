@@ -1,4 +1,11 @@
-"""``Island``: a whole torchrun job that acts as one learner."""
+"""``Island``: a whole torchrun job that acts as one learner.
+
+Only rank 0 has a `Session`, which talks to the synchronizer. In every collective method, the ranks
+meet, rank 0 calls its session, and the others follow its orders meanwhile. Rank 0 then broadcasts
+the learner's state. All ranks read only that broadcast, so they see the run end at the same step.
+
+A *guess* is an optional inference about the script, such as that plain tensors are replicas.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +14,7 @@ import itertools
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import fields
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -27,7 +34,7 @@ from learner_client.core.connection import State
 from learner_client.data.record import Note
 from learner_client.island.connections import search_of
 from learner_client.island.data import IslandData
-from learner_client.island.data_parallel import find_batches, summed
+from learner_client.island.data_parallel import combine_steps, find_batch_groups
 from learner_client.island.launchers import link_launchers
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.registry import IslandRegistry
@@ -54,6 +61,26 @@ from learner_client.session import CLOSE_S, Session, View
 _LOG = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+
+class _RankStep(NamedTuple):
+    """One rank's message to rank 0 after an inner step. It travels as a JSON list.
+
+    Attributes:
+        step: its tokens, loss and samples.
+        is_terminated: whether it has received SIGTERM.
+        loader_starts: how its loaders began their epochs; None if unchanged, because it is large.
+        loader_places: how far they have been read.
+        warnings: about the script, for rank 0 to report.
+        descriptions: the result of `IslandGuess.describe_step`, for each guess.
+    """
+
+    step: Step
+    is_terminated: bool
+    loader_starts: str | None
+    loader_places: str
+    warnings: Sequence[ScriptWarning]
+    descriptions: Sequence[object]
 
 
 class Island(Participant):
@@ -114,7 +141,7 @@ class Island(Participant):
     """
 
     _registry: IslandRegistry | None = None
-    _known: View | None = None
+    _shared_view: View | None = None
     _status: dict[str, Any]
     _sent_settings: RunSettings | None = None
     _sent_starts = ""
@@ -149,7 +176,8 @@ class Island(Participant):
                 "optimizer, and further objects as stateful",
             )
         self._ranks = ranks = Ranks(rank_timeout_s)
-        self.rank, self.world_size = ranks.rank, ranks.world_size
+        self.rank = ranks.rank
+        self.world_size = ranks.world_size
         link_launchers(ranks)
         labels = {"ranks": str(ranks.world_size), **(labels or {})}
         options |= {"learner_id": learner_id, "frozen_weights": frozen_weights}
@@ -167,7 +195,7 @@ class Island(Participant):
         module = ranks.on_each(lambda: placed(model, placement))
         if placement is not None and isinstance(inner_state, OptimizerState):
             inner_state.use_model(module)
-        given = data_parallel and find_batches(ranks, (), data_parallel)
+        declared_groups = data_parallel and find_batch_groups(ranks, (), data_parallel)
         hooks = StepHooks(module, optimizer, tokens_per_step, weight_copies)
         copies = optimizer_options(inner_state, hooks, weight_copies)
         super().__init__(
@@ -189,7 +217,7 @@ class Island(Participant):
                 module,
                 embedding_names=own_names(module, embedding_names),
                 tied_weights=tied_weights,
-                batches=given,
+                batch_groups=declared_groups,
                 search=search_of(resolved),
                 frozen_weights=resolved.frozen_weights,
                 check_updates=check_updates,
@@ -197,11 +225,12 @@ class Island(Participant):
             )
             self._transfers = self._parameters.own.transfers
             blocks = blocks_in(module)
-            self._batches = batches = given or find_batches(ranks, parts_of(model), None, blocks)
-            own = next(index for index, each in enumerate(batches) if ranks.rank in each)
-            self.data_parallel = own, len(batches)
+            groups = declared_groups or find_batch_groups(ranks, parts_of(model), None, blocks)
+            self._batch_groups = groups
+            own_group = next(index for index, group in enumerate(groups) if ranks.rank in group)
+            self.data_parallel = own_group, len(groups)
             self.data = IslandData(
-                ranks, batches, lambda: self._root.exchange.data, self._share_state
+                ranks, groups, lambda: self._root.exchange.data, self._share_state
             )
             if (local := inner_state or hooks.inner_state) is not None:
                 states = module, local, stateful, self._position, copies["weight_copies"]
@@ -234,13 +263,14 @@ class Island(Participant):
         Ranks that share a batch get the same pair. Together the ranks cover
         ``samples[shard::num_learners]``, so islands of different sizes never overlap.
         """
-        num_learners, (index, count) = self.settings.num_learners, self.data_parallel
+        num_learners = self.settings.num_learners
+        index, count = self.data_parallel
         return self.shard + num_learners * index, num_learners * count
 
     @property
     def status(self) -> LearnerStatus:
         """The island's state and counters as of the last call."""
-        _ = self._view
+        _ = self._view  # Raises before the join.
         values = self._status
         return LearnerStatus(
             **values | {"state": State(values["state"]), "versions": dict(self._versions)}
@@ -301,32 +331,35 @@ class Island(Participant):
 
     @property
     def _view(self) -> View:
-        if self._known is None:
+        if self._shared_view is None:
             raise UsageError(Reason.CONFIG_CONFLICT, "the island has not joined; enter it first")
-        return self._known
+        return self._shared_view
 
     def _call(self, name: str, work: Callable[[Session], T]) -> T:
+        """Runs ``work`` on rank 0's session, and returns its result on all ranks. A collective."""
         self._ranks.meet(name)
         self._settle()
         result, state = self._ranks.on_root(
-            lambda: (work(self._root), self._state()), may_wait=True
+            lambda: (work(self._root), self._encode_state()), may_wait=True
         )
-        self._take_state(state)
+        self._adopt_state(state)
         self._after_call()
         return result
 
     def _send_step(self, step: Step, note: Note, warnings: list[ScriptWarning]) -> bool:
+        """Has rank 0 count all ranks' steps as one. Returns whether SIGTERM stops the island."""
         self._settle()
         starts = None if note.starts == self._sent_starts else note.starts
         self._sent_starts = note.starts
-        row = (
-            step,
-            termination.is_requested(),
-            (starts, note.places),
-            warnings,
-            [guess.describe_step() for guess in self._island_guesses],
+        row = _RankStep(
+            step=step,
+            is_terminated=termination.is_requested(),
+            loader_starts=starts,
+            loader_places=note.places,
+            warnings=warnings,
+            descriptions=[guess.describe_step() for guess in self._island_guesses],
         )
-        is_terminated = self._take_state(self._ranks.reduce("step", row, self._step_on_root))
+        is_terminated = self._adopt_state(self._ranks.reduce("step", row, self._step_on_root))
         self._after_call()
         return is_terminated
 
@@ -334,34 +367,43 @@ class Island(Participant):
         for guess in self._island_guesses:
             guess.after_call()
 
-    def _step_on_root(self, rows: Sequence[Any]) -> dict[str, Any] | None:
-        steps, requests, notes, warnings, descriptions = zip(*rows, strict=True)
+    def _step_on_root(self, received: Sequence[_RankStep]) -> dict[str, Any] | None:
+        rows = [_RankStep(*row) for row in received]  # JSON has turned them into lists.
         for index, guess in enumerate(self._island_guesses):
-            guess.judge_step([x[index] for x in descriptions])
-        for rank, (starts, places) in enumerate(notes):
-            self._notes[rank] = Note(starts or self._notes[rank].starts, places)
+            guess.judge_step([row.descriptions[index] for row in rows])
+        for rank, row in enumerate(rows):
+            starts = row.loader_starts or self._notes[rank].starts
+            self._notes[rank] = Note(starts, row.loader_places)
         # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.
-        if any(requests):
+        if any(row.is_terminated for row in rows):
             termination.request()
-        self._script.relay(itertools.chain.from_iterable(warnings))
-        self._step_session(summed(steps, self._batches), self._notes)
+        self._script.relay(itertools.chain.from_iterable(row.warnings for row in rows))
+        self._step_session(
+            combine_steps([row.step for row in rows], self._batch_groups), self._notes
+        )
         if termination.is_requested():
             self._root.drain()
-        return self._state()
+        return self._encode_state()
 
     def _share_state(self) -> None:
         """Brings the properties up to date on all ranks. A collective."""
-        self._take_state(self._ranks.on_root(self._state))
+        self._adopt_state(self._ranks.on_root(self._encode_state))
 
-    def _state(self) -> dict[str, Any] | None:
-        """Returns what rank 0 broadcasts after every call, without what the ranks know already."""
+    def _encode_state(self) -> dict[str, Any] | None:
+        """Returns the JSON state that rank 0 broadcasts after every call; None before the join.
+
+        Versions and settings are included only if they have changed.
+        """
         if self._root.exchange.grant is None:
             return None
         view = self._root.view
         status = self._root.status
         values = {field.name: getattr(status, field.name) for field in fields(status)}
-        changed = (x for x in status.versions.items() if x[1] != self._versions.get(x[0]))
-        values["versions"] = [(p, x.term, x.global_step, x.digest.hex()) for p, x in changed]
+        values["versions"] = [
+            (fragment, version.term, version.global_step, version.digest.hex())
+            for fragment, version in status.versions.items()
+            if version != self._versions.get(fragment)
+        ]
         settings = None
         if view.settings is not self._sent_settings:  # A restarted leader may have others.
             self._sent_settings = view.settings
@@ -372,8 +414,8 @@ class Island(Participant):
             "is_terminated": (view.draining or view.finished) and termination.is_requested(),
         }
 
-    def _take_state(self, state: Mapping[str, Any] | None) -> bool:
-        """Takes the result of `_state`, and returns whether the job got SIGTERM."""
+    def _adopt_state(self, state: Mapping[str, Any] | None) -> bool:
+        """Takes the result of `_encode_state`, and returns whether the job got SIGTERM."""
         if state is None:
             return False
         view = state["view"]
@@ -385,7 +427,7 @@ class Island(Participant):
             settings = settings_from_proto(message)
         incarnation = Incarnation(*view["incarnation"])
         progress = RunProgress(*view["progress"])
-        self._known = View(
+        self._shared_view = View(
             **view | {"settings": settings, "progress": progress, "incarnation": incarnation}
         )
         for fragment, term, global_step, digest in self._status["versions"]:
@@ -398,7 +440,7 @@ class Island(Participant):
 
 
 def _check_same_behaviors(ranks: Ranks, options: LearnerOptions) -> None:
-    """Some guesses are collectives, so ranks that differ in them would hang."""
+    """Raises unless all ranks agree on ``automatic``, whose collectives would otherwise hang."""
     values = ranks.share(describe(options.behaviors))
     if (other := next((i for i, x in enumerate(values) if x != values[0]), None)) is not None:
         raise UsageError(

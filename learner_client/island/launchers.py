@@ -1,7 +1,8 @@
 """Connects the launchers of an island's machines with each other, so that they end as one.
 
-The ranks make the connections and hand them over. The launchers therefore need no address or port,
-and only those whose ranks really form an island depend on each other.
+A *launcher* is the process of this library that starts one machine's ranks and judges how they end.
+The ranks make the connections, and hand them over through a Unix socket. The launchers therefore
+need no address or port, and only those whose ranks really form an island depend on each other.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ def link_launchers(ranks: Ranks) -> None:
     restarts = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
     launcher = _connect(name, token) if name and not restarts else None
     names = ranks.share(name if launcher else "")
+    # The lowest rank under each other launcher passes its connection to rank 0 on.
     first_ranks = [names.index(x) for x in set(names) - {"", names[ROOT_RANK]}]
     if names[ROOT_RANK] and first_ranks:
         star = ranks.new_star()

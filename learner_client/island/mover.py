@@ -1,4 +1,12 @@
-"""Rank 0's side of `FragmentExchange`: it tells all ranks which fragment to move, and when."""
+"""Rank 0's side of `FragmentExchange`: it tells all ranks which fragment to move, and when.
+
+Each rank owns a range of the run's *published copy* of a fragment. Before that can be written into
+the model, it must be *spread*, as *blocks*, to the ranks that hold those elements. *Staging* does
+so in the background, so that the step only copies. It costs memory, so at most `MAX_STAGED`
+fragments are staged, and `write` spreads any other itself.
+
+Rank 0 refers to all these values by *handles*. The ranks free a value once its handle is gone.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +92,10 @@ class FragmentMover:
     def write(
         self, fragment: Fragment, published: PublishedHandle, pushed: Capture | None = None
     ) -> None:
-        """Has all ranks do `Carrier.write`. They first exchange whatever was not staged."""
+        """Has all ranks write ``published``, or ``(now - pushed) + published``, into the model.
+
+        They first exchange whatever was not staged. Call it inside `Ranks.on_root`.
+        """
         index = self.plan(fragment)
         number = self._held.number
         staged = self._staged.pop(index, None)

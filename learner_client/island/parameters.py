@@ -43,7 +43,7 @@ class IslandParameters(DividedModel):
         model: this rank's module, without DDP's wrapper.
         embedding_names: as for ``Island``.
         tied_weights: as for ``Island``.
-        batches: see ``WholeModel``.
+        batch_groups: the ranks that share each batch, if the script has said which.
         search: connects this rank; None if only rank 0 is to connect.
         **options: passed to ``ModuleParameters``.
 
@@ -69,7 +69,7 @@ class IslandParameters(DividedModel):
         *,
         embedding_names: Collection[str] | None = None,
         tied_weights: Iterable[Sequence[str]] = (),
-        batches: Sequence[Sequence[int]] | None = None,
+        batch_groups: Sequence[Sequence[int]] | None = None,
         search: Search | None = None,
         **options: Any,  # noqa: ANN401 - passed to ModuleParameters
     ) -> None:
@@ -93,7 +93,7 @@ class IslandParameters(DividedModel):
             own,
             tied_weights=tied_weights,
             embedding_names=embedding_names or (),
-            batches=batches,
+            batch_groups=batch_groups,
         )
         described, _ = ranks.share_distinct(describe_names(model).to_json())
         self.export_names = ExportNames.combined([ExportNames.from_json(x) for x in described])
@@ -108,7 +108,7 @@ class IslandParameters(DividedModel):
         )
 
     def settle(self) -> None:
-        """Reshards the model. Every rank calls it before rank 0 works."""
+        """Makes this rank's shards safe to read and write. All ranks call it before orders."""
         # After a forward pass without a backward pass, FSDP2 keeps its gathered copies and would
         # ignore anything written into the shards.
         for module in self._fsdp:
@@ -123,11 +123,11 @@ class IslandParameters(DividedModel):
     # -- on rank 0 -------------------------------------------------------------------------
 
     def frozen_tensors(self) -> tuple[FrozenTensor, ...]:
-        """See ``KnowsModel``."""
+        """Returns the names and digests of all ranks' frozen parameters, for the join."""
         return self._frozen.describe()
 
     def check_step(self, layout: Layout) -> None:
-        """See ``KnowsModel``. It also raises the error that has broken the background channel."""
+        """Raises the error that broke the background channel, or checks rank 0's parameters."""
         if self._calls.failure is not None:
             raise self._calls.failure
         self.own.check_step(layout)

@@ -1,4 +1,9 @@
-"""Cuts a fragment into the parts that the ranks exchange with the shards or the leader."""
+"""Cuts a fragment into the parts that the ranks exchange with the shards or the leader.
+
+A fragment is divided twice: into the ranges that an island's ranks *own*, and into those that the
+synchronizer's shards hold. A *part* is the overlap of two such ranges. All borders are those of
+*slabs* of 2**18 elements, so the division changes no encoded value and no digest.
+"""
 
 from __future__ import annotations
 
@@ -21,42 +26,50 @@ class Part(NamedTuple):
 
     Attributes:
         rank: the rank.
-        span: the elements, and the shard; 0 without shards.
+        elements: the elements, and the shard; 0 without shards.
         number: its index among the parts of that shard's range.
         siblings: the number of those parts, including itself.
     """
 
     rank: int
-    span: Range
+    elements: Range
     number: int
     siblings: int
 
 
 def relieve_root(fragment: int, owned: tuple[Range, ...]) -> tuple[Range, ...]:
-    """Moves a few slabs, and at most a third of its range, from rank 0 to the others in turn."""
-    slabs = {x.shard: -(-x.num_elements // SLAB) for x in owned}
-    if not (others := [rank for rank in slabs if rank != ROOT_RANK]):
+    """Returns the ranks' ranges with less work for rank 0, which also directs the others.
+
+    Rank 0 gives up a few slabs, and at most a third of its range, to the others in turn. The
+    ``shard`` of a range in ``owned`` is its rank.
+    """
+    num_slabs = {x.shard: -(-x.num_elements // SLAB) for x in owned}
+    if not (others := [rank for rank in num_slabs if rank != ROOT_RANK]):
         return owned
-    for turn in range(min(_RELIEF_SLABS, slabs.get(ROOT_RANK, 0) // 3)):
-        slabs[ROOT_RANK] -= 1
-        slabs[others[(fragment + turn) % len(others)]] += 1
-    cuts = (min(x * SLAB, owned[-1].stop) for x in itertools.accumulate(slabs.values(), initial=0))
-    return tuple(Range(rank, *x) for rank, x in zip(slabs, itertools.pairwise(cuts), strict=True))
+    for turn in range(min(_RELIEF_SLABS, num_slabs.get(ROOT_RANK, 0) // 3)):
+        num_slabs[ROOT_RANK] -= 1
+        num_slabs[others[(fragment + turn) % len(others)]] += 1
+    borders = (
+        min(x * SLAB, owned[-1].stop) for x in itertools.accumulate(num_slabs.values(), initial=0)
+    )
+    return tuple(
+        Range(rank, *x) for rank, x in zip(num_slabs, itertools.pairwise(borders), strict=True)
+    )
 
 
 @lru_cache(maxsize=4096)
 def parts_of(fragment: int, owned: tuple[Range, ...], num_shards: int) -> tuple[Part, ...]:
     """Returns the parts of the ranks' ranges in order. ``num_shards`` is 0 without shards."""
-    spans = [
-        (rank, Range(held.shard, max(start, held.start), min(stop, held.stop)))
-        for held in cut_fragment(fragment, owned[-1].stop, max(num_shards, 1))
+    overlaps = [
+        (rank, Range(shard_range.shard, max(start, shard_range.start), min(stop, shard_range.stop)))
+        for shard_range in cut_fragment(fragment, owned[-1].stop, max(num_shards, 1))
         for rank, start, stop in owned
-        if start < held.stop and held.start < stop
+        if start < shard_range.stop and shard_range.start < stop
     ]
-    totals = Counter(span.shard for _, span in spans)
+    totals = Counter(elements.shard for _, elements in overlaps)
     seen = Counter[int]()
     parts = []
-    for rank, span in spans:
-        parts.append(Part(rank, span, seen[span.shard], totals[span.shard]))
-        seen[span.shard] += 1
+    for rank, elements in overlaps:
+        parts.append(Part(rank, elements, seen[elements.shard], totals[elements.shard]))
+        seen[elements.shard] += 1
     return tuple(parts)

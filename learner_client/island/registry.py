@@ -1,4 +1,14 @@
-"""The states of all ranks of an island. Each rank copies, writes and reads only its own."""
+"""Saves, restores and transfers the training state of all ranks of an island.
+
+Rank 0's learner calls the public methods. Each sends an *order*, which makes all training threads
+run the same private method, so those may use collectives. Whatever can fail on one rank runs in
+`_on_each`, so that all ranks raise together and none is left waiting.
+
+Each rank copies and writes only its own state. Rank 0's file has an index of which rank saved which
+*box*, or slice, of each tensor, so an island of another size can load it. A peer gets whole tensors
+instead, as one stream of bytes. Such a stream lies in ``calls.held`` under a ``number``, and
+``released`` lists the values there that may be freed.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +24,6 @@ from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 import torch
-import xxhash
 from torch import Tensor
 
 from decoupled_diloco import machine
@@ -39,13 +48,14 @@ from learner_client.checkpoint.registry import Extent, Registry
 from learner_client.checkpoint.resharding import Kind, Shape, TensorShard, Whole
 from learner_client.checkpoint.training_state import COPY_MARK, INDEX, OBJECT_MARK, TrainingState
 from learner_client.checkpoint.transfer import Incoming, OutgoingTensors
+from learner_client.compat.sharding_digest import digest_sharding
 from learner_client.core.progress import ProgressMeter, note_progress
 from learner_client.core.rank_table import RankTable
 from learner_client.island.byte_streams import ByteStream, SpreadTensor
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.rpc.calls import Calls
 from learner_client.island.rpc.ranks import Ranks
-from learner_client.island.saved_copies import IslandCopies, Numbered
+from learner_client.island.saved_copies import CopyNumbers, IslandCopies
 from learner_client.island.state_kinds import StateKinds, whole_key
 from learner_client.island.state_transfer import StateTransfers
 from learner_client.model.boxes import Box, shape_of, volume
@@ -83,11 +93,13 @@ class IslandRegistry(Registry):
         self._transfers = StateTransfers(calls, parameters.carrier)
         self.saved_copies: IslandCopies = parameters.saved_copies
         self._whole = model = parameters.model
-        self._own = {k: TensorShard(*self._whole_of(k), box) for k, box in model.boxes.items()}
+        self._own_shards = {
+            k: TensorShard(*self._whole_of(k), box) for k, box in model.boxes.items()
+        }
         self._always_merged = {x.name for x in model.tensors}
         self._exchange = parameters.exchange
         ranks.orders.add(self._measure, self._save, self._follow_load, self._repair)
-        ranks.orders.add(self._give, self._follow_expect, self._take)
+        ranks.orders.add(self._copy_for_peer, self._follow_allocate, self._restore_from_peer)
 
     def close(self) -> None:
         """Waits until this rank's files are written."""
@@ -98,7 +110,7 @@ class IslandRegistry(Registry):
 
     @property
     def can_capture(self) -> bool:
-        """See `Registry`."""
+        """Whether the other ranks are waiting for orders, as `capture` needs."""
         return self._ranks.are_listening
 
     def capture(
@@ -110,7 +122,10 @@ class IslandRegistry(Registry):
         *,
         may_overlap: bool = False,
     ) -> TrainingState:
-        """See `Registry`. The other ranks start to write their files."""
+        """Has all ranks copy their states, and returns rank 0's, which is to go to ``target``.
+
+        The other ranks start to write their files beside it. See `Registry` for the arguments.
+        """
         return self._ranks.run(
             self._save,
             frozen=self._frozen_among(merged),
@@ -118,16 +133,16 @@ class IslandRegistry(Registry):
             checkpoint_id=secrets.token_hex(6),
             keep=keep,
             released=self._calls.held.take_released(),
-            published=self.saved_copies.numbered(published),
+            published=self.saved_copies.numbers_of(published),
             may_overlap=may_overlap,
         )
 
     def copy_needs(self, merged: Collection[str]) -> list[CopyNeed]:
-        """See `Registry`."""
+        """Returns the memory that `capture` would need on each rank. It copies nothing."""
         return self._ranks.run(self._measure, self._frozen_among(merged))
 
     def restore(self, main: TrainingState, path: Location, extent: Extent) -> None:
-        """See `Registry`."""
+        """Has all ranks load their shards of the checkpoint whose main file rank 0 has read."""
         index = index_of(main)
         with self._ranks.order(self._follow_load, str(path), extent):
             self._load(str(path), extent, index, main)
@@ -136,54 +151,59 @@ class IslandRegistry(Registry):
 
     @property
     def max_lanes(self) -> int:
-        """See `Registry`."""
+        """The number of ranks that can receive a peer's state themselves; 0 if only rank 0 can."""
         return self._transfers.max_lanes
 
     def outgoing(self, donate: pb.Donate) -> OutgoingTensors:
-        """See `Registry`. Replicas share the copying."""
+        """Has the ranks copy the optimizer's state for a peer, and returns its sender."""
         held = self._calls.held
         state = held.add(NotedTensors())
-        state.notes = self._ranks.run(self._give, held.number(state), held.take_released())
+        state.notes = self._ranks.run(self._copy_for_peer, held.number(state), held.take_released())
         return self._transfers.outgoing(state, donate)
 
     def incoming(self, header: pb.RecoverHeader, max_bytes: int) -> Incoming:
-        """See `Registry`."""
+        """Returns the receiver of a peer's state. The ranks allocate once its shapes are known."""
 
         def expect(specs: Sequence[Spec], state: NotedTensors) -> None:
             self._check_not_empty([name for name, _, _ in specs])
             rows = [(key, shape, _name_of(dtype)) for key, shape, dtype in specs]
             number = self._calls.held.number(self._calls.held.add(state))
-            with self._ranks.order(self._follow_expect, number):
-                self._expect(number, header=(rows, state.notes))
+            with self._ranks.order(self._follow_allocate, number):
+                self._allocate_for_peer(number, header=(rows, state.notes))
 
         return self._transfers.incoming(header, max_bytes, expect)
 
     def take(self, received: NotedTensors) -> None:
-        """See `Registry`."""
-        self._ranks.run(self._take, self._calls.held.number(received))
+        """Has all ranks load the state that `incoming` has received, whole or not at all."""
+        self._ranks.run(self._restore_from_peer, self._calls.held.number(received))
 
     def repair(self) -> None:
-        """See `Registry`."""
+        """Has all ranks reset the parts of their optimizer's state that are not finite."""
         self._ranks.run(self._repair)
 
     def _frozen_among(self, merged: Collection[str]) -> list[str]:
-        """Leaves out the names that all ranks know, since rank 0 sends a command to each."""
+        """Returns the frozen parameters among those that the run merges.
+
+        All ranks know the others already, so an order need not list them.
+        """
         return [name for name in merged if name not in self._always_merged]
 
     # -- on every rank: files --------------------------------------------------------------
 
     def _measure(self, frozen: list[str]) -> list[CopyNeed]:
         sizes = self._copied_sizes(self._always_merged.union(frozen))
-        place = digest_of_values(
-            socket.gethostname(), sorted(self._own.items()), sorted(sizes.items())
+        signature = digest_of_values(
+            socket.gethostname(), sorted(self._own_shards.items()), sorted(sizes.items())
         )
-        rows = self._ranks.share((place, sum(sizes.values()), machine.memory_groups()))
-        places = [x for x, _, _ in rows]
+        rows = self._ranks.share((signature, sum(sizes.values()), machine.memory_groups()))
+        signatures = [x for x, _, _ in rows]
         # As in `_save`, only the first of a machine's equal ranks makes a copy.
-        return [
-            CopyNeed(size * (places.index(x) == rank), [machine.MemoryGroup(*y) for y in groups])
-            for rank, (x, size, groups) in enumerate(rows)
-        ]
+        needs = []
+        for rank, (signature, size, groups) in enumerate(rows):
+            is_first = signatures.index(signature) == rank
+            memory_groups = [machine.MemoryGroup(*group) for group in groups]
+            needs.append(CopyNeed(size if is_first else 0, memory_groups))
+        return needs
 
     def _save(
         self,
@@ -193,19 +213,26 @@ class IslandRegistry(Registry):
         checkpoint_id: str,
         keep: str,
         released: list[int],
-        published: Numbered,
+        published: CopyNumbers,
         may_overlap: bool,
     ) -> TrainingState:
+        """Copies this rank's state, and returns it with the index of all ranks' files.
+
+        A rank that equals an earlier one on its machine leaves out its weights and optimizer state.
+        All ranks but rank 0 write their files in a thread, and spare those of the checkpoint
+        ``keep``.
+        """
         self._free(released)
         weights, extra = self.objects.capture()
         changed, _ = self._ranks.share_distinct(sorted(self._on_each(self._changed_frozen)))
         merged = self._always_merged.union(frozen, *changed)
         live = self._on_each(lambda: self._tensors(merged) | weights)
         boxes = self._on_each(lambda: self._boxes(live))
-        inner, kinds = self._described_inner()
+        inner, kinds = self._describe_inner()
         buffers = {k: x for k, x in live.items() if _is_buffer(k, x)}
-        heavy = [x for name, x in live.items() if name not in buffers]
-        if (source := self._first_equal_rank((boxes, kinds, notes_of(inner)), heavy)) != self._rank:
+        all_weights = [x for name, x in live.items() if name not in buffers]
+        source = self._first_equal_rank((boxes, kinds, notes_of(inner)), all_weights)
+        if source != self._rank:
             live = buffers
             inner = {}
             kinds = {}
@@ -229,13 +256,16 @@ class IslandRegistry(Registry):
         return replace(state, extra=extra | {INDEX: json_tensor(index)}, other_ranks=written)
 
     def _first_equal_rank(self, description: object, weights: list[Tensor]) -> int:
-        """Equal ranks are saved once per machine, since machines may not share a disk."""
-        place = digest_of_values(socket.gethostname(), description)
-        has_twin = self._ranks.share(place).count(place) > 1
-        place = digest_of_values(
-            place, self._on_each(lambda: digests_of(weights if has_twin else []))
-        )
-        return self._ranks.share(place).index(place)
+        """Returns the lowest rank on this machine with the same description and weights.
+
+        Other machines do not count, because they may not share a disk. The weights are hashed only
+        if another rank has the same description.
+        """
+        signature = digest_of_values(socket.gethostname(), description)
+        has_twin = self._ranks.share(signature).count(signature) > 1
+        weight_digests = self._on_each(lambda: digests_of(weights if has_twin else []))
+        signature = digest_of_values(signature, weight_digests)
+        return self._ranks.share(signature).index(signature)
 
     def _follow_load(self, path: str, extent: Extent) -> None:
         """Runs `_load` on the other ranks, which get the index from rank 0's broadcast."""
@@ -254,11 +284,15 @@ class IslandRegistry(Registry):
         if isinstance(self._model, PlacedModel):
             self._model.before_write(self._model.blocks)
         # All ranks validate first, so that either all restore or none does.
-        self._on_each(self._on_each(read))
+        restore = self._on_each(read)
+        self._on_each(restore)
 
     @contextlib.contextmanager
     def _sharing_progress(self) -> Iterator[None]:
-        """Lets the progress of every rank count on rank 0. It ends when all ranks are done."""
+        """Counts any rank's progress in the block as rank 0's, so that its join does not time out.
+
+        The block ends only when all ranks are done.
+        """
         meter = ProgressMeter()
         done = threading.Event()
 
@@ -280,49 +314,61 @@ class IslandRegistry(Registry):
 
     # -- on every rank: peers --------------------------------------------------------------
 
-    def _give(self, number: int, released: list[int]) -> dict[str, Any]:
-        """Keeps this rank's part of the state as a stream, and returns the notes for the peer."""
+    def _copy_for_peer(self, number: int, released: list[int]) -> dict[str, Any]:
+        """Copies this rank's part of the optimizer's state, and returns the metadata for the peer.
+
+        Replicas share the copying, so each element is copied on only one rank.
+        """
         with self._calls.in_order():
             self._free(released)
-            inner, kinds = self._described_inner()
+            inner, kinds = self._describe_inner()
             boxes = self._ranks.share_table(self._whole.boxes)
             wholes = resharding.combine(boxes, self._ranks.share_table(kinds), self._whole_of)
-            given = _one_per_box(wholes)
-            own = {k: inner[k] for x in given.values() for k in x.holders.boxes_of(self._rank)}
+            given = _pick_one_per_box(wholes)
+            own = {
+                key: inner[key]
+                for whole in given.values()
+                for key in whole.holders.boxes_of(self._rank)
+            }
             state = self._on_each(lambda: own if self._plain_optimizer is None else copied(own))
+            # Wide dtypes come first, so that every tensor is aligned in the stream.
             order = sorted(given, key=lambda key: -getattr(torch, given[key].dtype).itemsize)
-            self._hold(number, {key: given[key] for key in order}, state)
+            self._hold_as_stream(number, {key: given[key] for key in order}, state)
         notes = dict(notes_of(inner))
         notes["forms"] = {whole_key(self._whole, k): x for k, x in notes.get("forms", {}).items()}
         distinct, _ = self._ranks.share_distinct(notes)
         holders = _partial_holders(wholes, boxes)
         needs_layout = self._ranks.is_root and (holders or resharding.has_own_state(wholes))
-        layout = self._layout if needs_layout else ""
+        layout = self._sharding_digest if needs_layout else ""
         return resharding.merged_notes(distinct) | {"layout": layout, "holders": holders}
 
-    def _follow_expect(self, number: int) -> None:
-        """Runs `_expect` on the other ranks, which get the header from rank 0's broadcast."""
-        self._expect(number, header=None)
+    def _follow_allocate(self, number: int) -> None:
+        """Runs `_allocate_for_peer` on the other ranks, to which rank 0 broadcasts the header."""
+        self._allocate_for_peer(number, header=None)
 
-    def _expect(self, number: int, header: tuple[Any, Any] | None) -> None:
+    def _allocate_for_peer(self, number: int, header: tuple[Any, Any] | None) -> None:
         """Allocates this rank's part of a peer's state, whose tensors and notes rank 0 knows."""
         specs, notes = self._ranks.broadcast(header)
         kinds = {key: (tuple(shape), dtype) for key, shape, dtype in specs}
 
         def select() -> dict[str, tuple[str, Box]]:
-            rank = self._rank if notes.get("layout") and notes["layout"] == self._layout else None
-            holders = {} if rank is None else notes["holders"]
-            shapes = {key: x for key, x, _ in specs if rank in holders.get(key, [rank])}
-            stepped = self._own if self._optimizer is None else self._optimizer.local_names()
-            shards = {name: x for name, x in self._own.items() if name in stepped}
+            # State that differs by rank fits only an island that is sharded like the donor.
+            is_sharded_alike = notes.get("layout") and notes["layout"] == self._sharding_digest
+            rank = self._rank if is_sharded_alike else None
+            holders = notes["holders"] if is_sharded_alike else {}
+            shapes = {
+                key: shape for key, shape, _ in specs if key not in holders or rank in holders[key]
+            }
+            stepped = self._own_shards if self._optimizer is None else self._optimizer.local_names()
+            shards = {name: x for name, x in self._own_shards.items() if name in stepped}
             return resharding.select(shapes, shards, elsewhere=self._whole.specs, rank=rank)
 
         def allocate() -> NotedTensors:
             state = NotedTensors()
-            for key, (listed, box) in taken.items():
-                dtype = getattr(torch, kinds[listed][1])
+            for key, (peer_key, box) in taken.items():
+                dtype = getattr(torch, kinds[peer_key][1])
                 state[key] = torch.empty(shape_of(box), dtype=dtype, device="cpu")
-            forms = resharding.own_forms(notes.get("forms", {}), self._own)
+            forms = resharding.own_forms(notes.get("forms", {}), self._own_shards)
             state.notes = notes | {"forms": forms}
             state.is_disposable = True
             return state
@@ -332,40 +378,48 @@ class IslandRegistry(Registry):
             takers = self._share_takers(taken)
             nobody = Holders(Sharding([]), [])
             wholes = {key: Whole(*x, takers.get(key, nobody)) for key, x in kinds.items()}
-            self._hold(number, wholes, self._on_each(allocate))
+            self._hold_as_stream(number, wholes, self._on_each(allocate))
 
     def _share_takers(self, taken: Mapping[str, tuple[str, Box]]) -> dict[str, Holders]:
-        """Returns who takes each tensor, given this rank's result of `resharding.select`."""
-        table = self._ranks.share_table({f"{k}\n{x}": box for k, (x, box) in taken.items()})
+        """Returns which ranks take which boxes of each of the peer's tensors. A collective.
+
+        ``taken`` has the peer's key and the box for each of this rank's keys.
+        """
+        # A table has one name per value, so a name joins both keys.
+        table = self._ranks.share_table(
+            {f"{key}\n{peer_key}": box for key, (peer_key, box) in taken.items()}
+        )
         shared = functools.cache(sharding_of)
         return {
-            listed: Holders(shared(*columns.values()), (x.partition("\n")[0] for x in columns))
-            for listed, columns in table.grouped(lambda x: x.partition("\n")[2]).items()
+            peer_key: Holders(
+                shared(*columns.values()), (keys.partition("\n")[0] for keys in columns)
+            )
+            for peer_key, columns in table.grouped(lambda keys: keys.partition("\n")[2]).items()
         }
 
     @functools.cached_property
-    def _layout(self) -> str:
-        """A digest of all ranks' shards, as release 0.4.0 computes it.
+    def _sharding_digest(self) -> str:
+        """A digest of which rank holds which box of every parameter.
 
         It visits every tensor of every rank, and only state that differs by rank needs it.
         """
-        digest = xxhash.xxh3_128(f"[{self._is_partitioned}".encode())
-        for rank in range(self._world_size):
-            shards = sorted(
-                (own, name, list(self._whole.specs[name].shape), list(map(list, box)))
+        shards_by_rank = (
+            [
+                (own_name, name, self._whole.specs[name].shape, box)
                 for name, holders in self._whole.placements.items()
-                for own, box in holders.boxes_of(rank).items()
+                for own_name, box in holders.boxes_of(rank).items()
                 if volume(box)
-            )
-            rows = ("({!r}, TensorShard(name={!r}, shape={}, box={}))".format(*x) for x in shards)
-            digest.update(f", [{', '.join(rows)}]".encode())
-        digest.update(b"]")
-        return digest.hexdigest()
+            ]
+            for rank in range(self._world_size)
+        )
+        return digest_sharding(shards_by_rank, is_partitioned=self._is_partitioned)
 
-    def _take(self, number: int) -> None:
+    def _restore_from_peer(self, number: int) -> None:
         with self._calls.in_order():
             state = self._calls.held.shares.pop(number).local
-            self._on_each(self._on_each(lambda: self._prepared(state)))
+            # All ranks validate first, so that either all restore or none does.
+            restore = self._on_each(lambda: self._prepared(state))
+            self._on_each(restore)
 
     def _repair(self) -> None:
         self._on_each(super().repair)
@@ -387,11 +441,12 @@ class IslandRegistry(Registry):
         self.release()
         self._calls.held.drop(released)
 
-    def _described_inner(self) -> tuple[Tensors, dict[str, Kind]]:
+    def _describe_inner(self) -> tuple[Tensors, dict[str, Kind]]:
+        """Returns this rank's optimizer state, and each tensor's shape, dtype and digest."""
         inner = self._on_each(self._inner_tensors)
         return inner, self._on_each(lambda: StateKinds(self._ranks, self._whole, inner)).compare()
 
-    def _hold(self, number: int, wholes: Mapping[str, Whole], own: Tensors) -> None:
+    def _hold_as_stream(self, number: int, wholes: Mapping[str, Whole], own: Tensors) -> None:
         tensors = [
             SpreadTensor(key, shape, getattr(torch, dtype), holders)
             for key, (shape, dtype, holders) in wholes.items()
@@ -399,7 +454,11 @@ class IslandRegistry(Registry):
         self._calls.held.shares[number] = ByteStream(self._calls, tensors, own)
 
     def _on_each(self, work: Callable[[], T]) -> T:
-        """Like ``Ranks.on_each``, but no failure of ``work`` passes for the loss of a rank."""
+        """Runs ``work`` on every rank. If it fails on one, all raise. A collective.
+
+        An unexpected error becomes ``CHECKPOINT_FAILED``. So does ``UNAVAILABLE``, as from storage,
+        because the ranks would take that for the loss of one of them.
+        """
 
         def guarded() -> T:
             try:
@@ -414,7 +473,7 @@ class IslandRegistry(Registry):
         return self._ranks.on_each(guarded)
 
 
-def _one_per_box(wholes: Mapping[str, Whole]) -> dict[str, Whole]:
+def _pick_one_per_box(wholes: Mapping[str, Whole]) -> dict[str, Whole]:
     """Picks one of each box's replicas. They take turns from tensor to tensor."""
 
     @functools.cache
@@ -433,7 +492,7 @@ def _one_per_box(wholes: Mapping[str, Whole]) -> dict[str, Whole]:
 
 
 def _partial_holders(wholes: Mapping[str, Whole], boxes: RankTable[Box]) -> dict[str, list[int]]:
-    """Returns the ranks of each tensor that only some holders of its parameter have."""
+    """Returns the ranks of each state tensor that only some holders of its parameter have."""
     found = {}
     for key, (_, _, holders) in wholes.items():
         sharding = holders.sharding

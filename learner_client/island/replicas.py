@@ -2,6 +2,12 @@
 
 The join overwrites all replicas with the same weights. If they are really shards, as with tensor
 parallelism over plain tensors, that destroys the model without any error.
+
+Every rank therefore samples a few elements around a step, and rank 0 compares them in *pairs* of
+supposed replicas. Shards give themselves away in one of two ways. They *drift* apart, because their
+gradients differ. Or they began unequal, and their ranks communicate within one forward pass but
+exchange no gradients. All of this runs on the training threads, except for a hook in the backward
+pass.
 """
 
 from __future__ import annotations
@@ -52,13 +58,28 @@ Samples = dict[str, str]
 Pair = tuple[Holder, Holder]
 
 
-class _Row(NamedTuple):
-    """A rank's weights after the island's last call, in the next backward pass, and now."""
+class _Communication(NamedTuple):
+    """A rank's first input, and the ranks in its collectives within and after the forward pass."""
+
+    input_digest: str
+    in_forward: list[int]
+    after_forward: list[int]
+
+
+class _RankSamples(NamedTuple):
+    """One rank's samples of its weights around a step.
+
+    Attributes:
+        before: after the island's last call.
+        used: in the backward pass, if the step follows suspects; otherwise as ``before``.
+        after: after the optimizer's step.
+        first_step: None in all later steps.
+    """
 
     before: Samples
     used: Samples
     after: Samples
-    first_step: tuple[str, list[int], list[int]] | None
+    first_step: _Communication | None
 
 
 class ReplicaCheck:
@@ -80,7 +101,6 @@ class ReplicaCheck:
     ) -> None:
         ranks = parameters.ranks
         own = parameters.own
-        model = parameters.model
         self._ranks = ranks
         self._own = own
         self._parts = parts
@@ -92,39 +112,32 @@ class ReplicaCheck:
         ignored = _ignored_by_ddp(parts)
         self._ignored = {name for name in plain if own.named[name] in ignored}
         checked = plain if _leads_ddp(parts) else sorted(self._ignored)
-        distinct, positions = ranks.share_distinct(
-            [name for name in checked if model.has_replicas(name)]
-        )
-        sets = list(map(set, distinct))
-        by_rank = [sets[x] for x in positions]
-        wanted = {whole_name(name) for x in set(positions[1:]) for name in sets[x]}
-        self._pairs = [
-            (found[0], other)
-            for name, spec in model.specs.items()
-            if not wanted.isdisjoint((name, *spec.aliases))
-            for holders in model.placements[name].values()
-            if (found := [x for x in holders if x.is_source and x.name in by_rank[x.rank]])
-            for other in found[1:]
-        ]
+        self._pairs = _pair_replicas(parameters, checked)
         self._names = {x.name for pair in self._pairs for x in pair if x.rank == ranks.rank}
-        first = ranks.share({} if is_spread else self._sample())
-        self._unequal = [
+        initial = ranks.share({} if is_spread else self._sample())
+        self._initially_unequal = [
             (a, b)
             for a, b in self._pairs
-            if first[a.rank] and first[b.rank] and first[a.rank][a.name] != first[b.rank][b.name]
+            if initial[a.rank]
+            and initial[b.rank]
+            and initial[a.rank][a.name] != initial[b.rank][b.name]
         ]
-        self._may_step_locally = not (is_spread or self._ignored or self._unequal)
+        # Only such a script may be using local SGD, whose replicas drift until it averages them.
+        self._may_step_locally = not (is_spread or self._ignored or self._initially_unequal)
         self._suspects: list[Pair] = []
         self._suspected_at = 0
         self._followed_step = 0
-        ranks.orders.add(self._follow)
+        ranks.orders.add(self._sample_next_step)
         self._before: Samples = {}
         self._used: Samples = {}
         self._first_step = _FirstStep(warn)
         self._hooks = contextlib.ExitStack()
 
     def look_ahead(self) -> None:
-        """Call it after every call of the island, which may have written updates."""
+        """Takes the first samples and installs the hooks, if the next step is to be compared.
+
+        Every rank calls it after every call of the island, which may have written updates.
+        """
         self.close()
         self._before = self._sample() if self._is_due(self._num_steps + 1) else {}
         if self._followed_step > self._num_steps:
@@ -132,19 +145,19 @@ class ReplicaCheck:
             trained = (x for part in self._parts for x in part.parameters() if x.requires_grad)
             for parameter in trained:
                 self._hooks.enter_context(parameter.register_hook(self._on_gradient))  # type: ignore[no-untyped-call]
-        if self._unequal and not self._num_steps:
+        if self._initially_unequal and not self._num_steps:
             for part in self._parts:
                 hook = part.register_forward_pre_hook(self._first_step.on_input, with_kwargs=True)
                 self._hooks.enter_context(hook)
                 self._hooks.enter_context(part.register_forward_hook(self._first_step.on_output))
 
-    def after_step(self) -> _Row | None:
+    def after_step(self) -> _RankSamples | None:
         """Counts an inner step, and returns this rank's part of the argument of `judge`."""
         self._num_steps += 1
         if not self._is_due(self._num_steps):
             return None
         first_step = self._first_step.result() if self._num_steps == 1 else None
-        return _Row(self._before, self._used or self._before, self._sample(), first_step)
+        return _RankSamples(self._before, self._used or self._before, self._sample(), first_step)
 
     def close(self) -> None:
         """Removes the hooks, which watch only one step. Idempotent."""
@@ -158,15 +171,15 @@ class ReplicaCheck:
         """
         if results[0] is None or self._has_warned:
             return ""
-        rows = [_Row(*x) for x in results]
+        rows = [_RankSamples(*x) for x in results]
         warning = self._judge_first_step(rows) if self._num_steps == 1 else ""
         if self._suspects:
             warning = self._judge_suspects(rows)
         else:
-            self._suspects = list(self._drifting(rows))
+            self._suspects = list(self._find_drifting(rows))
             self._suspected_at = self._num_steps
         if self._suspects:
-            self._ranks.run(self._follow)
+            self._ranks.run(self._sample_next_step)
         return warning
 
     @property
@@ -174,7 +187,7 @@ class ReplicaCheck:
         """Whether this step has new suspects, so that the next one may refuse the model."""
         return bool(self._suspects) and self._suspected_at == self._num_steps <= _STRICT_STEPS
 
-    def _follow(self) -> None:
+    def _sample_next_step(self) -> None:
         """Has the next step compared too, with the weights that it uses."""
         self._followed_step = self._num_steps + 1
         self._used = {}
@@ -184,11 +197,16 @@ class ReplicaCheck:
     def _on_gradient(self, _: Tensor) -> None:
         self._used = self._used or self._sample()
 
-    def _judge_suspects(self, rows: Sequence[_Row]) -> str:
-        """Clears the suspects that the script has made equal again, and reports the others."""
+    def _judge_suspects(self, rows: Sequence[_RankSamples]) -> str:
+        """Clears the suspects that the script has made equal again, and judges the others.
+
+        A drift that began in the first steps raises, and a later one returns a warning. A script
+        that may be using local SGD gets a warning, and `_MAX_LOCAL_STEPS` to average its replicas.
+        """
         suspects = []
         apart = []
         for pair in self._suspects:
+            # The distance between the two replicas at each of the three moments.
             before, used, after = map(_distance, *_samples_of(pair, rows))
             if min(used, after) >= _MAX_DRIFT * before:
                 suspects.append(pair)
@@ -199,7 +217,7 @@ class ReplicaCheck:
         if not apart:
             return ""
         a, b = apart[0]
-        error = _mismatch(a.name, f"drifts apart between ranks {a.rank} and {b.rank}")
+        error = _mismatch_error(a.name, f"drifts apart between ranks {a.rank} and {b.rank}")
         if self._suspected_at > _STRICT_STEPS:
             self._has_warned = True
             self._suspects = []
@@ -208,9 +226,10 @@ class ReplicaCheck:
             return error.message if num_waited == 1 else ""
         raise error
 
-    def _keeps_some_equal(self, rows: Sequence[_Row]) -> bool:
+    def _keeps_some_equal(self, rows: Sequence[_RankSamples]) -> bool:
         """Whether some replicas have taken one step together, as the layers around experts do."""
-        longest = longest_together = 0.0
+        longest = 0.0
+        longest_together = 0.0
         for pair in self._pairs:
             (_, used, after), (_, their_used, their_after) = _samples_of(pair, rows)
             step = _distance(used, after)
@@ -221,18 +240,19 @@ class ReplicaCheck:
         # Weight decay alone also moves replicas together, but not that far.
         return longest_together > longest / 2
 
-    def _judge_first_step(self, rows: Sequence[_Row]) -> str:
+    def _judge_first_step(self, rows: Sequence[_RankSamples]) -> str:
         """Looks for shards that the join has made equal, and that got equal gradients.
 
-        They never drift. Replicas may also share a forward pass, as with SyncBatchNorm, so that
-        alone gets a warning. But ranks that then exchange nothing do not average their gradients.
+        Those never drift. It returns a warning if their ranks communicate within a forward pass on
+        the same input, which true replicas may do too, as with SyncBatchNorm. It raises if they
+        also exchange nothing afterwards, because replicas would average their gradients.
         """
         inputs, in_forward, after_forward = zip(*(x.first_step or () for x in rows), strict=True)
         warning = ""
-        for a, b in self._unequal:
+        for a, b in self._initially_unequal:
             if a.name in self._ignored:
                 finding = "is ignored by DDP and began with different weights on the ranks"
-                warning = warning or _mismatch(a.name, finding).message
+                warning = warning or _mismatch_error(a.name, finding).message
             if inputs[a.rank] != inputs[b.rank] or b.rank not in in_forward[a.rank]:
                 continue
             finding = (
@@ -241,12 +261,13 @@ class ReplicaCheck:
             )
             # If only one rank has stepped, the script may broadcast its weights next.
             is_equal = rows[a.rank].after[a.name] == rows[b.rank].after[b.name]
-            if is_equal and b.rank not in _reached(a.rank, after_forward):
-                raise _mismatch(a.name, f"{finding} and exchange no gradients")
-            warning = warning or _mismatch(a.name, finding).message
+            if is_equal and b.rank not in _find_linked_ranks(a.rank, after_forward):
+                raise _mismatch_error(a.name, f"{finding} and exchange no gradients")
+            warning = warning or _mismatch_error(a.name, finding).message
         return warning
 
-    def _drifting(self, rows: Sequence[_Row]) -> Iterator[Pair]:
+    def _find_drifting(self, rows: Sequence[_RankSamples]) -> Iterator[Pair]:
+        """Yields the pairs that are far apart after this step, compared with the step's length."""
         found = []
         longest = 0.0
         for pair in self._pairs:
@@ -254,19 +275,20 @@ class ReplicaCheck:
             step = max(_distance(old, new), _distance(their_old, their_new))
             longest = max(longest, step)
             # A script may step each tensor on one rank, and broadcast it after the island's step.
-            if _distance(old, their_new) and _distance(their_old, new):
+            have_both_moved = _distance(old, their_new) and _distance(their_old, new)
+            if have_both_moved:
                 found.append((pair, _distance(new, their_new), step))
         for pair, drift, step in found:
             if drift > _MAX_DRIFT * max(step, _MIN_STEP * longest):
                 yield pair
 
     def _is_due(self, step: int) -> bool:
-        is_regular = step <= _STRICT_STEPS or step.bit_count() == 1
+        is_regular = step <= _STRICT_STEPS or step.bit_count() == 1  # A power of two.
         return bool(self._pairs) and (is_regular or step == self._followed_step)
 
     def _sample(self) -> Samples:
         copy = LateCopy(spread_elements(self._own.weights(name)) for name in self._names)
-        return dict(zip(self._names, map(_encoded, copy.result()), strict=True))
+        return dict(zip(self._names, map(_encode, copy.result()), strict=True))
 
 
 class _FirstStep:
@@ -292,9 +314,9 @@ class _FirstStep:
     def on_output(self, *_: object) -> None:
         self._in_forward |= self._take_peers()
 
-    def result(self) -> tuple[str, list[int], list[int]]:
-        """Returns the input's digest, and the peers within and outside the calls of the model."""
-        return self._input, list(self._in_forward), list(self._after_forward | self._take_peers())
+    def result(self) -> _Communication:
+        after_forward = self._after_forward | self._take_peers()
+        return _Communication(self._input, list(self._in_forward), list(after_forward))
 
     def _take_peers(self) -> set[int]:
         """Returns the ranks of the groups that have been used since the last call."""
@@ -302,7 +324,12 @@ class _FirstStep:
             return set()
         before = self._counts
         self._counts = self._count()
-        return {x for group, n in self._counts.items() if n != before.get(group, 0) for x in group}
+        return {
+            rank
+            for group, count in self._counts.items()
+            if count != before.get(group, 0)
+            for rank in group
+        }
 
     def _count(self) -> dict[tuple[int, ...], float]:
         counts = _count_collectives(self._warn) if self._can_count else None
@@ -310,12 +337,33 @@ class _FirstStep:
         return counts or {}
 
 
-def _samples_of(pair: Pair, rows: Sequence[_Row]) -> list[list[Floats]]:
-    """Returns the three samples of each of two replicas."""
-    return [[_decoded(samples[x.name]) for samples in rows[x.rank][:3]] for x in pair]
+def _pair_replicas(parameters: IslandParameters, names: Sequence[str]) -> list[Pair]:
+    """Pairs the first replica of each shard with each of the others. A collective.
+
+    ``names`` are the parameters that this rank wants to have compared.
+    """
+    model = parameters.model
+    distinct, positions = parameters.ranks.share_distinct(list(filter(model.has_replicas, names)))
+    name_sets = list(map(set, distinct))
+    names_by_rank = [name_sets[position] for position in positions]
+    # A name that only rank 0 lists, as under DDP, has no pair on another rank.
+    wanted = {whole_name(name) for position in set(positions[1:]) for name in name_sets[position]}
+    pairs = []
+    for name, spec in model.specs.items():
+        if wanted.isdisjoint((name, *spec.aliases)):
+            continue
+        for holders in model.placements[name].values():
+            replicas = [x for x in holders if x.is_source and x.name in names_by_rank[x.rank]]
+            pairs += [(replicas[0], other) for other in replicas[1:]]
+    return pairs
 
 
-def _reached(rank: int, peers: Sequence[Sequence[int]]) -> set[int]:
+def _samples_of(pair: Pair, rows: Sequence[_RankSamples]) -> list[list[Floats]]:
+    """Returns the samples ``before``, ``used`` and ``after`` of each of two replicas."""
+    return [[_decode(samples[x.name]) for samples in rows[x.rank][:3]] for x in pair]
+
+
+def _find_linked_ranks(rank: int, peers: Sequence[Sequence[int]]) -> set[int]:
     """Returns the ranks that are linked to one, also through others, given each rank's peers."""
     found = set[int]()
     new = {rank}
@@ -368,11 +416,11 @@ def _count_collectives(warn: Warn) -> dict[tuple[int, ...], float] | None:
     return counts
 
 
-def _encoded(values: Tensor) -> str:
+def _encode(values: Tensor) -> str:
     return base64.b64encode(values.float().numpy().tobytes()).decode()
 
 
-def _decoded(text: str) -> Floats:
+def _decode(text: str) -> Floats:
     return np.frombuffer(base64.b64decode(text), np.float32)
 
 
@@ -382,7 +430,7 @@ def _distance(values: Floats, others: Floats) -> float:
         return float(np.nan_to_num(np.abs(values - others).mean(), posinf=0))
 
 
-def _mismatch(name: str, finding: str) -> UsageError:
+def _mismatch_error(name: str, finding: str) -> UsageError:
     return UsageError(
         Reason.LAYOUT_MISMATCH,
         f"parameter {whole_name(name)!r} {finding}, but the island takes plain tensors of one name "

@@ -1,4 +1,9 @@
-"""Takes the ranks' ranges of the published copies into an island's checkpoint, and back."""
+"""Takes the ranks' ranges of the published copies into an island's checkpoint, and back.
+
+A *published copy* is the run's shared version of a fragment, of which each rank owns one range.
+With it, a restarted island downloads only the updates that it has missed. That island may have
+other ranks, so the saved ranges are sent to whichever ranks own those elements now.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ from learner_client.island.rpc.calls import Call, Calls
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.handles import Published, PublishedHandle
 
-Numbered = Mapping[int, int]
+CopyNumbers = Mapping[int, int]
 """For each fragment, the number of its published copy in ``calls.held``."""
 
 
@@ -40,12 +45,12 @@ class IslandCopies(SavedCopies):
 
     # -- on rank 0 -------------------------------------------------------------------------
 
-    def numbered(self, published: Mapping[int, Published]) -> Numbered:
-        """Describes published copies for `own_ranges`. Keep them until all ranks have called it."""
+    def numbers_of(self, published: Mapping[int, Published]) -> CopyNumbers:
+        """Returns the argument of `own_ranges`. Keep ``published`` until all ranks have used it."""
         return {fragment: self._calls.held.number(x) for fragment, x in published.items()}
 
     def assemble(self, fragment: Fragment) -> PublishedHandle | None:
-        """See `SavedCopies`."""
+        """Returns a fragment's published copy from the checkpoint; None if elements are missing."""
         replies = self._calls.run(self._list_saved, self._mover.plan(fragment))
         saved = sorted(x for reply in replies for x in reply)
         if not is_covered(fragment, ((x.start, x.stop) for x in saved)):
@@ -56,10 +61,10 @@ class IslandCopies(SavedCopies):
 
     # -- on every rank ---------------------------------------------------------------------
 
-    def own_ranges(self, published: Numbered) -> dict[str, Tensor]:
+    def own_ranges(self, published: CopyNumbers) -> dict[str, Tensor]:
         """Returns the tensors for this rank's file. They never change, and so are not copied."""
         return {
-            range_key(fragment, part.span.start): self._calls.held.shares[number]
+            range_key(fragment, part.elements.start): self._calls.held.shares[number]
             for fragment, number in published.items()
             for part in self._exchange.own_parts(fragment, 0)
         }
@@ -73,16 +78,20 @@ class IslandCopies(SavedCopies):
         """Fills this rank's range from the saved ranges of all ranks, as the value ``number``."""
         rank = self._calls.rank
         own = self._exchange.own_parts(fragment, 0)
-        vector = host_vector(sum(part.span.num_elements for part in own))
+        vector = host_vector(sum(part.elements.num_elements for part in own))
         targets: dict[int, list[Tensor]] = {}
         for part in own:
             for start, stop, holder in saved:
-                if len(target := _overlap(vector, part.span.start, start, stop)):
+                if len(target := _overlap(vector, part.elements.start, start, stop)):
                     targets.setdefault(holder, []).append(target)
 
         sends = self._cut_by_owner(fragment)
         kept = {rank: sends.pop(rank)} if rank in sends else {}
-        receives = {k: host_vector(sum(map(len, x))) for k, x in targets.items() if k != rank}
+        receives = {
+            holder: host_vector(sum(map(len, views)))
+            for holder, views in targets.items()
+            if holder != rank
+        }
         call.exchange(sends.items(), receives.items())
         for holder, flat in (receives | kept).items():
             pieces = torch.split_with_sizes(flat, list(map(len, targets[holder])))
@@ -95,12 +104,15 @@ class IslandCopies(SavedCopies):
         saved = sorted(self._ranges.get(fragment, {}).items())
         cut = {}
         for part in self._exchange.parts(fragment, 0):
-            pieces = [_overlap(x, at, part.span.start, part.span.stop) for at, x in saved]
+            pieces = [
+                _overlap(x, vector_start, part.elements.start, part.elements.stop)
+                for vector_start, x in saved
+            ]
             if any(map(len, pieces)):
                 cut[part.rank] = torch.cat(pieces)
         return cut
 
 
-def _overlap(vector: Tensor, at: int, start: int, stop: int) -> Tensor:
-    """Returns those of the elements ``start`` to ``stop`` that a range beginning ``at`` has."""
-    return vector[max(start - at, 0) : max(stop - at, 0)]
+def _overlap(vector: Tensor, vector_start: int, start: int, stop: int) -> Tensor:
+    """Returns a fragment's elements ``start`` to ``stop``, as far as ``vector`` has them."""
+    return vector[max(start - vector_start, 0) : max(stop - vector_start, 0)]

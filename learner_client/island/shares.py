@@ -1,4 +1,13 @@
-"""One rank's share of the learner's work on fragments: it encodes and updates its own range."""
+"""One rank's share of the learner's work on fragments: it encodes and updates its own range.
+
+Each rank of an island owns one *range* of every fragment. A *part* is as much of that range as goes
+to one shard of the synchronizer. A *push* encodes the run's *published copy* minus a copy of the
+model, and an *update* yields the next published copy.
+
+The public methods of `Shares` are *jobs*, which rank 0 runs on background threads of all ranks at
+once. A job that exchanges tensors must do so on every rank, even after an error, or the others
+would hang.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +29,7 @@ from learner_client.island.rpc.calls import Call, Calls
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.tensors import bytes_of
 from learner_client.sync.carrier import OuterGradient, PushFormat, Values
-from learner_client.sync.updates import RangeChange, apply_changes, change_of
+from learner_client.sync.updates import RangeChange, apply_changes, decode_range
 
 Encodings = list[tuple[Part, types_pb2.Encoding, Payload]]
 """A rank's share of an encoded push."""
@@ -104,7 +113,7 @@ class Shares:
         self._shares[published] = self._exchange.gather(call, copy)
 
     def digest(self, _: Call, published: int) -> bytes:
-        """Returns the digests of this rank's slabs, end to end."""
+        """Returns the digest of each slab of 2**18 elements in this rank's range, end to end."""
         return b"".join(slab_digests(bytes_of(self._shares[published])))
 
     def read_range(self, _: Call, published: int, rank: int) -> Payload:
@@ -112,33 +121,34 @@ class Shares:
         return bytes_of(self._shares[published]) if rank == self._calls.rank else b""
 
     def encode(
-        self, call: Call, fragment: int, wanted: PushFormat, use: PushValues
+        self, call: Call, fragment: int, wanted: PushFormat, numbers: PushValues
     ) -> EncodedShare:
-        """Encodes this rank's parts of ``base - copy``, or without a copy of ``base``."""
-        base = self._shares[use.base]
-        own = self._exchange.own_parts(fragment, len(wanted.shards))
+        """Encodes this rank's parts of ``base - copy``, or of ``base`` for initial weights."""
+        base = self._shares[numbers.base]
+        parts = self._exchange.own_parts(fragment, len(wanted.shards))
         source: Values | OuterGradient = Values(base, wanted)
-        at = own[0].span.start if own else 0
+        range_start = parts[0].elements.start if parts else 0
         frozen = []
-        if use.copy is not None:
-            local = self._exchange.gather(call, use.copy)
-            rounded = self._exchange.rounded(call, fragment, base)
-            feedback = self._shares[use.feedback] if use.feedback is not None else None
+        if numbers.copy is not None:
+            local = self._exchange.gather(call, numbers.copy)
+            rounded = self._exchange.round_like_model(call, fragment, base)
+            feedback = self._shares[numbers.feedback] if numbers.feedback is not None else None
             source = gradient = OuterGradient(rounded, local, feedback, wanted)
             pieces = self._exchange.pieces[fragment]
-            frozen = gradient.frozen_pieces(pieces, self._exchange.named, at)
-            if use.residual is not None:
-                self._shares[use.residual] = gradient.residual
+            frozen = gradient.frozen_pieces(pieces, self._exchange.named, range_start)
+            if numbers.residual is not None:
+                self._shares[numbers.residual] = gradient.residual
         encoded: Encodings = []
-        for part in own:
-            # Rank 0 compresses what it has joined.
-            compress = wanted.compress and (use.payloads is not None or part.siblings == 1)
-            within = slice(part.span.start - at, part.span.stop - at)
+        for part in parts:
+            # If rank 0 is going to join this part with others, it compresses them together.
+            is_sent_as_is = numbers.payloads is not None or part.siblings == 1
+            compress = wanted.compress and is_sent_as_is
+            within = slice(part.elements.start - range_start, part.elements.stop - range_start)
             encoded.append((part, *source.encode(within, compress=compress)))
         encodings = [encoding for _, encoding, _ in encoded]
-        if use.payloads is None:
+        if numbers.payloads is None:
             return EncodedShare(encodings, frozen, [payload for _, _, payload in encoded])
-        self._shares[use.payloads] = encoded
+        self._shares[numbers.payloads] = encoded
         return EncodedShare(encodings, frozen)
 
     def read_payloads(self, _: Call, payloads: int) -> list[Payload]:
@@ -146,32 +156,34 @@ class Shares:
         encoded: Encodings = self._shares[payloads]
         return [payload for _, _, payload in encoded]
 
-    def apply_fetched(self, call: Call, fetched: int, fragment: int, use: UpdateValues) -> bytes:
+    def apply_fetched(
+        self, call: Call, fetched: int, fragment: int, numbers: UpdateValues
+    ) -> bytes:
         """Applies the update that this rank has fetched, and returns the result's `digest`."""
         ranges: Sequence[RangeUpdate] = self._shares.pop(fetched)
-        return self._apply(call, map(change_of, ranges), fragment, use)
+        return self._apply(call, map(decode_range, ranges), fragment, numbers)
 
     def apply_relayed(
-        self, call: Call, rows: Sequence[RelayedChange], fragment: int, use: UpdateValues
+        self, call: Call, rows: Sequence[RelayedChange], fragment: int, numbers: UpdateValues
     ) -> bytes:
         """Like `apply_fetched`, for an update that rank 0 has divided with `cut_changes`."""
-        return self._apply(call, _changes_for(self._calls.rank, rows, call.data), fragment, use)
+        return self._apply(call, _changes_for(self._calls.rank, rows, call.data), fragment, numbers)
 
     def _apply(
-        self, call: Call, changes: Iterable[RangeChange], fragment: int, use: UpdateValues
+        self, call: Call, changes: Iterable[RangeChange], fragment: int, numbers: UpdateValues
     ) -> bytes:
-        base = None if use.base is None else self._shares[use.base]
+        base = None if numbers.base is None else self._shares[numbers.base]
         failure = None
         try:
             values, digests = apply_changes(list(changes), base, is_private=True)
-            self._shares[use.result] = torch.from_numpy(values)
+            self._shares[numbers.result] = torch.from_numpy(values)
         except DilocoError as error:
             # The other ranks wait for this one's blocks. Rank 0 discards them after the error.
-            size = sum(x.span.num_elements for x in self._exchange.own_parts(fragment, 0))
-            self._shares[use.result] = host_vector(size)
+            size = sum(x.elements.num_elements for x in self._exchange.own_parts(fragment, 0))
+            self._shares[numbers.result] = host_vector(size)
             failure = error
-        if use.blocks is not None:
-            self._exchange.spread(call, fragment, use.result, use.blocks)
+        if numbers.blocks is not None:
+            self._exchange.spread(call, fragment, numbers.result, numbers.blocks)
         if failure is not None:
             raise failure
         return digests
@@ -183,12 +195,15 @@ def cut_changes(
     """Cuts the changes of a fragment into the rows and the data of `Shares.apply_relayed`."""
     rows: list[RelayedChange] = []
     data: dict[int, list[Payload]] = {}
-    for rank, (_, start, stop), _, _ in parts:
+    for part in parts:
+        _, start, stop = part.elements
         change = next(x for x in changes if x.start <= start < x.stop)
         cut = [x.within(start - change.start, stop - change.start).buffers for x in change.vectors]
         formats = [(x.kind, x.block) for x in cut]
-        rows.append(RelayedChange(rank, start, stop, change.is_full, formats))
-        data.setdefault(rank, []).extend(part for x in cut for part in (x.scales, x.codes))
+        rows.append(RelayedChange(part.rank, start, stop, change.is_full, formats))
+        payloads = data.setdefault(part.rank, [])
+        for buffers in cut:
+            payloads += [buffers.scales, buffers.codes]
     return rows, data
 
 

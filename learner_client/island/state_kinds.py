@@ -1,4 +1,9 @@
-"""Describes a rank's optimizer state, and finds out whether its replicas are equal."""
+"""Describes a rank's optimizer state, and finds out whether its replicas are equal.
+
+Equal replicas are saved or sent only once, but an optimizer may keep other state on each rank. A
+tensor's *kind* is its shape, its dtype and a digest, which is empty if no replica differs. A *box*
+is the slice of a parameter that a rank holds, and its *sources* are the ranks that train it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ from learner_client.model.tensors import local_tensor
 
 
 class StateKinds:
-    """Takes a digest of each tensor that may have a replica, where that tensor is.
+    """Hashes each tensor that may have a replica, on the tensor's own device.
 
     The ranks that hold the same boxes form a *group*. They compare one digest of all that they have
     in common, and only a group that disagrees describes each tensor by its own digest.
@@ -49,22 +54,29 @@ class StateKinds:
 
     def compare(self) -> dict[str, Kind]:
         """Returns this rank's kinds by key. A collective."""
-        summaries = {group: self._summary(group, keys) for group, keys in self._groups.items()}
+        summaries = {group: self._summarize(group, keys) for group, keys in self._groups.items()}
         counts = Counter(x for row in self._ranks.share([*summaries.values()]) for x in row)
-        differing = (group for group, x in summaries.items() if not x or counts[x] != len(group))
+        differing = (
+            group
+            for group, summary in summaries.items()
+            if not summary or counts[summary] != len(group)
+        )
         digests = {key: self._digests[key] for group in differing for key in self._groups[group]}
-        return {key: _kind(x, digests.get(key, "")) for key, x in self._local.items()}
+        return {key: _kind_of(x, digests.get(key, "")) for key, x in self._local.items()}
 
     def _box_of(self, key: str) -> Box:
         """Returns the box of the parameter, or none for a scalar, which all its holders have."""
         return self._model.boxes.get(parameter_of(key), ()) if self._local[key].ndim else ()
 
-    def _summary(self, group: frozenset[int], keys: Iterable[str]) -> str | None:
-        """Returns None if this rank's own copies differ, as those of tied weights may."""
+    def _summarize(self, group: frozenset[int], keys: Iterable[str]) -> str | None:
+        """Returns one digest of all tensors that this rank has in common with a group.
+
+        It returns None if this rank's own copies differ, as those of tied weights may.
+        """
         found: dict[tuple[str, Box], str] = {}
         for key in keys:
-            place = whole_key(self._model, key), self._box_of(key)
-            if found.setdefault(place, self._digests[key]) != self._digests[key]:
+            shard = whole_key(self._model, key), self._box_of(key)
+            if found.setdefault(shard, self._digests[key]) != self._digests[key]:
                 return None
         return digest_of_values(sorted(group), sorted(found.items()))
 
@@ -80,5 +92,5 @@ def _group_of(sharding: Sharding, box: Box) -> frozenset[int]:
     return frozenset(ranks if len(ranks) > 1 else ())
 
 
-def _kind(tensor: Tensor, digest: str) -> Kind:
+def _kind_of(tensor: Tensor, digest: str) -> Kind:
     return tuple(tensor.shape), str(tensor.dtype).removeprefix("torch."), digest

@@ -3,6 +3,11 @@
 Between two islands, each window travels in a *lane* of its own from rank to rank, and rank 0's
 stream carries only the safetensors header and the windows' digests. With any other peer, the
 windows pass through rank 0 and form the payload that a single process would send.
+
+The *inner state* is that of the optimizer. Its whole tensors, end to end, form one sequence of
+bytes, and a *window* is a slice of that. `_WindowJobs` runs on background threads of all ranks, and
+everything else on rank 0. There, a `NotedTensors` is only the state's *handle*: the ranks keep
+their tensors for as long as it exists.
 """
 
 from __future__ import annotations
@@ -96,14 +101,14 @@ class StateTransfers:
         """Returns the receiver of a peer's state. For rank 0. It raises as `IncomingTensors`."""
         if header.HasField("lanes"):
             return _IncomingLanes(self._jobs, self._carrier, header.lanes, max_bytes, expect)
-        return IncomingTensors(header.encoding, max_bytes, partial(self._buffers, expect))
+        return IncomingTensors(header.encoding, max_bytes, partial(self._generate_buffers, expect))
 
-    def _buffers(
+    def _generate_buffers(
         self, expect: Expect, specs: Sequence[Spec], state: NotedTensors
     ) -> Iterator[npt.NDArray[np.uint8]]:
         """Yields rank 0's windows to be filled, and passes each on when it is full."""
         expect(specs, state)
-        for [window] in _rounds(_stream_of(self._calls, state).starts[-1], 1, WINDOW_BYTES):
+        for [window] in _window_sets(_stream_of(self._calls, state).starts[-1], 1, WINDOW_BYTES):
             buffer = host_vector(window.stop - window.start, torch.uint8)
             yield buffer.numpy()
             number = self._calls.held.number(state)
@@ -116,21 +121,28 @@ def _stream_of(calls: Calls, state: NotedTensors) -> ByteStream:
     return stream
 
 
-def _rounds(num_bytes: int, num_lanes: int, window_bytes: int) -> Iterator[Windows]:
+def _window_sets(num_bytes: int, num_lanes: int, window_bytes: int) -> Iterator[Windows]:
     """Yields the windows that travel at the same time. Rank i has lane i."""
     starts = iter(range(0, num_bytes, window_bytes))
-    while some := list(itertools.islice(starts, num_lanes)):
-        yield [Window(lane, at, min(at + window_bytes, num_bytes)) for lane, at in enumerate(some)]
+    while concurrent_starts := list(itertools.islice(starts, num_lanes)):
+        yield [
+            Window(lane, start, min(start + window_bytes, num_bytes))
+            for lane, start in enumerate(concurrent_starts)
+        ]
 
 
 class _OutgoingWindows(OutgoingTensors):
-    """The ranks keep their copies until the end, because the digest takes a pass of its own."""
+    """Sends a state through rank 0, as the payload that a single process would send.
+
+    The ranks keep their copies until the end, because the digest takes a pass of its own.
+    """
 
     def __init__(self, jobs: _WindowJobs, state: NotedTensors) -> None:
         stream = _stream_of(jobs.calls, state)
         self._jobs = jobs
         self._calls = jobs.calls
-        self._state = [state]
+        self._state: NotedTensors | None = state
+        """None once discarded, by any thread. A job's caller holds the handle in a variable."""
         specs = [(x.name, x.shape, x.dtype) for x in stream.tensors]
         self._header = safetensors_io.header_of(specs, metadata_for(state.notes))
         self._data_bytes = stream.starts[-1]
@@ -138,19 +150,22 @@ class _OutgoingWindows(OutgoingTensors):
 
     def slices(self) -> Iterator[memoryview]:
         yield from iter_chunks(self._header)
-        for windows in _rounds(self._data_bytes, 1, WINDOW_BYTES):
-            for state in list(self._state):
-                replies = self._calls.run(self._jobs.read, self._calls.held.number(state), windows)
-                yield from iter_chunks(replies[ROOT_RANK])
+        for windows in _window_sets(self._data_bytes, 1, WINDOW_BYTES):
+            if (state := self._state) is None:
+                return
+            replies = self._calls.run(self._jobs.read, self._calls.held.number(state), windows)
+            yield from iter_chunks(replies[ROOT_RANK])
 
     def take_chunks(self) -> Iterator[bytes]:
         return map(bytes, self.slices())
 
     def discard(self) -> None:
-        self._state.clear()
+        self._state = None
 
 
 class _OutgoingLanes(_OutgoingWindows):
+    """Has each rank send its own windows, after rank 0's stream has carried their digests."""
+
     lanes: pb.Lanes
 
     def __init__(
@@ -177,9 +192,9 @@ class _OutgoingLanes(_OutgoingWindows):
             yield bytes(chunk)
         lanes = self.lanes
         held = self._calls.held
-        for windows in _rounds(lanes.data_bytes, lanes.count, lanes.window_bytes):
+        for windows in _window_sets(lanes.data_bytes, lanes.count, lanes.window_bytes):
             data = held.add(Handle())
-            digests = await runtime.offload(partial(self._read, windows, data))
+            digests = await runtime.offload(partial(self._gather_windows, windows, data))
             yield b"".join(digests[window.rank] for window in windows)
             send = self._carrier.connections.send_window
             await self._calls.transfer_keeping(
@@ -187,14 +202,17 @@ class _OutgoingLanes(_OutgoingWindows):
             )
         yield END
 
-    def _read(self, windows: Windows, data: Handle) -> list[bytes]:
+    def _gather_windows(self, windows: Windows, data: Handle) -> list[bytes]:
+        """Has each rank keep its window under the handle ``data``, and returns their digests."""
+        if (state := self._state) is None:
+            raise asyncio.CancelledError  # The donation ended while this waited for a thread.
         number = self._calls.held.number
-        for state in list(self._state):
-            return self._calls.run(self._jobs.keep, number(state), windows, number(data))
-        raise asyncio.CancelledError  # The donation was given up while this waited for a thread.
+        return self._calls.run(self._jobs.keep, number(state), windows, number(data))
 
 
 class _IncomingLanes:
+    """Reads the header and the digests on rank 0, and has each rank receive its own windows."""
+
     def __init__(
         self,
         jobs: _WindowJobs,
@@ -214,12 +232,13 @@ class _IncomingLanes:
         self._lanes = lanes
         self._expect = expect
         self._jobs = jobs
-        self._rounds = _rounds(lanes.data_bytes, lanes.count, lanes.window_bytes)
-        self._windows = next(self._rounds, None)
+        self._window_sets = _window_sets(lanes.data_bytes, lanes.count, lanes.window_bytes)
+        self._windows = next(self._window_sets, None)
         self._unread = bytearray()
         self._state: NotedTensors | None = None
 
     async def take(self, _offset: int, data: bytes, runtime: Runtime) -> None:
+        """Takes a chunk of rank 0's stream, and receives the windows whose digests are complete."""
         self._unread += data
         if self._state is None and (header := self._read(self._lanes.header_bytes)) is not None:
             try:
@@ -238,7 +257,7 @@ class _IncomingLanes:
                 received, receive, self._carrier.member, self._lanes, windows, digests, number
             )
             await runtime.offload(partial(self._write, windows, received))
-            self._windows = next(self._rounds, None)
+            self._windows = next(self._window_sets, None)
 
     def _read(self, num_bytes: int) -> bytes | None:
         if len(self._unread) < num_bytes:

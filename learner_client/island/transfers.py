@@ -1,7 +1,11 @@
 """Moves blocks between the ranks' local tensors and their ranges, from host to host.
 
-No device ever holds more than its own blocks. A *flat* vector has a rank's blocks end to end, in
-the order of their owners.
+Each rank *owns* a range of a vector in which whole tensors lie end to end. A *block* is a slice of
+a rank's local tensor that lies within one range, and that rank is its *holder*. A *flat* vector has
+a holder's blocks end to end, in the order of their owners. No device ever holds more than its own
+blocks.
+
+All ranks must call `gather` and `spread` together, in the same background job.
 """
 
 from __future__ import annotations
@@ -31,23 +35,27 @@ Local = Callable[[str], Tensor]
 
 def size_of(blocks: Blocks) -> int:
     """Returns the number of elements of a flat vector."""
-    return _count(all_of(blocks))
+    return _count_elements(all_of(blocks))
 
 
-def in_flat(blocks: Blocks, local: Local, flat: Tensor) -> list[tuple[Tensor, Tensor]]:
+def pair_with_flat(blocks: Blocks, local: Local, flat: Tensor) -> list[tuple[Tensor, Tensor]]:
     """Returns each block as a view of a flat vector, and as a view of its local tensor."""
     own = all_of(blocks)
-    return list(zip(_cut(flat, own), (local(x.name)[x.region] for x in own), strict=True))
+    return list(
+        zip(_split_into_blocks(flat, own), (local(x.name)[x.region] for x in own), strict=True)
+    )
 
 
-def in_range(blocks: Sequence[Block], local: Local, vector: Tensor) -> list[tuple[Tensor, Tensor]]:
-    """Like `in_flat`, for the blocks' places in a range."""
+def pair_with_range(
+    blocks: Sequence[Block], local: Local, vector: Tensor
+) -> list[tuple[Tensor, Tensor]]:
+    """Returns each block as a view of its owner's range, and as a view of its local tensor."""
     return [(x.within(vector), local(x.name)[x.region]) for x in blocks]
 
 
 def views_of_flat(blocks: Blocks, flat: Tensor) -> dict[BlockKey, Tensor]:
     """Returns each block as a view of a flat vector."""
-    return dict(zip(keys_of(blocks), _cut(flat, all_of(blocks)), strict=True))
+    return dict(zip(keys_of(blocks), _split_into_blocks(flat, all_of(blocks)), strict=True))
 
 
 def views_of_range(blocks: Blocks, owner: int, vector: Tensor) -> dict[BlockKey, Tensor]:
@@ -57,13 +65,13 @@ def views_of_range(blocks: Blocks, owner: int, vector: Tensor) -> dict[BlockKey,
 
 def pack(blocks: Blocks, local: Local, flat: Tensor) -> Tensor:
     """Copies blocks of the local tensors into a flat vector, and returns that."""
-    copy_all(in_flat(blocks, local, flat))
+    copy_all(pair_with_flat(blocks, local, flat))
     return flat
 
 
 def unpack(blocks: Blocks, local: Local, flat: Tensor) -> None:
     """Undoes `pack`."""
-    copy_all((held, packed) for packed, held in in_flat(blocks, local, flat))
+    copy_all((held, packed) for packed, held in pair_with_flat(blocks, local, flat))
 
 
 def gather(
@@ -73,33 +81,51 @@ def gather(
 
     If ``vector`` is given, that is the range, with the blocks that ``routing`` leaves out.
     """
-    sends = _by_rank(flat, routing.reads)
+    sends = _split_by_rank(flat, routing.reads)
     sources = routing.sources
     own = sends.pop(rank, None)
-    if own is not None and sources.keys() == {rank} and _is_in_order(sources[rank]):
+    if own is not None and sources.keys() == {rank} and _are_contiguous(sources[rank]):
+        # This rank holds its whole range, in order, so the flat vector serves without a copy.
         call.exchange(sends.items(), ())
         return own
     if vector is None:
         vector = host_vector(routing.size, flat.dtype)
-    direct = {k: _span(vector, x) for k, x in sources.items() if k != rank and _is_in_order(x)}
-    others = {k: x for k, x in sources.items() if k != rank and k not in direct}
-    packed = _by_rank(host_vector(size_of(others), flat.dtype), others)
+    # Contiguous blocks are received straight into the range, and others into a buffer.
+    direct = {
+        source: _view_contiguous(vector, blocks)
+        for source, blocks in sources.items()
+        if source != rank and _are_contiguous(blocks)
+    }
+    others = {
+        source: blocks
+        for source, blocks in sources.items()
+        if source != rank and source not in direct
+    }
+    packed = _split_by_rank(host_vector(size_of(others), flat.dtype), others)
     call.exchange(sends.items(), (direct | packed).items())
-    for source, part in (packed if own is None else packed | {rank: own}).items():
+    if own is not None:
+        packed[rank] = own
+    for source, part in packed.items():
         blocks = sources[source]
-        copy_all(zip((x.within(vector) for x in blocks), _cut(part, blocks), strict=True))
+        copy_all(
+            zip((x.within(vector) for x in blocks), _split_into_blocks(part, blocks), strict=True)
+        )
     return vector
 
 
 def spread(call: Call, rank: int, routing: Routing, vector: Tensor) -> Tensor:
-    """Sends this rank's range to its holders, and returns the flat vector of ``routing.writes``."""
-    sends = _packed([x for x in routing.outbound if x.receiver != rank], vector)
+    """Sends this rank's range to its holders, and returns the flat vector of ``routing.writes``.
+
+    A *parcel* of blocks crosses to another machine once. Its receiver there passes it on to the
+    other holders, its *group*, in a second exchange.
+    """
+    sends = _pack_parcels([x for x in routing.outbound if x.receiver != rank], vector)
     own = routing.writes.get(rank, ())
-    if routing.writes.keys() == {rank} and _is_in_order(own):
+    if routing.writes.keys() == {rank} and _are_contiguous(own):
         call.exchange(sends, ())
-        return _span(vector, own)
+        return _view_contiguous(vector, own)
     flat = host_vector(size_of(routing.writes), vector.dtype)
-    parts = flat.split_with_sizes([_count(x.blocks) for x in routing.inbound])
+    parts = flat.split_with_sizes([_count_elements(x.blocks) for x in routing.inbound])
     from_owners = []
     from_group = []
     to_group: list[tuple[int, Tensor]] = []
@@ -116,54 +142,56 @@ def spread(call: Call, rank: int, routing: Routing, vector: Tensor) -> Tensor:
     return flat
 
 
-def _packed(parcels: Sequence[Parcel], vector: Tensor) -> list[tuple[int, Tensor]]:
+def _pack_parcels(parcels: Sequence[Parcel], vector: Tensor) -> list[tuple[int, Tensor]]:
     """Returns the receiver and the values of each parcel of a range. Replicas share one copy."""
     copies: dict[object, Tensor] = {}
 
     def values_of(blocks: Sequence[Block]) -> Tensor:
-        if _is_in_order(blocks):
-            return _span(vector, blocks)
-        places = tuple((x.offset, x.shape) for x in blocks)
-        if places not in copies:
-            copies[places] = host_vector(_count(blocks), vector.dtype)
-            _pack_range(blocks, vector, copies[places])
-        return copies[places]
+        if _are_contiguous(blocks):
+            return _view_contiguous(vector, blocks)
+        key = tuple((x.offset, x.shape) for x in blocks)
+        if key not in copies:
+            copies[key] = host_vector(_count_elements(blocks), vector.dtype)
+            _pack_range(blocks, vector, copies[key])
+        return copies[key]
 
     return [(x.receiver, values_of(x.blocks)) for x in parcels]
 
 
 def _pack_range(blocks: Sequence[Block], vector: Tensor, out: Tensor) -> None:
-    copy_all(zip(_cut(out, blocks), (x.within(vector) for x in blocks), strict=True))
+    copy_all(zip(_split_into_blocks(out, blocks), (x.within(vector) for x in blocks), strict=True))
 
 
-def _count(blocks: Sequence[Block]) -> int:
+def _count_elements(blocks: Sequence[Block]) -> int:
     return sum(x.num_elements for x in blocks)
 
 
-def _by_rank(flat: Tensor, blocks: Blocks) -> dict[int, Tensor]:
-    sizes = [_count(each) for each in blocks.values()]
+def _split_by_rank(flat: Tensor, blocks: Blocks) -> dict[int, Tensor]:
+    sizes = [_count_elements(each) for each in blocks.values()]
     return dict(zip(blocks, torch.split_with_sizes(flat, sizes), strict=True))
 
 
-def _cut(flat: Tensor, blocks: Sequence[Block]) -> list[Tensor]:
+def _split_into_blocks(flat: Tensor, blocks: Sequence[Block]) -> list[Tensor]:
     views = []
-    at = flat.storage_offset()
+    offset = flat.storage_offset()
     for block in blocks:
-        views.append(flat.as_strided(block.shape, dense_strides(block.shape), at))
-        at += block.num_elements
+        views.append(flat.as_strided(block.shape, dense_strides(block.shape), offset))
+        offset += block.num_elements
     return views
 
 
-def _is_in_order(blocks: Sequence[Block]) -> bool:
+def _are_contiguous(blocks: Sequence[Block]) -> bool:
     """Whether blocks lie in their range as in a flat vector, so that they need no copy."""
-    at = blocks[0].offset
+    offset = blocks[0].offset
     for block in blocks:
-        last = sum((n - 1) * step for n, step in zip(block.shape, block.strides, strict=True))
-        if block.offset != at or last + 1 != block.num_elements:
+        last = sum(
+            (length - 1) * stride for length, stride in zip(block.shape, block.strides, strict=True)
+        )
+        if block.offset != offset or last + 1 != block.num_elements:
             return False
-        at += block.num_elements
+        offset += block.num_elements
     return True
 
 
-def _span(vector: Tensor, blocks: Sequence[Block]) -> Tensor:
-    return vector.narrow(0, blocks[0].offset, _count(blocks))
+def _view_contiguous(vector: Tensor, blocks: Sequence[Block]) -> Tensor:
+    return vector.narrow(0, blocks[0].offset, _count_elements(blocks))

@@ -1,6 +1,11 @@
 """Combines the parameters of all ranks into the description of one whole model.
 
 Parameters that every rank describes alike, as those of equal layers, are combined only once.
+
+A rank holds a *box* of each parameter, which is a start and a stop in each dimension. It is a
+*source* of that box if it trains it, and the sources' distinct boxes must add up to the tensor. A
+*view* is a box that the script has described with a placement. A *column* has all ranks'
+descriptions under one name. Every rank computes the same result, and so raises the same errors.
 """
 
 from __future__ import annotations
@@ -29,7 +34,7 @@ from learner_client.model.tensors import local_tensor, sample_of
 from learner_client.model.views import VIEW_MARK, box_of, is_source, whole_name, whole_shape
 
 
-class _Entry(NamedTuple):
+class _Description(NamedTuple):
     """One rank's parameter, without its name. ``mesh`` is a digest of a DTensor's ranks."""
 
     shape: tuple[int, ...]
@@ -43,15 +48,15 @@ class _Entry(NamedTuple):
 
 
 class _Combined(NamedTuple):
-    """The entries of all ranks for one parameter.
+    """The descriptions of all ranks for one parameter.
 
     Attributes:
-        entry: has the role and the aliases of all.
+        description: has the role and the aliases of all.
         sharding: who holds what.
         suspects: pairs of equal boxes that may belong to different parameters.
     """
 
-    entry: _Entry
+    description: _Description
     sharding: Sharding
     suspects: list[tuple[Shard, Shard]]
 
@@ -64,7 +69,7 @@ class WholeModel:
         own: this rank's parameters.
         tied_weights: as for ``Island``.
         embedding_names: as for ``Island``, to check that some rank has each.
-        batches: the ranks that share each batch, if the script has said which.
+        batch_groups: the ranks that share each batch, if the script has said which.
 
     Attributes:
         specs: as in ``ModuleParameters``.
@@ -84,10 +89,10 @@ class WholeModel:
         *,
         tied_weights: Iterable[Sequence[str]] = (),
         embedding_names: Collection[str] = (),
-        batches: Sequence[Sequence[int]] | None = None,
+        batch_groups: Sequence[Sequence[int]] | None = None,
     ) -> None:
         self.boxes = ranks.on_each(lambda: _own_boxes(own))
-        table = ranks.share_table(_entries(own, self.boxes))
+        table = ranks.share_table(_describe_parameters(own, self.boxes))
         aliases_in = functools.cache(_aliases_in)
         groups = [(whole_name(name), *aliases_in(x)) for name, x in table.columns.items()]
         ties = [[plain_name(name) for name in group] for group in tied_weights]
@@ -95,7 +100,7 @@ class WholeModel:
         known = {name for group in groups for name in group}
         _check_known(known, "tied_weights", [name for group in ties for name in group])
         _check_known(known, "embedding_names", map(plain_name, embedding_names))
-        stages = _Stages(ranks, own, batches)
+        stages = _Stages(ranks, own, batch_groups)
         self.specs: dict[str, TensorSpec] = {}
         self.placements: dict[str, Holders] = {}
         combined: dict[str, _Combined] = {}
@@ -105,16 +110,19 @@ class WholeModel:
             if (key := (has_views, *columns.values())) not in by_columns:
                 by_columns[key] = _combine(name, [*columns.values()], stages, has_views=has_views)
             combined[name] = by_columns[key]
-            self.specs[name] = _spec(name, columns, combined[name].entry)
+            self.specs[name] = _build_spec(name, columns, combined[name].description)
             self.placements[name] = Holders(combined[name].sharding, columns)
-        self.tensors = tuple(self.specs[name] for name, x in combined.items() if x.entry.is_merged)
-        if batches is None:
+        self.tensors = tuple(
+            self.specs[name] for name in combined if combined[name].description.is_merged
+        )
+        if batch_groups is None:
             stages.check_sizes()
         self._check_replicas(ranks, own, combined)
 
     def name_of(self, name: str) -> str:
         """Returns the model's name for a view, or a parameter that a rank knows by a tied name."""
-        return self._names.get(name := whole_name(name), name)
+        name = whole_name(name)
+        return self._names.get(name, name)
 
     def sharding_of(self, name: str) -> Sharding:
         """Returns the sharding of one of this rank's parameters."""
@@ -130,8 +138,10 @@ class WholeModel:
         """Refuses stages that reuse a name, because one's weights would overwrite the other's."""
         suspects = {name: x.suspects for name, x in combined.items() if x.suspects}
         names = sorted(x for x in self.boxes if self.name_of(x) in suspects)
-        samples, positions = ranks.share_distinct({x: _sample(own.named[x]) for x in names})
-        for whole, pairs in suspects.items() if len(samples) > 1 else ():
+        samples, positions = ranks.share_distinct({x: _hash_sample(own.named[x]) for x in names})
+        if len(samples) == 1:  # All ranks have the same weights.
+            return
+        for whole, pairs in suspects.items():
             for first, other in pairs:
                 name = self.placements[whole].name_of(first)
                 if samples[positions[first.rank]][name] != samples[positions[other.rank]][name]:
@@ -149,23 +159,25 @@ class _Stages:
     """Groups the ranks by the parameters that they have. Creating it is a collective.
 
     Attributes:
-        firsts: the first rank of each rank's stage.
+        first_ranks: the first rank of each rank's stage.
     """
 
     def __init__(
         self,
         ranks: Ranks,
         own: ModuleParameters,
-        batches: Sequence[Sequence[int]] | None,
+        batch_groups: Sequence[Sequence[int]] | None,
     ) -> None:
         # A rank belongs to its stage even if its flat range has no element of some parameter.
         described = blocks_in(own.module)
         self._names, self._stages = ranks.share_distinct(
             sorted({*described, *map(whole_name, own.specs)})
         )
-        self.firsts = list(map(functools.cache(self._stages.index), self._stages))
+        self.first_ranks = list(map(functools.cache(self._stages.index), self._stages))
         self._is_described = any(ranks.share(bool(described)))
-        self._batch_of = {rank: index for index, each in enumerate(batches or ()) for rank in each}
+        self._batch_of = {
+            rank: index for index, each in enumerate(batch_groups or ()) for rank in each
+        }
 
     def are_replicas(self, rank: int, other: int) -> bool:
         """Whether two ranks are known to mean the same weights by one name and box."""
@@ -176,9 +188,10 @@ class _Stages:
 
     def check_sizes(self) -> None:
         """Refuses ranks that differ by mistake. A pipeline's stages have equally many ranks."""
-        (usual, most), *others = Counter(self.firsts).most_common()
-        if others and others[-1][1] < most:
-            odd = others[-1][0]
+        stages = Counter(self.first_ranks).most_common()
+        usual, most_ranks = stages[0]
+        odd, fewest_ranks = stages[-1]
+        if fewest_ranks < most_ranks:
             ours, theirs = (set(self._names[self._stages[x]]) for x in (usual, odd))
             name = min(ours ^ theirs)
             raise UsageError(
@@ -195,7 +208,9 @@ def _own_boxes(own: ModuleParameters) -> dict[str, Box]:
     return {name: box_of(name, parameter) for name, parameter in own.named.items()}
 
 
-def _entries(own: ModuleParameters, boxes: Mapping[str, Box]) -> dict[str, _Entry]:
+def _describe_parameters(
+    own: ModuleParameters, boxes: Mapping[str, Box]
+) -> dict[str, _Description]:
     merged = {spec.name for spec in own.tensors}
 
     @functools.cache
@@ -203,7 +218,7 @@ def _entries(own: ModuleParameters, boxes: Mapping[str, Box]) -> dict[str, _Entr
         return "" if mesh is None else digest_of_values(mesh.mesh.flatten().tolist())
 
     return {
-        name: _Entry(
+        name: _Description(
             shape=whole_shape(own.named[name]),
             dtype=spec.dtype,
             is_merged=name in merged,
@@ -217,9 +232,9 @@ def _entries(own: ModuleParameters, boxes: Mapping[str, Box]) -> dict[str, _Entr
     }
 
 
-def _aliases_in(*columns: Column[_Entry]) -> tuple[str, ...]:
-    entries = (_Entry(*x) for column in columns for x in column.by_rank.values())
-    return tuple({alias: None for x in entries for alias in x.aliases})
+def _aliases_in(*columns: Column[_Description]) -> tuple[str, ...]:
+    descriptions = (_Description(*x) for column in columns for x in column.by_rank.values())
+    return tuple({alias: None for x in descriptions for alias in x.aliases})
 
 
 def _first_names(groups: Iterable[Sequence[str]]) -> dict[str, str]:
@@ -241,43 +256,61 @@ def _check_known(known: Collection[str], argument: str, names: Iterable[str]) ->
 
 
 def _combine(
-    name: str, columns: Sequence[Column[_Entry]], stages: _Stages, *, has_views: bool
+    name: str, columns: Sequence[Column[_Description]], stages: _Stages, *, has_views: bool
 ) -> _Combined:
-    """Combines a parameter's entries under each of its names. Only errors depend on ``name``."""
-    cells = ((rank, i, _Entry(*x)) for rank, i, x in cells_of(columns))
-    entries = {Shard(x.box, rank, i, x.is_source): x for rank, i, x in cells}
-    _check_alike(name, entries)
+    """Combines all ranks' descriptions of a parameter, which has a column for each of its names.
+
+    Only errors depend on ``name``, so equal layers can share the result.
+    """
+    cells = ((rank, i, _Description(*x)) for rank, i, x in cells_of(columns))
+    descriptions = {Shard(x.box, rank, i, x.is_source): x for rank, i, x in cells}
+    _check_alike(name, descriptions)
     if has_views:
         # Replicas may be cut differently, as flat ranges of an embedding are on two stages.
-        sources = sorted((x for x in entries if x.is_source), key=lambda x: stages.firsts[x.rank])
+        sources = sorted(
+            (shard for shard in descriptions if shard.is_source),
+            key=lambda shard: stages.first_ranks[shard.rank],
+        )
         kept = set(disjoint(x.box for x in sources))
-        entries = {
-            k if k.box in kept else k._replace(is_source=False): x for k, x in entries.items()
+        descriptions = {
+            shard if shard.box in kept else shard._replace(is_source=False): description
+            for shard, description in descriptions.items()
         }
-    sharding = Sharding(entries)
-    entry = entries[sharding.shards[0]]._replace(
-        is_embedding=any(x.is_embedding for x in entries.values()), aliases=_aliases_in(*columns)
+    sharding = Sharding(descriptions)
+    description = descriptions[sharding.shards[0]]._replace(
+        is_embedding=any(x.is_embedding for x in descriptions.values()),
+        aliases=_aliases_in(*columns),
     )
-    if sum(map(volume, sharding.sources)) != prod(entry.shape):
+    if sum(map(volume, sharding.sources)) != prod(description.shape):
         raise impossible(
             f"the shards of parameter {name!r} do not add up to one tensor; every rank of its mesh "
             "must pass it, placements must cover it, and tied DTensors must be sharded alike",
             name,
         )
-    suspects = [
-        (first, x)
-        for first, *others in sharding.by_box.values()
-        for x in others
-        if x.name_index == first.name_index and not stages.are_replicas(first.rank, x.rank)
-        if not entries[first].mesh or entries[first].mesh != entries[x].mesh
-    ]
-    return _Combined(entry, sharding, suspects)
+    return _Combined(description, sharding, _find_suspects(sharding, descriptions, stages))
 
 
-def _check_alike(name: str, entries: Mapping[Shard, _Entry]) -> None:
+def _find_suspects(
+    sharding: Sharding, descriptions: Mapping[Shard, _Description], stages: _Stages
+) -> list[tuple[Shard, Shard]]:
+    """Returns the pairs of equal boxes under one name that are not known to be replicas."""
+    suspects = []
+    for first, *others in sharding.by_box.values():
+        for other in others:
+            if other.name_index != first.name_index or stages.are_replicas(first.rank, other.rank):
+                continue
+            mesh = descriptions[first].mesh
+            is_one_dtensor = mesh and mesh == descriptions[other].mesh
+            if not is_one_dtensor:
+                suspects.append((first, other))
+    return suspects
+
+
+def _check_alike(name: str, descriptions: Mapping[Shard, _Description]) -> None:
     ranks: dict[tuple[object, ...], int] = {}
-    for shard, x in entries.items():
-        ranks.setdefault((x.shape, x.dtype, *([] if x.is_merged else ["frozen"])), shard.rank)
+    for shard, description in descriptions.items():
+        frozen = [] if description.is_merged else ["frozen"]
+        ranks.setdefault((description.shape, description.dtype, *frozen), shard.rank)
     if len(ranks) > 1:
         first, other, *_ = ranks
         raise UsageError(
@@ -289,16 +322,16 @@ def _check_alike(name: str, entries: Mapping[Shard, _Entry]) -> None:
         )
 
 
-def _spec(name: str, own_names: Iterable[str], entry: _Entry) -> TensorSpec:
+def _build_spec(name: str, own_names: Iterable[str], description: _Description) -> TensorSpec:
     return TensorSpec(
         name=name,
-        shape=entry.shape,
-        dtype=entry.dtype,
-        role=Role.EMBEDDING if entry.is_embedding else Role.BODY,
-        aliases=tuple({*map(whole_name, own_names), *entry.aliases} - {name}),
+        shape=description.shape,
+        dtype=description.dtype,
+        role=Role.EMBEDDING if description.is_embedding else Role.BODY,
+        aliases=tuple({*map(whole_name, own_names), *description.aliases} - {name}),
     )
 
 
-def _sample(parameter: torch.Tensor) -> str:
+def _hash_sample(parameter: torch.Tensor) -> str:
     """Returns a digest of some elements."""
     return (digest_of_weights(sample_of(local_tensor(parameter))) or b"").hex()

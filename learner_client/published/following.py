@@ -15,7 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.tensor_lists import unpacked
@@ -25,6 +25,12 @@ from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.threads import Thread, thread_pool
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.endings import TRAINED_VARIABLE
+from learner_client.compat.leaders import (
+    NO_CURVES,
+    has_refused_curve_names,
+    if_implemented,
+    is_unmarked_end,
+)
 from learner_client.core.leadership import Move
 from learner_client.core.progress import Reminder
 from learner_client.core.retry import Backoff, is_fatal
@@ -33,7 +39,6 @@ from learner_client.published.frozen_base import RecordedWeight
 from learner_client.published.model import PublishedModel
 from learner_client.sync.observer import Observer, Published
 from learner_client.transport.buffers import download_buffers
-from learner_client.transport.compatibility import if_implemented
 from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.tasks import cancel
@@ -163,8 +168,7 @@ class Follower:
         try:
             return self._submit(self._retried(send)).result()
         except DilocoError as error:
-            # A leader of release 0.6.0 refuses all figures if their names exceed its limit.
-            if is_fatal(error) and error.reason is not Reason.CONFIG_INVALID:
+            if is_fatal(error) and not has_refused_curve_names(error):
                 raise
             _LOG.warning("the curves lack %s at global step %d: %s", dict(values), step, error)
             return True
@@ -178,7 +182,7 @@ class Follower:
 
     def _warn_of_old_leader(self) -> None:
         if not self._has_warned:
-            _LOG.warning("the synchronizer keeps no curves before release 0.6.0; upgrade it")
+            _LOG.warning(NO_CURVES)
         self._has_warned = True
 
     def _submit(self, work: Coroutine[object, object, T]) -> Future[T]:
@@ -214,13 +218,13 @@ class Follower:
             await asyncio.sleep(_POLL_S)
             run = await self._retried(_describe)
         settings = settings_from_proto(run.settings)
-        self._run, self._layout = run, layout_in(settings, tensors_from(run.tensors))
+        self._run = run
+        self._layout = layout_in(settings, tensors_from(run.tensors))
         observer = Observer(self._stream, self._layout, settings, name=_NAME, scratch=self._scratch)
         async with contextlib.aclosing(observer.follow()) as copies:
             async for copy in copies:
-                # A leader before release 0.5.0 does not mark the end, and neither counts tokens.
-                is_last = (
-                    not copy.num_tokens and 0 < settings.total_global_steps <= copy.global_step
+                is_last = is_unmarked_end(
+                    settings, global_step=copy.global_step, num_tokens=copy.num_tokens
                 )
                 self._newest = replace(copy, is_final=True) if is_last else copy
                 self._arrived.set()

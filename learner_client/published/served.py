@@ -16,11 +16,11 @@ from decoupled_diloco.rpc.tensor_lists import unpacked
 from decoupled_diloco.rpc.wire import run_request, tensors_from
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from learner_client.compat.leaders import if_implemented
 from learner_client.core.retry import Backoff
 from learner_client.published.model import PublishedModel
 from learner_client.sync.observer import Observer
 from learner_client.transport.buffers import download_buffers
-from learner_client.transport.compatibility import if_implemented
 from learner_client.transport.leaders import LeaderSearch
 
 _NAME = "export"

@@ -3,6 +3,19 @@
 It changes only through its own methods. One lock guards the fields that must change together. The
 lock is held only for a few assignments, never during a tensor copy, a network call or a wait. A
 training step therefore never blocks on the network.
+
+The model is divided into *fragments*, and each *round* of the run merges one of them:
+
+- At a *boundary*, which follows each optimizer step, the training thread copies the fragments whose
+  rounds are near. Such a copy is a `Capture`, and its `Stamp` says when it was made.
+- The leading synchronizer sends a *pull*. The background thread answers with a *push*, which is the
+  difference between the capture and its *base*, the published copy that was applied last.
+- An *update* brings the new published copy. It waits here until the next boundary writes it.
+
+A capture and its base must belong together, so applying an update drops the fragment's capture. If
+the run *keeps steps*, a pushed capture is retained until its update, which then writes ``(now -
+pushed) + published``. A capture's buffer is reused only once it has been replaced or dropped, no
+push reads it, and it is not retained.
 """
 
 from __future__ import annotations
@@ -39,8 +52,8 @@ from learner_client.state.warnings import PendingWarnings
 
 _LOG = logging.getLogger("learner_client")
 
-_BAD = (State.FENCED, State.REFUSED)
-_OVER = (*_BAD, State.FINISHED, State.DRAINING, State.LEFT)
+_FAILED_STATES = (State.FENCED, State.REFUSED)
+_FINAL_STATES = (*_FAILED_STATES, State.FINISHED, State.DRAINING, State.LEFT)
 
 
 class Exchange:
@@ -64,7 +77,7 @@ class Exchange:
         is_paused: Callable[[], bool] = lambda: False,
     ) -> None:
         self._lock = threading.Lock()
-        self._offered = threading.Condition(self._lock)
+        self._update_offered = threading.Condition(self._lock)
         self._learner_id = learner_id
         self._on_change = on_change
         self._connection = Connection()
@@ -84,13 +97,14 @@ class Exchange:
         self.grant: Grant | None = None
         self.layout: Layout | None = None
         self.prefixes = NO_PREFIXES
-        """Precede the model's names in the run."""
+        """The wrapper's prefixes, such as ``module.``, under which the run knows the tensors."""
         self.counts = Counts()
         self.warnings = PendingWarnings()
         self.signals = Signals()
         self.trace = Tracer()
         self.snapshots = SnapshotExchange()
         self.synced: Future[None] = Future()
+        """Done once the learner holds every fragment, and training may start."""
         self.join_progress = ProgressMeter()
         """Advances while the initial parameters or a peer's inner state are transferred."""
         self.is_divided = is_divided
@@ -103,11 +117,12 @@ class Exchange:
         self.non_finite_step = -1
         """The local step of the newest copy that the synchronizer refused as not finite."""
         self._is_void = False
+        """Whether the next boundary must discard the training that no round has merged."""
         self._withheld_step = -1
         self.data = LeasedData(
             is_over=self._is_over,
             failure=lambda: self.failure,
-            on_wait=self._waits_for_data,
+            on_wait=self._on_data_wait,
             warn=self.warn,
         )
         self.data.on_hand_out = self.trace.handed_out
@@ -162,17 +177,20 @@ class Exchange:
         with self._lock:
             pushed = self._pushed.merged_into(fragment, version)
         # No push follows the run's last round, so there is nothing to keep the steps for.
-        is_useless = pushed is None or 0 < self.run_progress.last_step <= version.global_step
-        return None if is_useless else pushed
+        if pushed is None or 0 < self.run_progress.last_step <= version.global_step:
+            return None
+        return pushed
 
     def notify(self, change: Change | None, fault_level: int = logging.WARNING) -> None:
         """Logs a state change, at ``fault_level`` if it is a fault, and calls ``on_change``."""
         if change is None:
             return
         self.counts.offline.update(online=change.online)
-        is_fault = not change.online and change.state is not State.LEFT
-        is_fault = is_fault or change.reason == Reason.QUARANTINED
-        level = fault_level if is_fault or change.state in _BAD else logging.INFO
+        is_cut_off = not change.online and change.state is not State.LEFT
+        is_fault = (
+            is_cut_off or change.reason == Reason.QUARANTINED or change.state in _FAILED_STATES
+        )
+        level = fault_level if is_fault else logging.INFO
         mode = "online" if change.online else "offline"
         text = f"{self._learner_id}: {change.state}, {mode}"
         if change.reason:
@@ -189,7 +207,7 @@ class Exchange:
         self.warnings.add(reason, message)
 
     def keep_snapshots_in(self, directory: SnapshotDirectory | None) -> None:
-        """Sets the place of this learner's checkpoints for snapshots, before it joins."""
+        """Sets where this learner writes its checkpoints for snapshots, before it joins."""
         self.snapshots.directory = directory
 
     def on_event(self, event: Event, reason: str = "", detail: str = "") -> None:
@@ -205,7 +223,10 @@ class Exchange:
         self.prefixes = prefixes
 
     def hold_training_until(self, may_train: Callable[[], bool]) -> None:
-        """Adds a condition to `on_all_fragments_held`, which must be called again once it holds."""
+        """Delays training until ``may_train`` returns True.
+
+        Only `on_all_fragments_held` asks it, so call that again once the answer has changed.
+        """
         self._may_train = may_train
 
     def begin(self, core: LearnerCore, layout: Layout, bases: Mapping[int, Published]) -> None:
@@ -222,7 +243,8 @@ class Exchange:
         self.snapshots.joined(grant.term, grant.snapshot)
         self.data.begin(grant.settings, grant.sources)
         with self._lock:
-            if self.grant is None:  # A saved state may be so new that it gets no update.
+            # A restored learner may need no update, and then learns the run's tokens only here.
+            if self.grant is None:
                 self._num_tokens = grant.num_tokens
             self._last_step = grant.global_step if grant.is_final else 0
             self.grant = grant
@@ -232,8 +254,8 @@ class Exchange:
             self.trace.joined(self.core.local_step)
             event = Event.SEED_GRANTED if grant.seed else Event.JOINED
             change = self._connection.on_event(event)
-            up = self._connection.up()
-        self.notify(up or change)
+            came_online = self._connection.up()
+        self.notify(came_online or change)
 
     def on_last_step(self, global_step: int) -> None:
         """Records that the leader has committed the run's last global step."""
@@ -253,6 +275,7 @@ class Exchange:
         with self._lock:
             self._connection.on_event(Event.LOST)
             change = self._connection.down(error.reason, error.message)
+        # While a fleet starts, a missing synchronizer is expected, and is logged at a low level.
         level = self._start_up.level(error.reason)
         if change is None and level > self._offline_level:
             _LOG.log(level, "%s: still waiting for a synchronizer: %s", self._learner_id, error)
@@ -322,7 +345,7 @@ class Exchange:
                 return
             self._newest[update.fragment] = update.version
             self._pending.offer(update.fragment, update)
-            self._offered.notify_all()
+            self._update_offered.notify_all()
 
     def on_all_fragments_held(self) -> None:
         """Lets training start once every fragment is held, unless a recovery is still pending."""
@@ -334,8 +357,11 @@ class Exchange:
         if not self.synced.done():
             self.synced.set_result(None)
 
-    def pull(self, pull: PullRequest) -> PushWork | AnswerDecline:
-        """Answers a pull. The caller must release the copy in a ``PushWork``."""
+    def answer_pull(self, pull: PullRequest) -> PushWork | AnswerDecline:
+        """Returns the capture and the base with which to answer a pull, or the reason to decline.
+
+        The caller must `release` the capture once it has encoded the push.
+        """
         with self._lock:
             answer = self.core.pull(pull)
             if isinstance(answer, AnswerDecline):
@@ -364,7 +390,10 @@ class Exchange:
                 self.non_finite_step = max(self.non_finite_step, stamp.local_step)
 
     def on_push_merged(self, work: PushWork) -> None:
-        """Records that a round has accepted this very push, and not an earlier one with its key."""
+        """Records that a round has accepted this capture, so that its update may keep steps.
+
+        Do not call it for a duplicate, where the round may have taken an earlier capture instead.
+        """
         pull = work.answer.pull
         with self._lock:
             self._pushed.on_accepted(
@@ -391,10 +420,10 @@ class Exchange:
     # -- training thread, in this order ----------------------------------------------------
 
     def record_signals(self, signals: Signals) -> None:
-        """Records the readings of this step, which the next messages carry."""
+        """Records this step's observations, such as the learning rate, for the next reports."""
         self.signals = signals
 
-    def count(self, num_tokens: int) -> list[Update]:
+    def count_step(self, num_tokens: int) -> list[Update]:
         """Counts a step and takes the pending updates, in order."""
         with self._lock:
             self.core.count(num_tokens)
@@ -408,11 +437,15 @@ class Exchange:
 
     def wait_for_updates(self, timeout_s: float) -> None:
         """Blocks until an update is pending or the time is up. A step never calls this."""
-        with self._offered:
-            self._offered.wait_for(lambda: len(self._pending), timeout_s)
+        with self._update_offered:
+            self._update_offered.wait_for(lambda: len(self._pending), timeout_s)
 
     def on_update_applied(self, update: Update, pushed: Stamp | None = None) -> None:
-        """Records that an update was written, and has kept the steps since the copy ``pushed``."""
+        """Records that an update was written into the model, and makes it the fragment's base.
+
+        ``pushed`` stamps the capture whose later steps the update kept. It is None if it overwrote
+        them.
+        """
         self.snapshots.applied(update.version)
         self.trace.applied(update.fragment, update.version, pushed.local_step if pushed else 0)
         with self._lock:
@@ -424,7 +457,10 @@ class Exchange:
             self.core.applied(update.fragment, update.version, pushed)
 
     def on_model_overwritten(self) -> None:
-        """Records a reset to the published copy, after which no earlier copy shows what is new."""
+        """Records that the whole model was reset to the published copy.
+
+        ``now - pushed`` would now include the reset, so no capture up to this step may be retained.
+        """
         self.trace.discarded()
         with self._lock:
             self._overwritten_at_step = self.core.local_step
@@ -436,14 +472,18 @@ class Exchange:
         with self._lock:
             self._withheld_step = self.core.local_step + 1
 
-    def to_copy(self) -> list[Capture]:
-        """Returns the copies to make now, with buffers, and drops those that are no longer due."""
+    def prepare_captures(self) -> list[Capture]:
+        """Returns an empty capture for each fragment that this boundary must copy.
+
+        The caller fills them and passes them to `offer_copy`. Captures that are no longer due are
+        dropped.
+        """
         with self._lock:
             is_withheld = self.core.local_step == self._withheld_step
             due = () if is_withheld else self.core.to_copy(keeps_steps=self._keeps_steps)
             for fragment in self._captures.keys() - set(self.core.due.now()):
                 self._drop_capture(fragment)
-            return [self._blank(fragment) for fragment in due]
+            return [self._allocate_capture(fragment) for fragment in due]
 
     def offer_copy(self, capture: Capture) -> None:
         """Makes a copy available to pushes. An incomplete copy must have its ``wait`` set."""
@@ -467,7 +507,7 @@ class Exchange:
     ) -> None:
         """Queues this step's report."""
         with self._lock:
-            self.counts.trained(num_tokens, loss)
+            self.counts.count_step(num_tokens, loss)
             self.core.report(
                 num_tokens=num_tokens,
                 loss=loss,
@@ -508,9 +548,10 @@ class Exchange:
                 self.core.counters.applied(fragment)
 
     def _is_over(self) -> bool:
-        return self._connection.state in _OVER or self.run_progress.is_complete
+        return self._connection.state in _FINAL_STATES or self.run_progress.is_complete
 
-    def _waits_for_data(self, detail: str) -> None:
+    def _on_data_wait(self, detail: str) -> None:
+        """Records why training waits for a data lease. An empty ``detail`` ends the wait."""
         self.is_waiting_for_data = bool(detail)
         if self._connection.online:
             self.record_wait("data" if detail else "", detail)
@@ -523,7 +564,7 @@ class Exchange:
     def _keeps_steps(self) -> bool:
         return self.grant is not None and self.grant.settings.keeps_delayed_steps
 
-    def _blank(self, fragment: int) -> Capture:
+    def _allocate_capture(self, fragment: int) -> Capture:
         assert self.layout is not None, "not joined yet"
         stamp = self.core.stamp(fragment)
         size = self.layout.fragments[fragment].num_elements
@@ -544,14 +585,10 @@ class Exchange:
         self._drop_pushed(pull.fragment)
         if self.grant is None or not self.grant.settings.keeps_delayed_steps:
             return
-        has_room = len(self._pushed) < most_retained(
-            self.grant.settings.overlap, self.core.due.span
-        )
-        if (
-            has_room
-            and capture.may_be_kept
-            and capture.stamp.local_step > self._overwritten_at_step
-        ):
+        limit = most_retained(self.grant.settings.overlap, self.core.due.span)
+        has_room = len(self._pushed) < limit
+        is_after_reset = capture.stamp.local_step > self._overwritten_at_step
+        if has_room and capture.may_be_kept and is_after_reset:
             capture.num_readers += 1
             self._pushed.add(pull.fragment, capture, term=pull.term, global_step=pull.global_step)
 

@@ -44,16 +44,16 @@ class Grant:
         num_tokens: the tokens that all learners had trained at that step.
         is_final: whether that step is the last of the run.
         seed: True if this incarnation must upload the initial parameters.
-        snapshot: cut of the newest snapshot already started, which does not include this learner.
+        snapshot: global step of the newest snapshot that began before this join, and so lacks it.
         protocol: the negotiated protocol version.
         shard_addresses: where the initial parameters go, if the synchronizer has shards.
         max_parts: the most parts in which an island may send one range of them.
         accepts_warnings: whether the synchronizer reads warnings on the report stream.
         origin: the run's identity and history.
-        loaders: the position of its data shard.
+        loaders: how far the script's loaders have read its data shard, if the leader knows.
         is_branch: whether the run began at a snapshot of another.
         branch_point: the global step and the tokens at which it branched from its parent, or 0.
-        sources: the run's data sources; None from a leader before release 0.7.0.
+        sources: the run's data sources; None if the leader does not support named ones.
     """
 
     incarnation: Incarnation

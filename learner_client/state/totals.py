@@ -69,7 +69,7 @@ class Counts:
     bytes_down: int = 0
     offline: OfflineTime = field(default_factory=OfflineTime)
 
-    def trained(self, num_tokens: int, loss: float | None) -> None:
+    def count_step(self, num_tokens: int, loss: float | None) -> None:
         """Counts a step."""
         self.num_tokens += num_tokens
         self.loss = self.loss if loss is None else loss

@@ -58,8 +58,10 @@ def count_not_final(exchange: Exchange) -> int:
     view = view_of(exchange)
     if not view.finished:
         return 0
+    # Rounds take the fragments in turn, so each of the run's last rounds ends another fragment.
     # Updates may overtake each other, so the last round's alone proves nothing.
-    steps = [version.global_step for version in exchange.core.versions.values()]
-    last = view.progress.last_step
-    num_final = sum(step > max(last - len(steps), 0) for step in steps)
-    return max(min(last, len(steps)) - num_final, 0)
+    versions = exchange.core.versions.values()
+    last_step = view.progress.last_step
+    num_last_rounds = min(last_step, len(versions))
+    num_final = sum(version.global_step > last_step - num_last_rounds for version in versions)
+    return max(num_last_rounds - num_final, 0)

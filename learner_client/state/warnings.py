@@ -24,7 +24,10 @@ class PendingWarnings:
         self._pending.append((reason, message[:_MAX_CHARACTERS]))
 
     def keep_for_leave(self) -> None:
-        """Sets ``are_kept``: the stream is about to close, so warnings go with the leave."""
+        """Sets ``are_kept``, which holds the warnings back for the ``Leave`` request.
+
+        The report stream is about to close, and could lose them.
+        """
         self.are_kept = True
 
     def take(self) -> Iterator[tuple[Reason, str]]:

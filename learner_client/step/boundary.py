@@ -77,7 +77,7 @@ class Boundary:
         Returns:
             Whether a checkpoint was captured and needs writing.
         """
-        updates = self._exchange.count(num_tokens)
+        updates = self._exchange.count_step(num_tokens)
         # Read this after taking the updates. A cut's marker always precedes updates beyond it.
         name = self._exchange.snapshots.due
         is_captured = False
@@ -117,7 +117,7 @@ class Boundary:
 
     def copy_due(self) -> None:
         """Copies the fragments that the synchronizer will pull next."""
-        for capture in self._exchange.to_copy():
+        for capture in self._exchange.prepare_captures():
             self._model.capture(self._layout().fragments[capture.stamp.fragment], capture)
             capture.vetoes = [veto for x in self._observers if (veto := x.pending_veto())]
             # This drops the fragment's earlier copy, whose pinned memory the next one reuses.

@@ -1,4 +1,12 @@
-"""Joins a run and checks that the learner and the run agree on the layout."""
+"""Joins a run and checks that the learner and the run agree on the layout.
+
+The *layout* assigns the model's tensors to fragments. Both sides compute it, and compare its
+fingerprint. The leader answers a join with a `Grant`, which names an *incarnation*: one admission
+of this learner's id. A newer incarnation forces the older one to exit. A *claim* is a
+synchronizer's signed statement that it leads a term.
+
+Joins run in the background event loop.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +29,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.metrics import version
 from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2, types_pb2
 from decoupled_diloco.values.fingerprints import DETECTED_ADDED_TOKENS
-from decoupled_diloco.values.versions import Version
+from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.finder import RunFacts
 from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.compat.prefixes import NO_PREFIXES, layout_matching, prefixes_in
@@ -96,11 +104,11 @@ class Admission:
             held = self._saved.versions | held
         await self._pack_tokenizer()
         try:
-            response = await link.transport.join(self._request(held))
+            response = await link.transport.join(self._build_request(held))
         except DilocoError as error:
-            if error.reason is not Reason.LAYOUT_MISMATCH or not await self._find_prefixes():
+            if error.reason is not Reason.LAYOUT_MISMATCH or not await self._adopt_run_prefixes():
                 raise
-            response = await link.transport.join(self._request(held))
+            response = await link.transport.join(self._build_request(held))
         grant = _read_grant(response)
         self._search.joined(response)
         if layout is None:
@@ -116,7 +124,10 @@ class Admission:
         return grant
 
     async def _pack_tokenizer(self) -> None:
-        """Adds the tokenizer to the join if the run is new. That is slow, and no other reads it."""
+        """Adds the tokenizer's files to the join if the run has no model yet.
+
+        Packing them is slow, and a run that has its model would ignore them.
+        """
         if (tokenizer := self._unpacked_tokenizer) is None or self._link.exchange.grant is not None:
             return
         run = await _fetch_if_served(self._link.transport)
@@ -126,8 +137,11 @@ class Admission:
             )
             self._unpacked_tokenizer = None
 
-    async def _find_prefixes(self) -> bool:
-        """Returns whether the run turns out to have the model's names with a wrapper's prefix."""
+    async def _adopt_run_prefixes(self) -> bool:
+        """Adopts a wrapper's prefix, such as ``module.``, if the run's tensor names have one.
+
+        Returns whether it did, in which case a join that failed for its layout may now succeed.
+        """
         link = self._link
         if link.exchange.layout is not None:
             return False
@@ -142,34 +156,33 @@ class Admission:
     def _run_id(self) -> str:
         """The configured or previously joined run. Empty accepts any run."""
         link = self._link
-        before = link.exchange.grant
-        return link.identity.run_id or ("" if before is None else before.settings.run_id)
+        last_grant = link.exchange.grant
+        return link.identity.run_id or ("" if last_grant is None else last_grant.settings.run_id)
 
-    def _request(self, held: dict[int, Version]) -> synchronizer_pb2.JoinRequest:
+    def _build_request(self, held: dict[int, Version]) -> synchronizer_pb2.JoinRequest:
         link = self._link
         supported = ours()
-        before = link.exchange.grant
+        last_grant = link.exchange.grant
         layout = link.exchange.layout
         # Once the layout is known, the frozen tensors in it count like any other.
         tensors = link.carrier.tensors if layout is None else layout.tensors
         names = {spec.name for spec in tensors}
         prefixes = link.exchange.prefixes
         frozen = (
-            replace(x, name=prefixes.first + x.name, spec=x.spec and prefixes.spec(x.spec))
-            for x in link.identity.frozen
-            if x.name not in names
+            replace(
+                tensor,
+                name=prefixes.first + tensor.name,
+                spec=tensor.spec and prefixes.spec(tensor.spec),
+            )
+            for tensor in link.identity.frozen
+            if tensor.name not in names
         )
-        # Only a new run reads the description, which may have megabytes of a tokenizer.
-        has_merged = before is not None and any(x.global_step for x in held.values())
-        claims = link.exchange.data.list_claims()
-        snapshot = ""
-        previous = None if before is None else before.incarnation
-        saved = self._saved
-        if before is None and saved is not None and claims:
-            assert saved.cut is not None, "restored from a part of a snapshot"
-            assert saved.leases is not None, "it has them"
-            snapshot = str(saved.cut.name)
-            previous = saved.leases.incarnation
+        # Only a new run reads the export names, which may include megabytes of a tokenizer.
+        has_merged = last_grant is not None and any(x.global_step for x in held.values())
+        leases = link.exchange.data.list_claims()
+        previous, snapshot = self._find_predecessor(has_leases=bool(leases))
+        fingerprints = dict(link.identity.fingerprints)
+        added_tokens = fingerprints.pop(DETECTED_ADDED_TOKENS, "")
         return synchronizer_pb2.JoinRequest(
             protocol_version=supported.oldest,
             newest_protocol_version=supported.newest_on_wire,
@@ -188,34 +201,46 @@ class Admission:
             follows_tokens=True,
             release=version(),
             labels=link.identity.labels,
-            fingerprints={
-                name: x
-                for name, x in link.identity.fingerprints.items()
-                if name != DETECTED_ADDED_TOKENS
-            },
-            added_tokens=link.identity.fingerprints.get(DETECTED_ADDED_TOKENS, ""),
-            leases=unnamed_leases_to(claims),
-            source_leases=source_leases_to(claims),
+            fingerprints=fingerprints,
+            added_tokens=added_tokens,
+            leases=unnamed_leases_to(leases),
+            source_leases=source_leases_to(leases),
             knows_sources=True,
             data_length=link.exchange.data.length,
             snapshot=snapshot,
-            shard=None if before is None else before.shard,
+            shard=None if last_grant is None else last_grant.shard,
             records_parts=link.exchange.snapshots.records_parts,
-            run_uid="" if before is None else before.origin.run_uid,
+            run_uid="" if last_grant is None else last_grant.origin.run_uid,
         )
 
-    def _check_fingerprint(self, layout: Layout, theirs: str, settings: RunSettings) -> None:
-        if layout.fingerprint != theirs:
+    def _find_predecessor(self, *, has_leases: bool) -> tuple[Incarnation | None, str]:
+        """Returns the incarnation that this join continues, and the snapshot that records it.
+
+        The snapshot is empty unless this first join claims data leases that were restored from one.
+        """
+        if (last_grant := self._link.exchange.grant) is not None:
+            return last_grant.incarnation, ""
+        saved = self._saved
+        if saved is None or not has_leases:
+            return None, ""
+        assert saved.cut is not None, "only a snapshot's checkpoint has leases"
+        assert saved.leases is not None, "before the first join, all leases are restored ones"
+        return saved.leases.incarnation, str(saved.cut.name)
+
+    def _check_fingerprint(
+        self, layout: Layout, run_fingerprint: str, settings: RunSettings
+    ) -> None:
+        if layout.fingerprint != run_fingerprint:
             raise DilocoError(
                 Reason.LAYOUT_MISMATCH,
                 f"the layout of this model has fingerprint {layout.fingerprint[:12]}, that of run "
-                f"{settings.run_id} {theirs[:12]}; every learner needs the same model and the same "
-                "version of this software",
+                f"{settings.run_id} {run_fingerprint[:12]}; every learner needs the same model and "
+                "the same version of this software",
             )
 
 
 async def fetch_facts(transport: Transport) -> RunFacts:
-    """Asks which checkpoints belong to the run. Raises as ``fetch_run``."""
+    """Fetches the facts that decide which checkpoints fit the run. Raises as ``fetch_run``."""
     if (run := await _fetch_if_served(transport)) is None:
         return RunFacts()
     return RunFacts(
@@ -248,7 +273,7 @@ def begin_exchange(
         counters=None if saved is None else saved.counters,
         versions=None if saved is None else saved.versions,
     )
-    bases = {} if saved is None else {p: copy for p, (_, copy) in saved.copies.items()}
+    bases = {} if saved is None else {index: copy for index, (_, copy) in saved.copies.items()}
     exchange.begin(core, layout, bases)
 
 
@@ -256,9 +281,12 @@ def _check_saved(saved: ResumePoint, layout: Layout, settings: RunSettings) -> N
     if saved.fingerprint != layout.fingerprint:  # Only the prefixes of the names may differ.
         settings = settings.resolved(layout.strategy)
         layout = layout_matching(settings, layout.tensors, saved.fingerprint)
-    ours = {f.index: f.num_elements for f in layout.fragments}
-    sizes = {p: ours.get(p) if x is None else x.numel() for p, (_, x) in saved.published.items()}
-    if saved.fingerprint != layout.fingerprint or sizes != ours:
+    sizes = {fragment.index: fragment.num_elements for fragment in layout.fragments}
+    saved_sizes = {
+        index: sizes.get(index) if copy is None else copy.numel()  # A copy need not be saved.
+        for index, (_, copy) in saved.published.items()
+    }
+    if saved.fingerprint != layout.fingerprint or saved_sizes != sizes:
         raise DilocoError(
             Reason.LAYOUT_MISMATCH,
             "the saved state belongs to another model or layout; start without it, or "

@@ -4,8 +4,13 @@ The training thread copies and writes buffers between steps. A background task e
 fetches them, so a step never waits for the network. For a model without persistent buffers every
 method returns at once.
 
-After an offer, the learner fetches the run's set. It takes the merged buffers from that set, and
-compares the others with its own.
+Buffers, such as BatchNorm's statistics, are in no fragment. The learner instead uploads them as an
+*offer* once per *full sync*, the rounds in which every fragment is merged once. The leader keeps
+one set for the run. It averages the *merged* buffers, which the user names, and takes the others
+from one learner. After an offer, the learner fetches the run's set for a *review*: it takes the
+merged buffers, and warns if the others have drifted away from its own.
+
+A buffer that has turned NaN or infinite is never offered. It is reset to its last *sound* value.
 """
 
 from __future__ import annotations
@@ -27,6 +32,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferSet, newly_non_finite
 from decoupled_diloco.v1 import buffers_pb2
+from learner_client.compat.leaders import if_implemented
 from learner_client.core.connection import State
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
 from learner_client.errors import some_of
@@ -36,7 +42,6 @@ from learner_client.model.module_buffers import ModuleBuffers
 from learner_client.state.exchange import Exchange
 from learner_client.sync.link import LearnerLink
 from learner_client.transport.buffers import download_buffers, upload_buffers
-from learner_client.transport.compatibility import if_implemented
 
 _LOG = logging.getLogger("learner_client")
 
@@ -44,10 +49,10 @@ _FLUSH_S: Final = 1.5
 """How long a leaving learner waits for its last offer to be delivered."""
 
 _FINAL_MERGE_WAIT_S: Final = 5.0
-"""How long the final mean waits for slower learners. ``adopt_published`` waits twice as long."""
+"""How long the leader's last average waits for slower learners: half of ``adopt_published``'s."""
 
 _MERGE_WAIT_SHARE: Final = 0.25
-"""The share of a full sync for which any other mean waits. Progress in that time is overwritten."""
+"""The share of a full sync for which earlier averages wait. They overwrite that time's changes."""
 
 _COMPARED_BYTES: Final = 4 << 20
 """Bytes per full sync that are fetched only for a comparison. Larger sets are compared rarely."""
@@ -90,19 +95,19 @@ class BufferSync:
         self._learner_id = learner_id
         self._buffers = buffers or None
         self._exchange = exchange
-        self._sound: Tensors = {}
-        self._omitted: list[str] = []
+        self._last_sound: Tensors = {}
+        self._omitted_names: list[str] = []
         self._has_trained = False
         self._is_reading_ahead = False
         self._full_sync = 0
-        self._merged = () if buffers is None else buffers.merged
+        self._merged_names = () if buffers is None else buffers.merged
         self._num_tokens = 0
         self._offered_at = 0.0
         self._drift: DriftCheck | None = DriftCheck()
         self._review: Future[Fetched] | None = None
-        self._final: Future[Fetched] | None = None
+        self._final_fetch: Future[Fetched] | None = None
         self._warned: set[str] = set()
-        self._pending: _Offer | None = None
+        self._pending_offer: _Offer | None = None
         self._fetches: deque[_Fetch] = deque()
         self._lock = threading.Lock()
         self._is_closed = False
@@ -114,18 +119,21 @@ class BufferSync:
     def copy_initial(self) -> None:
         """Before joining: copies the buffers with which this learner would seed the run."""
         if self._buffers is not None:
-            self._sound = self._read(self._buffers)
+            self._last_sound = self._read(self._buffers)
 
     def fetch(self, merge_wait_s: float = 0.0) -> Future[Fetched]:
-        """Requests the run's buffers, after any pending offer; see ``FetchBuffersRequest``."""
+        """Requests the run's buffers, which are fetched after any pending offer has been sent.
+
+        The leader waits up to ``merge_wait_s`` for the other learners' offers to its average.
+        """
         future: Future[Fetched] = Future()
         future.set_running_or_notify_cancel()  # A waiter that times out must not cancel it.
         with self._lock:
             if self._buffers is None or self._is_closed:
                 future.set_result(Fetched({}))
             else:
-                self._fetches.append(_Fetch(future, merge_wait_s if self._merged else 0.0))
-        self._notify()
+                self._fetches.append(_Fetch(future, merge_wait_s if self._merged_names else 0.0))
+        self._wake_background()
         return future
 
     def begin(self, fetched: Fetched, *, is_restored: bool) -> None:
@@ -134,8 +142,9 @@ class BufferSync:
         A restored learner keeps its unmerged buffers, which fit its own data.
         """
         if self._buffers is not None:
-            self._write(self._merged_of(fetched) if is_restored else fetched.tensors)
-            self._full_sync, self._offered_at = self._current_full_sync(), time.monotonic()
+            self._write(self._select_merged(fetched) if is_restored else fetched.tensors)
+            self._full_sync = self._current_full_sync()
+            self._offered_at = time.monotonic()
 
     def after_step(self, num_tokens: int, *, is_finished: bool) -> None:
         """Offers the buffers once per full sync, and when the run is complete."""
@@ -144,39 +153,47 @@ class BufferSync:
         self._has_trained = True
         self._num_tokens += num_tokens
         if is_finished:
-            self._finish()
+            self._offer_final()
             return
         if self._review is not None and self._review.done():
             review = self._review
             self._review = None
             if review.exception() is None:
-                self._take(review.result())
-        is_due = (full_sync := self._current_full_sync()) != self._full_sync
+                self._apply_review(review.result())
+        full_sync = self._current_full_sync()
+        was_reading_ahead = self._is_reading_ahead
+        self._is_reading_ahead = False
+        if full_sync == self._full_sync:
+            return
         # On a GPU, one step starts the copy, and the next one offers it.
-        self._is_reading_ahead = (
-            is_due and not self._is_reading_ahead and self._buffers.read_ahead()
-        )
-        if is_due and not self._is_reading_ahead:
-            self._full_sync = full_sync
-            if tensors := self._offer(self._exchange.core.global_step, is_last=False):
-                self._ask_for_review(tensors)
+        if not was_reading_ahead and self._buffers.read_ahead():
+            self._is_reading_ahead = True
+            return
+        self._full_sync = full_sync
+        if tensors := self._offer(self._exchange.core.global_step, is_last=False):
+            self._ask_for_review(tensors)
 
     def repair(self) -> None:
         """Resets buffers that have become NaN or infinite to their last sound values."""
         if self._buffers is not None:
-            names = self._spoiled(self._read(self._buffers))
-            self._buffers.write({name: self._sound[name] for name in names if name in self._sound})
+            names = self._find_non_finite(self._read(self._buffers))
+            self._buffers.write(
+                {name: self._last_sound[name] for name in names if name in self._last_sound}
+            )
 
     def adopt(self, timeout_s: float, *, is_finished: bool) -> None:
-        """Writes the run's merged buffers, or all of its final ones if it is complete."""
-        if self._buffers is None or not (is_finished or self._merged):
+        """Waits for the run's buffers, and writes the merged ones, or all once the run is over.
+
+        If they do not arrive within ``timeout_s``, the model keeps its own.
+        """
+        if self._buffers is None or not (is_finished or self._merged_names):
             return
         try:
             if is_finished:
-                self._write(self._finish().result(timeout_s).tensors)
+                self._write(self._offer_final().result(timeout_s).tensors)
                 self._has_trained = False
             else:
-                self._write(self._merged_of(self.fetch(timeout_s / 2).result(timeout_s)))
+                self._write(self._select_merged(self.fetch(timeout_s / 2).result(timeout_s)))
         except (TimeoutError, DilocoError) as error:
             _LOG.log(
                 logging.WARNING if timeout_s else logging.INFO,
@@ -187,8 +204,11 @@ class BufferSync:
             )
 
     def before_leaving(self) -> None:
-        """Offers the buffers if they changed since the last offer, as endless runs need."""
-        if self._has_trained and self._final is None:
+        """Offers the buffers if the learner has trained since its last offer.
+
+        A run without a set length never finishes, so it gets its last buffers only in this way.
+        """
+        if self._has_trained and self._final_fetch is None:
             # A failed device, or ranks that are gone, must not hide the loop's own exception.
             with contextlib.suppress(RuntimeError, DilocoError):
                 self._offer(self._exchange.core.global_step, is_last=True)
@@ -196,54 +216,68 @@ class BufferSync:
     def _write(self, tensors: Tensors) -> None:
         if self._buffers is not None and tensors:
             self._buffers.write(tensors)
-            self._sound = self._sound | tensors
+            self._last_sound = self._last_sound | tensors
 
-    def _merged_of(self, fetched: Fetched) -> Tensors:
-        return {name: fetched.tensors[name] for name in self._merged if name in fetched.tensors}
+    def _select_merged(self, fetched: Fetched) -> Tensors:
+        return {
+            name: fetched.tensors[name] for name in self._merged_names if name in fetched.tensors
+        }
 
-    def _finish(self) -> Future[Fetched]:
+    def _offer_final(self) -> Future[Fetched]:
         """Makes the final offer, once. After the answer to its fetch, the run's set is final."""
-        if self._final is None:
+        if self._final_fetch is None:
             progress = self._exchange.run_progress
             self._offer(max(progress.last_step, progress.global_step), is_last=True)
-            self._final = self.fetch(_FINAL_MERGE_WAIT_S)
-        return self._final
+            self._final_fetch = self.fetch(_FINAL_MERGE_WAIT_S)
+        return self._final_fetch
 
     def _offer(self, global_step: int, *, is_last: bool) -> Tensors | None:
-        """Queues an offer, and returns its tensors."""
+        """Queues an offer in place of any unsent one, and returns its tensors.
+
+        It returns None if the learner has not trained since the last offer, or a buffer is not
+        sound. Only a last offer is queued then.
+        """
         tensors = self._copy_if_sound(was_started=not is_last) if self._has_trained else None
-        weight = max(self._num_tokens, 1) if self._merged and tensors else 0
+        weight = max(self._num_tokens, 1) if self._merged_names and tensors else 0
         self._has_trained = False
         self._num_tokens = 0
         if tensors is not None or is_last:
             with self._lock:
-                self._pending = _Offer(
+                self._pending_offer = _Offer(
                     tensors=tensors, global_step=global_step, is_last=is_last, num_tokens=weight
                 )
-            self._notify()
+            self._wake_background()
         return tensors
 
     def _ask_for_review(self, offered: Tensors) -> None:
         """Fetches the run's set if it has a mean to take, or is due for a comparison."""
         now = time.monotonic()
-        is_due = bool(self._merged)
+        is_due = bool(self._merged_names)
         sync_s = now - self._offered_at
         self._offered_at = now
         if self._drift is not None:
-            merged = set(self._merged)
+            merged = set(self._merged_names)
             unmerged = {name: x for name, x in offered.items() if name not in merged}
             self._drift.observe(self._full_sync, unmerged)
-            every = 1 + sum(x.nbytes for x in offered.values()) // _COMPARED_BYTES
-            is_due |= self._drift.has_changes and self._full_sync % every == 0
+            syncs_per_comparison = 1 + sum(x.nbytes for x in offered.values()) // _COMPARED_BYTES
+            is_due |= self._drift.has_changes and self._full_sync % syncs_per_comparison == 0
         if is_due and self._review is None:
             self._review = self.fetch(_MERGE_WAIT_SHARE * sync_s)
 
-    def _take(self, fetched: Fetched) -> None:
+    def _apply_review(self, fetched: Fetched) -> None:
+        """Writes the averages from the run's set, and warns once if other buffers have drifted."""
         full_sync = self._full_sync_of(fetched.global_step)
-        # An older set lacks this learner's offer. Like that offer itself, it only undoes progress.
+        # Writing a set from before this learner's offer would only undo its training. So would
+        # writing an average that equals the offer.
         if full_sync >= self._full_sync:
-            means = self._merged_of(fetched).items()
-            self._write({k: x for k, x in means if not _are_equal(x, self._sound.get(k))})
+            means = self._select_merged(fetched).items()
+            self._write(
+                {
+                    name: mean
+                    for name, mean in means
+                    if not _are_equal(mean, self._last_sound.get(name))
+                }
+            )
         if self._drift is not None and (names := self._drift.compare(full_sync, fetched.tensors)):
             self._drift = None
             patterns = sorted({_pattern_for(name) for name in names})
@@ -254,30 +288,30 @@ class BufferSync:
                 "merged_buffers or DILOCO_MERGED_BUFFERS on all learners",
             )
 
-    def _spoiled(self, tensors: Tensors) -> list[str]:
-        return newly_non_finite(float_arrays(tensors), float_arrays(self._sound))
+    def _find_non_finite(self, tensors: Tensors) -> list[str]:
+        return newly_non_finite(float_arrays(tensors), float_arrays(self._last_sound))
 
     def _copy_if_sound(self, *, was_started: bool) -> Tensors | None:
         assert self._buffers is not None, "only a model with buffers makes offers"
         tensors = self._read(self._buffers, was_started=was_started)
-        if names := self._spoiled(tensors):
+        if names := self._find_non_finite(tensors):
             self._warn_once(
                 "non-finite",
                 f"the buffers {some_of(names)} hold NaN or infinity; restoring earlier values",
             )
             self.repair()
             return None
-        self._sound = tensors
+        self._last_sound = tensors
         return tensors
 
     def _read(self, buffers: ModuleBuffers, *, was_started: bool = False) -> Tensors:
-        tensors, self._omitted = buffers.read(was_started=was_started)
-        if self._omitted:
+        tensors, self._omitted_names = buffers.read(was_started=was_started)
+        if self._omitted_names:
             self._warn_once(
                 "omitted",
-                f"the buffers {some_of(self._omitted)} do not reach other learners or exports: "
-                f"only dense, unsharded buffers of {MAX_PAYLOAD_BYTES >> 20} MiB in total do; "
-                "register constants with persistent=False",
+                f"the buffers {some_of(self._omitted_names)} do not reach other learners or "
+                f"exports: only dense, unsharded buffers of {MAX_PAYLOAD_BYTES >> 20} MiB in total "
+                "do; register constants with persistent=False",
             )
         return tensors
 
@@ -288,7 +322,7 @@ class BufferSync:
         assert self._exchange.layout is not None, "joined"
         return global_step // self._exchange.layout.num_fragments
 
-    def _notify(self) -> None:
+    def _wake_background(self) -> None:
         with contextlib.suppress(RuntimeError):  # the event loop has ended
             self._wake()
 
@@ -303,10 +337,10 @@ class BufferSync:
         """Sends the initial buffers ahead of the fragments, so that every joiner finds them.
 
         Raises:
-            DilocoError: the session is lost; the next one seeds again.
+            DilocoError: the connection is lost; the next one seeds again.
         """
         if self._buffers is not None:
-            await self._send(link, _Offer(tensors=self._sound, global_step=0, is_last=False))
+            await self._send(link, _Offer(tensors=self._last_sound, global_step=0, is_last=False))
 
     async def run(self, link: LearnerLink) -> None:
         """Sends offers and serves fetches, across connections, until it is cancelled."""
@@ -320,13 +354,15 @@ class BufferSync:
             while True:
                 work.clear()
                 with self._lock:
-                    offer = self._pending
+                    offer = self._pending_offer
                     has_fetch = bool(self._fetches)
                 if offer is None and not has_fetch:
                     await work.wait()
                 elif await self._attempt(link, offer):
                     with self._lock:
-                        self._pending = None if self._pending is offer else self._pending
+                        self._pending_offer = (
+                            None if self._pending_offer is offer else self._pending_offer
+                        )
                     backoff.succeeded()
                     self._progress.set()
                 else:
@@ -346,7 +382,7 @@ class BufferSync:
         if link.runtime.has_time and self._exchange.connection.online:
             with contextlib.suppress(TimeoutError):
                 async with link.runtime.limit(_FLUSH_S):
-                    while self._pending is not None and not self._is_closed:
+                    while self._pending_offer is not None and not self._is_closed:
                         self._progress.clear()
                         await self._progress.wait()
 
@@ -385,7 +421,7 @@ class BufferSync:
             num_tokens=offer.num_tokens,
         )
         with if_implemented(self._warn_unimplemented):
-            if not await upload_buffers(link.transport, message, payload) and self._merged:
+            if not await upload_buffers(link.transport, message, payload) and self._merged_names:
                 self._warn_once(
                     "not merged",
                     "the synchronizer does not average merged_buffers, so all learners take those "
@@ -393,14 +429,19 @@ class BufferSync:
                 )
 
     def _encode(self, tensors: Tensors, global_step: int) -> BufferSet:
-        added = self._exchange.prefixes.added
+        add_prefixes = self._exchange.prefixes.added
         # safetensors refuses two names for the same memory.
         named = {
             name: tensor.clone() if index else tensor
-            for own, tensor in tensors.items()
-            for index, name in enumerate(added(own))
+            for model_name, tensor in tensors.items()
+            for index, name in enumerate(add_prefixes(model_name))
         }
-        return encode_buffers(named, global_step, added(*self._omitted), added(*self._merged))
+        return encode_buffers(
+            named,
+            global_step,
+            add_prefixes(*self._omitted_names),
+            add_prefixes(*self._merged_names),
+        )
 
     async def _receive(self, link: LearnerLink, merge_wait_s: float) -> Fetched:
         assert self._exchange.grant is not None, "joined"

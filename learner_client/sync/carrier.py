@@ -1,4 +1,16 @@
-"""Carries a learner's fragments between its model, its published copies and the wire."""
+"""Carries a learner's fragments between its model, its published copies and the wire.
+
+A *fragment* is a part of the model's parameters, flattened to one vector. A carrier handles three
+kinds of values for it:
+
+- The *published copy* is the run's shared version. An *update* replaces it or adds to it.
+- A *capture* is a copy of the learner's own weights. A *push* sends the published copy minus a
+  capture, which is the *outer gradient*. A *seed* sends the initial weights instead.
+- The *residual* is what the codec lost of the last push. The next push adds it.
+
+The rest of the learner only stores these values and hands them back. It therefore works alike for
+one process, whose values are tensors, and for an island of many ranks, whose values are handles.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +51,7 @@ P = TypeVar("P", bound=Published)
 C_contra = TypeVar("C_contra", bound=Capture, contravariant=True)
 R_contra = TypeVar("R_contra", bound=Residual, contravariant=True)
 
-_SAMPLE: Final = 64
+_NUM_COMPARED_FIRST: Final = 64
 """Elements that are compared first. They differ in nearly every piece that is trained."""
 
 
@@ -65,7 +77,10 @@ class PushFormat:
 
 
 class Encoded(NamedTuple):
-    """A push that is ready to be sent, its residual with error feedback, and `frozen_pieces`."""
+    """A push that is ready to be sent.
+
+    ``residual`` is None without error feedback. ``frozen`` is `OuterGradient.frozen_pieces`.
+    """
 
     encoding: types_pb2.Encoding
     body: Body
@@ -74,7 +89,7 @@ class Encoded(NamedTuple):
 
 
 class Fetched(NamedTuple, Generic[P]):
-    """An announced update that has arrived.
+    """An update that the leader announced without its bytes, and that has been fetched since.
 
     Attributes:
         num_bytes: its size on the wire.
@@ -99,13 +114,13 @@ class Carrier(Protocol[P, C_contra, R_contra]):
 
     @property
     def tensors(self) -> tuple[TensorSpec, ...]:
-        """See ``Parameters``."""
+        """The names, shapes and dtypes of the model's trainable tensors."""
 
     async def connect(self, routes: Routes, leader: str, caller: pb.WatchRequest) -> None:
-        """Begins a session with the leader at an address. ``caller`` names the incarnation."""
+        """Prepares for transfers with the leader at an address. ``caller`` names this learner."""
 
     async def aclose(self) -> None:
-        """Ends the last session."""
+        """Ends whatever `connect` has started."""
 
     def read(self, fragment: Fragment) -> P:
         """Returns the model's values as a published copy. The model must not be training."""
@@ -117,7 +132,10 @@ class Carrier(Protocol[P, C_contra, R_contra]):
         """
 
     def stage_pushed(self, fragment: Fragment, published: P, pushed: C_contra) -> None:
-        """Prepares a copy for `write`, after `apply` has prepared ``published``."""
+        """Prepares ``pushed`` for `write` in the background, as by moving it to pinned memory.
+
+        Call it after `apply` has prepared ``published``.
+        """
 
     def capture(self, fragment: Fragment, capture: C_contra) -> None:
         """Copies a fragment as it is now, between two steps. The copy may finish later."""
@@ -126,7 +144,7 @@ class Carrier(Protocol[P, C_contra, R_contra]):
         """Returns the `copy_digest` of a published copy."""
 
     def encode_seed(self, fragment: Fragment, published: P, wanted: PushFormat) -> Encoded:
-        """Encodes a published copy."""
+        """Encodes a fragment's initial weights, which a new run takes as its published copy."""
 
     def encode_push(
         self,
@@ -234,6 +252,7 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         wanted: PushFormat,
     ) -> Encoded:
         """See `Carrier`."""
+        # A bf16 model began from the rounded base, and that rounding must not count as training.
         rounded = self._parameters.local_view_of(fragment, base)
         if local.wait is not None:
             local.wait()
@@ -271,7 +290,10 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
 
 
 def _keeps_steps_in_place(parameters: Parameters) -> TypeGuard[ModuleParameters]:
-    """That shortcut bypasses two public methods, so a script must have replaced neither."""
+    """Whether an update may keep the steps since a push directly in the model's tensors.
+
+    That bypasses ``read_fragment`` and ``write_fragment``, so a script must have replaced neither.
+    """
     return isinstance(parameters, ModuleParameters) and all(
         getattr(getattr(parameters, name), "__func__", None) is getattr(ModuleParameters, name)
         for name in ("read_fragment", "write_fragment")
@@ -290,9 +312,10 @@ def caller_of(learner_id: str, grant: Grant) -> pb.WatchRequest:
 
 def outer_gradient(base: torch.Tensor, local: torch.Tensor, feedback: Term | None = None) -> Sum:
     """Returns ``base - local + feedback``, all fp32 [n] on the CPU, computed as it is encoded."""
-    return Sum(
-        floats_of(base), Term(floats_of(local), -1.0), *([] if feedback is None else [feedback])
-    )
+    terms = [Term(floats_of(local), -1.0)]
+    if feedback is not None:
+        terms.append(feedback)
+    return Sum(floats_of(base), *terms)
 
 
 class Values(NamedTuple):
@@ -302,7 +325,7 @@ class Values(NamedTuple):
     wanted: PushFormat
 
     def encode(self, part: slice, *, compress: bool = True) -> tuple[types_pb2.Encoding, Payload]:
-        """Encodes whole slabs of it."""
+        """Encodes a slice of the vector, which must be cut at multiples of 2**18 elements."""
         codec = self.wanted.codec
         protocol = self.wanted.protocol
         return encode(floats_of(self.vector)[part], codec, protocol, compress=compress)
@@ -327,12 +350,15 @@ class OuterGradient:
             self.residual = memory.empty(len(base), np.float32, is_private=True)
 
     def encode(self, part: slice, *, compress: bool = True) -> tuple[types_pb2.Encoding, Payload]:
-        """Encodes whole slabs of it. It uses zstd only if the format allows that too."""
+        """Encodes a slice like `Values.encode`, and writes the codec's error into `residual`.
+
+        It uses zstd only if both ``compress`` and the leader's format allow that.
+        """
         feedback = self._feedback
         wanted = self._wanted
         compress = compress and wanted.compress
-        own = None if feedback is None else Term(feedback[part], wanted.feedback_decay or 0.0)
-        vector = outer_gradient(self._base[part], self._local[part], own)
+        decayed = None if feedback is None else Term(feedback[part], wanted.feedback_decay or 0.0)
+        vector = outer_gradient(self._base[part], self._local[part], decayed)
         residual = None if self.residual is None else self.residual[part]
         return encode(vector, wanted.codec, wanted.protocol, residual=residual, compress=compress)
 
@@ -341,7 +367,8 @@ class OuterGradient:
     ) -> list[int]:
         """Returns the indices of the pieces that require no gradient and still equal the base.
 
-        A script may change a frozen parameter itself, as with averaged weights.
+        A piece is a tensor, or a slice of one, within the fragment. Its values are compared because
+        a script may change a frozen parameter itself, as with averaged weights.
 
         Args:
             pieces: all pieces of the fragment.
@@ -349,15 +376,16 @@ class OuterGradient:
             start: where the vectors begin, if they are only a range of the fragment.
         """
         frozen = []
-        end = -start
+        piece_stop = -start
         for index, piece in enumerate(pieces):
-            origin = end
-            end = end + piece.num_elements
+            piece_start = piece_stop
+            piece_stop += piece.num_elements
             if piece.tensor in named and named[piece.tensor].requires_grad:
                 continue
-            part = slice(max(origin, 0), max(end, 0))
+            part = slice(max(piece_start, 0), max(piece_stop, 0))
             base = floats_of(self._base)[part]
             local = floats_of(self._local)[part]
-            if np.array_equal(base[:_SAMPLE], local[:_SAMPLE]) and np.array_equal(base, local):
+            head = slice(_NUM_COMPARED_FIRST)
+            if np.array_equal(base[head], local[head]) and np.array_equal(base, local):
                 frozen.append(index)
         return frozen

@@ -1,4 +1,10 @@
-"""Downloads one consistent cut of the published model, which the hub keeps meanwhile."""
+"""Downloads a *cut*: the whole published model as it was at one global step.
+
+Rounds replace fragments faster than a slow reader can fetch them. The reader therefore asks the
+leader to *pin* a cut, so that the leader and its shards keep those versions. Each further request
+renews the pin, and lists the versions that the reader has by now. The reader unpins the cut at the
+end. All of this runs in the observer's event loop.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +37,7 @@ _LOG = logging.getLogger(__name__)
 
 _RENEW_S: Final = 5.0
 _RETRY_S: Final = 0.5
-_END_S: Final = 2.0
+_UNPIN_TIMEOUT_S: Final = 2.0
 _STALL_S: Final = 120.0
 
 
@@ -61,14 +67,14 @@ class CutReader:
         self._request.MergeFrom(request)
         self._held = held
         self._store = store
-        self._step: int | None = None
+        self._cut_step: int | None = None
         self._arrivals = ProgressMeter()
 
-    def routes(self) -> Routes:
+    def open_routes(self) -> Routes:
         """Returns new routes to the shards. The caller must close them."""
         return Routes(self._name, self._search.transport, self._search.dial, self._arrivals)
 
-    async def take(self, routes: Routes, announced: pb.UpdateHeader) -> None:
+    async def fetch_announced(self, routes: Routes, announced: pb.UpdateHeader) -> None:
         """Fetches an update that follows the cut from the shards that its header names.
 
         Raises:
@@ -82,68 +88,74 @@ class CutReader:
             raise DilocoError(Reason.UNAVAILABLE, why)
 
     async def read(self) -> Clock | None:
-        """Returns the clock of the cut that is then held, or None if this hub lends none.
+        """Brings the held copies to one cut, and returns its clock; None if the leader cannot pin.
 
         Raises:
             DilocoError: the leader is lost, or nothing arrives.
         """
-        routes = self.routes()
+        routes = self.open_routes()
         try:
             clock = await self._read(routes)
         except asyncio.CancelledError:
-            await self._end()
+            await self._unpin()
             raise
         finally:
             await routes.aclose()
         if clock is not None:
-            self._step = None
-            await self._end()
+            self._cut_step = None
+            await self._unpin()
         return clock
 
     async def _read(self, routes: Routes) -> Clock | None:
+        """Fetches one missing fragment per request, and starts over if the pin is lost."""
         reminder = Reminder(time.monotonic)
-        while (cut := await self._ask()) is not None:
-            if not cut.versions:
+        while (cut := await self._request_cut()) is not None:
+            if not cut.versions:  # The leader has no room for another pin yet.
                 if reminder.is_due():
                     text = "%s: waiting until one of %d other readers has its model"
                     _LOG.warning(text, self._name, cut.num_readers_ahead)
                 await asyncio.sleep(_RETRY_S)
                 continue
-            self._note_step(cut.clock.own_step)
-            lacking = self._lacking(cut)
+            self._record_cut_step(cut.clock.own_step)
+            missing = self._list_missing(cut)
             if reminder.is_due():
                 text = "%s: %d of %d fragments are still to come"
-                _LOG.info(text, self._name, len(lacking), len(cut.versions))
-            if lacking and not await self._fetch(routes, cut, *lacking[0]):
-                await self._end()
+                _LOG.info(text, self._name, len(missing), len(cut.versions))
+            if missing and not await self._fetch(routes, cut, *missing[0]):
+                await self._unpin()
                 await asyncio.sleep(_RETRY_S)
-            elif len(lacking) <= 1:
+            elif len(missing) <= 1:  # The fragment just fetched, if any, was the last.
                 return cut.clock
         return None
 
-    def _note_step(self, step: int) -> None:
-        if self._held and self._step not in (None, step):
+    def _record_cut_step(self, step: int) -> None:
+        if self._held and self._cut_step not in (None, step):
             text = "%s: the leader has lost global step %d; reading global step %d instead"
-            _LOG.warning(text, self._name, self._step, step)
-        self._step = step
+            _LOG.warning(text, self._name, self._cut_step, step)
+        self._cut_step = step
 
-    def _lacking(self, cut: pb.Cut) -> list[tuple[int, Version]]:
+    def _list_missing(self, cut: pb.Cut) -> list[tuple[int, Version]]:
         """Returns the versions to fetch, in the order in which later rounds replace them."""
-        count = self._layout.num_fragments
-        versions = held_from(cut.versions, count)
-        if len(versions) < count:
-            raise malformed(f"a cut has {len(versions)} of {count} fragments")
-        lacking = versions.items() - self._versions().items()
-        return sorted(lacking, key=lambda item: (item[0] - cut.clock.own_step - 1) % count)
+        num_fragments = self._layout.num_fragments
+        versions = held_from(cut.versions, num_fragments)
+        if len(versions) < num_fragments:
+            raise malformed(f"a cut has {len(versions)} of {num_fragments} fragments")
+        missing = versions.items() - self._held_versions().items()
+        return sorted(missing, key=lambda item: (item[0] - cut.clock.own_step - 1) % num_fragments)
 
-    def _versions(self) -> dict[int, Version]:
+    def _held_versions(self) -> dict[int, Version]:
         return {fragment: version for fragment, (version, _) in self._held.items()}
 
     async def _fetch(
         self, routes: Routes, source: pb.Cut | pb.UpdateHeader, fragment: int, version: Version
     ) -> bool:
-        """Brings a fragment to its version. Returns False if the hub no longer has that."""
-        request = range_request(self._name, fragment, 0, self._versions().get(fragment), version)
+        """Brings a fragment to ``version``. Returns False if the synchronizer no longer has it.
+
+        During a long fetch, it renews the pin of a cut.
+        """
+        request = range_request(
+            self._name, fragment, 0, self._held_versions().get(fragment), version
+        )
         request.range.is_of_cut = isinstance(source, pb.Cut)
         header = pb.UpdateHeader(shard_addresses=source.shard_addresses)
         ranges = ranges_at(self._layout.fragments[fragment], source.shard_addresses)
@@ -156,7 +168,7 @@ class CutReader:
                     why = f"nothing of fragment {fragment} has arrived for {_STALL_S:g} s"
                     raise DilocoError(Reason.UNAVAILABLE, f"{why}; see `diloco status`")
                 if request.range.is_of_cut:
-                    await self._ask()
+                    await self._request_cut()
         finally:
             await cancel(fetching)
         if (fetched := fetching.result()) is None:
@@ -169,15 +181,16 @@ class CutReader:
         base = values_of(self._held[fragment][1]) if fragment in self._held else None
         return self._store(apply_ranges(fragment, version, ranges, base))
 
-    async def _ask(self, *, ends_cut: bool = False) -> pb.Cut | None:
-        request = pb.WatchRequest(held=held_to(self._versions()), ends_cut=ends_cut)
+    async def _request_cut(self, *, ends_cut: bool = False) -> pb.Cut | None:
+        """Pins a cut, renews its pin or ends it. Returns None if the leader cannot pin cuts."""
+        request = pb.WatchRequest(held=held_to(self._held_versions()), ends_cut=ends_cut)
         request.MergeFrom(self._request)
         async with contextlib.aclosing(self._search.transport.watch(request)) as responses:
             response = await anext(responses, None)
         return response.cut if response is not None and response.HasField("cut") else None
 
-    async def _end(self) -> None:
-        """Gives the cut back. If that fails, the hub frees it after a while."""
+    async def _unpin(self) -> None:
+        """Lets the leader free the cut. If this request fails, the pin expires after a while."""
         with contextlib.suppress(DilocoError, TimeoutError):
-            async with asyncio.timeout(_END_S):
-                await self._ask(ends_cut=True)
+            async with asyncio.timeout(_UNPIN_TIMEOUT_S):
+                await self._request_cut(ends_cut=True)

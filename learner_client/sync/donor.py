@@ -1,4 +1,10 @@
-"""Donates inner state to a recovering peer. It is copied between steps and sent afterwards."""
+"""Donates this learner's *inner state*, that of its optimizer, to a peer that is starting.
+
+The leader sends a ``Donate`` request. The training thread copies the state between two steps, and
+the event loop sends that copy while training goes on. The stream begins with a *hello*, which
+describes the state, and continues with its chunks. While the copy is still being made, a pending
+hello and regular notices keep the leader from giving up on the donor.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +13,7 @@ import contextlib
 import logging
 from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, NamedTuple
 
 from decoupled_diloco.codecs import chunk_message
 from decoupled_diloco.errors import DilocoError, Reason
@@ -25,6 +31,20 @@ from learner_client.sync.single_lane import OutgoingInLane
 from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger("learner_client")
+
+
+class _CopiedAt(NamedTuple):
+    """When a state was copied.
+
+    Attributes:
+        local_step: the donor's step.
+        fresh_at: the global step at which this state began as a new optimizer's.
+        applied: the global step of each fragment's last applied update.
+    """
+
+    local_step: int
+    fresh_at: int
+    applied: tuple[int, ...]
 
 
 class Donor:
@@ -49,14 +69,25 @@ class Donor:
         return (donation := self._donation) is not None and donation.state is not None
 
     def serve(self, core: LearnerCore, fresh_at: int, make_room: Callable[[], None]) -> None:
-        """Makes the requested copy once its versions are applied. A failure costs only the peer."""
+        """Copies the state if a peer waits for it. An error fails the donation, but not training.
+
+        The state must not be older than the peer's weights, so the copy is put off until this
+        learner has applied every update that the request lists.
+
+        Args:
+            core: has the local step and the applied versions.
+            fresh_at: see `_CopiedAt`.
+            make_room: frees a checkpoint's copy, because host memory holds only one.
+        """
         donation = self._donation
         registry = self._registry
         if donation is None or registry is None or donation.copied.done():
             return
-        known = donation.donate.known_global_steps
+        required = donation.donate.known_global_steps
         applied = core.known_global_steps
-        if len(applied) != len(known) or any(a < k for a, k in zip(applied, known, strict=True)):
+        if len(applied) != len(required):
+            return
+        if any(step < least for step, least in zip(applied, required, strict=True)):
             return
         if not donation.copied.set_running_or_notify_cancel():
             return
@@ -64,14 +95,17 @@ class Donor:
         try:
             make_room()
             with donation.meter.tracking():
-                donation.take(registry.outgoing(donation.donate))
+                donation.set_state(registry.outgoing(donation.donate))
         except Exception as error:
             donation.copied.set_exception(error)
         else:
-            donation.copied.set_result((core.local_step, fresh_at, applied))
+            donation.copied.set_result(_CopiedAt(core.local_step, fresh_at, applied))
 
     def postpone(self, progress: int) -> None:
-        """Lets the peer wait for other work, for as long as its ``progress`` changes."""
+        """Keeps the peer waiting while other work, such as a snapshot, delays the copy.
+
+        ``progress`` is a counter of that work. The notices stop if it stands still.
+        """
         if (donation := self._donation) is not None and not donation.copied.done():
             donation.begin()
             donation.meter.count = progress
@@ -87,14 +121,14 @@ class Donor:
         """Starts a donation and cancels any previous one."""
         if self._task is not None:
             self._task.cancel()
-        self._task = asyncio.get_running_loop().create_task(self._give(donate, grant))
+        self._task = asyncio.get_running_loop().create_task(self._donate(donate, grant))
 
     async def aclose(self) -> None:
         """Cancels the donation in flight and waits for it to end."""
         if self._task is not None:
             await cancel(self._task)
 
-    async def _give(self, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
+    async def _donate(self, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
         learner_id = self._link.identity.learner_id
         self._donation = donation = _Donation(self._link, donate, grant)
         if self._registry is None:
@@ -122,8 +156,7 @@ class _Donation:
     Attributes:
         donate: the leader's request.
         state: the copy, once the training thread has made it.
-        copied: then has its local step, the global step at which the state was last fresh, and
-            that of each fragment; None declines.
+        copied: done once the copy is made. A result of None declines the request.
         meter: advances while the copy is made and prepared for sending.
         num_bytes: bytes of inner state sent so far.
     """
@@ -133,7 +166,7 @@ class _Donation:
         self.donate = donate
         self._grant = grant
         self.state: OutgoingTensors | None = None
-        self.copied: Future[tuple[int, int, tuple[int, ...]] | None] = Future()
+        self.copied: Future[_CopiedAt | None] = Future()
         self.meter = ProgressMeter()
         self.num_bytes = 0
         self._begun: Future[None] = Future()
@@ -144,18 +177,23 @@ class _Donation:
         if not self._begun.done():
             self._begun.set_result(None)
 
-    def take(self, state: OutgoingTensors) -> None:
-        """Takes the copy. In a site, it uses a lane that is on offer even without ranks to send."""
+    def set_state(self, state: OutgoingTensors) -> None:
+        """Keeps the copy for sending, and chooses its route.
+
+        A *lane* is a stream beside the donation's own, which can pass through a site's relay
+        instead of the distant leader. An island brings its own lanes. Any other learner in a site
+        uses one if the leader offers it.
+        """
         link = self._link
-        donate = self.donate
-        is_single = state.lanes is None and donate.max_lanes and link.identity.site
-        self.state = OutgoingInLane(state, link, self._grant, donate) if is_single else state
+        if state.lanes is None and self.donate.max_lanes and link.identity.site:
+            state = OutgoingInLane(state, link, self._grant, self.donate)
+        self.state = state
 
     async def open(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
         """Returns the messages, once the first one can be sent."""
         if self.copied.done() or not self.donate.accepts_pending:
             await self._preparing
-        return self._messages()
+        return self._generate_messages()
 
     def close(self) -> None:
         """Withdraws the request, so that training does not pause in vain, and frees the copy."""
@@ -164,7 +202,7 @@ class _Donation:
         if self.state is not None:
             self.state.discard()
 
-    def _hello(self, *, is_pending: bool = False) -> synchronizer_pb2.RecoverHello:
+    def _build_hello(self, *, is_pending: bool = False) -> synchronizer_pb2.RecoverHello:
         return synchronizer_pb2.RecoverHello(
             learner_id=self._link.identity.learner_id,
             incarnation=incarnation_to(self._grant.incarnation),
@@ -176,7 +214,7 @@ class _Donation:
     async def _prepare(self) -> synchronizer_pb2.RecoverHello:
         """Waits for the copy and returns its hello. A hello without an encoding declines."""
         link = self._link
-        hello = self._hello()
+        hello = self._build_hello()
         try:
             if (copied := await asyncio.wrap_future(self.copied)) is None:
                 return hello
@@ -190,19 +228,21 @@ class _Donation:
             hello.lanes.CopyFrom(state.lanes)
         clock = link.clock()
         del clock.known_global_steps[:]
-        clock.own_step, clock.fresh_at, applied = copied
-        clock.known_global_steps.extend(applied)
+        clock.own_step = copied.local_step
+        clock.fresh_at = copied.fresh_at
+        clock.known_global_steps.extend(copied.applied)
         clock.process = link.exchange.trace.process
         hello.clock.CopyFrom(clock)
         hello.MergeFrom(synchronizer_pb2.RecoverHello(trace=link.exchange.trace.to_send()))
         return hello
 
-    async def _messages(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
+    async def _generate_messages(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
         if not self._preparing.done():
-            yield synchronizer_pb2.RecoverRequest(hello=self._hello(is_pending=True))
-            async for notice in self._notices():
+            yield synchronizer_pb2.RecoverRequest(hello=self._build_hello(is_pending=True))
+            async for notice in self._generate_notices():
                 yield notice
-        yield synchronizer_pb2.RecoverRequest(hello=(hello := await self._preparing))
+        hello = await self._preparing
+        yield synchronizer_pb2.RecoverRequest(hello=hello)
         if self.state is None or not hello.HasField("encoding"):
             return
         async for data in self.state.chunks(self._link.runtime):
@@ -212,7 +252,7 @@ class _Donation:
             self.num_bytes += len(data)
         self.num_bytes += self.state.lanes.data_bytes if self.state.lanes else 0
 
-    async def _notices(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
+    async def _generate_notices(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
         """Yields notices at intervals while the copy is being made.
 
         The notices stop if the copy stands still for ``push_timeout_s``, so that the leader

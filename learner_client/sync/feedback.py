@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from learner_client.model.handles import Residual
 
 R = TypeVar("R", bound=Residual)
+
+
+class _Kept(NamedTuple, Generic[R]):
+    term: int
+    global_step: int
+    residual: R
 
 
 class Feedback(Generic[R]):
@@ -19,11 +25,11 @@ class Feedback(Generic[R]):
     """
 
     def __init__(self) -> None:
-        self._kept: dict[int, tuple[int, int, R]] = {}
+        self._kept: dict[int, _Kept[R]] = {}
 
-    def accepted(self, fragment: int, *, term: int, global_step: int, residual: R) -> None:
-        """Keeps the residual of a push that this round has accepted."""
-        self._kept[fragment] = term, global_step, residual
+    def keep(self, fragment: int, *, term: int, global_step: int, residual: R) -> None:
+        """Keeps the residual of a push that the round of ``global_step`` has accepted."""
+        self._kept[fragment] = _Kept(term, global_step, residual)
 
     def take(self, fragment: int, *, term: int, base_step: int) -> R | None:
         """Returns the residual to add to an outer gradient against the version of ``base_step``.
@@ -31,6 +37,6 @@ class Feedback(Generic[R]):
         It is returned only once, so the caller may overwrite it with the next residual.
         """
         kept = self._kept.get(fragment)
-        if kept is not None and kept[:2] == (term, base_step):
-            return self._kept.pop(fragment)[2]
+        if kept is not None and (kept.term, kept.global_step) == (term, base_step):
+            return self._kept.pop(fragment).residual
         return None

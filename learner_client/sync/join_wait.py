@@ -1,4 +1,8 @@
-"""Waits for a join, whose timeout runs only while none of the work that it needs advances."""
+"""Waits for a join, and times out only when nothing makes progress.
+
+A large model may take hours to arrive, so no fixed deadline would do. All work on which the join
+depends advances a `ProgressMeter`, which restarts the timeout.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,11 @@ _LOG = logging.getLogger("learner_client")
 
 
 async def follow(link: LearnerLink, search: LeaderSearch) -> None:
-    """Until the learner has joined, logs the progress, and counts that of a seed or a load."""
+    """Counts other processes' work as this join's progress, and logs it, until the join ends.
+
+    That work is the *seed*, in which the run's first learner uploads the initial weights, or the
+    leader's loading of its store. This task runs in the background event loop.
+    """
     exchange = link.exchange
     name = link.identity.learner_id
     reminder = Reminder(link.runtime.clock)
@@ -37,7 +45,8 @@ async def follow(link: LearnerLink, search: LeaderSearch) -> None:
             return
         if exchange.layout is None:
             continue
-        if seed is not None or link.routes.num_chunks == num_chunks:
+        is_download_idle = link.routes.num_chunks == num_chunks
+        if seed is not None or is_download_idle:
             before = seed or pb.SeedProgress()
             try:
                 seed = await _ask_for_seed(link)
@@ -55,7 +64,7 @@ async def follow(link: LearnerLink, search: LeaderSearch) -> None:
 
 
 async def _ask_for_seed(link: LearnerLink) -> pb.SeedProgress | None:
-    """Returns None if the run has its model, or if the leader is older than release 0.5.0."""
+    """Returns how far the seed has come; None if it is complete, or the leader does not say."""
     request = pb.WatchRequest(
         watcher_id=link.identity.learner_id, fetch=UpdateName(), asks_for_seed=True
     )

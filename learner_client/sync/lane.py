@@ -1,4 +1,9 @@
-"""One end of a lane, in which a window of inner state goes to a process of another learner."""
+"""One end of a *lane*: a route for optimizer state from a donor to a recovering learner.
+
+The state is cut into *windows* of bytes. For each window, both ends make a ``Recover`` call to the
+same shard, relay or leader, which passes the bytes from one call to the other. The window's digest
+travels apart from it, on the recovery's main stream through the leader.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ from learner_client.sync.routes import CHUNK_PATIENCE_S, Routes
 MAX_WINDOW_BYTES: Final = 1 << 28
 DIGEST_BYTES: Final = 16
 END: Final = b"."
-"""Ends a recovery's own stream after the last lane, because the leader ends it at its last byte."""
+"""The main stream's last byte. The leader ends a recovery there, so it follows the last window."""
 
 
 class Lane:
@@ -37,7 +42,7 @@ class Lane:
         self._hello = hello
 
     async def send(self, window: Payload) -> None:
-        """Sends a window. The leader ends a donation that stalls, and that cancels this."""
+        """Sends a window. It needs no timeout, because the leader ends a donation that stalls."""
 
         async def requests() -> AsyncIterator[pb.RecoverRequest]:
             hello = pb.RecoverHello(donor=True)
@@ -56,13 +61,13 @@ class Lane:
             yield pb.RecoverRequest(hello=self._hello)
 
         window = memory.empty(num_bytes, np.uint8).data
-        at = 0
+        num_received = 0
         async with self._call(requests()) as responses:
-            while (response := await _next(responses)) is not None:
-                data = response.chunk.data[: num_bytes - at]
-                window[at : at + len(data)] = data
-                at += len(data)
-            if at < num_bytes or xxhash.xxh3_128_digest(window) != digest:
+            while (response := await _next_in_time(responses)) is not None:
+                data = response.chunk.data[: num_bytes - num_received]
+                window[num_received : num_received + len(data)] = data
+                num_received += len(data)
+            if num_received < num_bytes or xxhash.xxh3_128_digest(window) != digest:
                 raise DilocoError(Reason.CORRUPT, "a window does not match its digest")
         return window
 
@@ -80,7 +85,7 @@ class Lane:
             ) from None
 
 
-async def _next(responses: AsyncIterator[pb.RecoverResponse]) -> pb.RecoverResponse | None:
+async def _next_in_time(responses: AsyncIterator[pb.RecoverResponse]) -> pb.RecoverResponse | None:
     try:
         async with asyncio.timeout(CHUNK_PATIENCE_S):
             return await anext(responses, None)

@@ -1,4 +1,8 @@
-"""Fetches data leases in the background, before they are needed."""
+"""Fetches data leases in the background, before they are needed.
+
+A *lease* is a range of sample indices that the leader gives to one learner. A request either has
+*wishes*, which ask for more samples of some data sources, or returns leases that lie unused.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from learner_client.sync.lease_messages import lease_from, source_leases_from, s
 from learner_client.sync.link import LearnerLink
 
 _RETRIED: Final = frozenset({Reason.UNAVAILABLE, Reason.STARTING, Reason.DRAINING})
-_FULL_S: Final = 1.0
+_REFUSED_PAUSE_S: Final = 1.0
 
 
 class Leaser:
@@ -39,14 +43,13 @@ class Leaser:
         Raises:
             DilocoError: an error that retrying the request cannot fix.
         """
-        if self._request is not None and self._request.incarnation != incarnation_to(
-            grant.incarnation
-        ):
+        incarnation = incarnation_to(grant.incarnation)
+        if self._request is not None and self._request.incarnation != incarnation:
             self._request = None
         while grant.settings.data_mode == "leases":
             self.wanted.clear()
-            # An unanswered request is repeated unchanged. The leader takes any lease that this
-            # learner passes over for trained, so none may go missing.
+            # An unanswered request is repeated unchanged, and so gets the same leases. If one went
+            # missing, the leader would count it as trained once this learner reports a later one.
             while request := self._request or self._make_request(grant):
                 self._request = request
                 response = await self._send(request)
@@ -55,7 +58,7 @@ class Leaser:
                     self._link.exchange.data.waits(
                         "a step report; this learner holds too many leases"
                     )
-                    await self._link.runtime.sleep(_FULL_S)
+                    await self._link.runtime.sleep(_REFUSED_PAUSE_S)
             await self.wanted.wait()
 
     def _make_request(self, grant: Grant) -> synchronizer_pb2.LeaseDataRequest | None:
@@ -97,7 +100,11 @@ class Leaser:
         request: synchronizer_pb2.LeaseDataRequest,
         response: synchronizer_pb2.LeaseDataResponse,
     ) -> bool:
-        """Takes a response. Returns whether it has a lease, or corrects a declared source."""
+        """Hands a response's leases to the learner. Returns False if the leader gave nothing new.
+
+        The run's own description of a source counts as new if it differs from the one in the
+        request.
+        """
         data = self._link.exchange.data
         if response.granted:
             asked = [x.source for x in request.wishes]
@@ -106,7 +113,7 @@ class Leaser:
                 raise malformed("received leases of other data sources than those asked for")
             data.on_granted(source_leases_from(response.granted))
             return any(x.leases for x in response.granted) or asked != recorded
-        if has_lease := response.stop > response.start:  # The leader is older than release 0.7.0.
+        if has_lease := response.stop > response.start:  # A leader without named sources.
             data.offer(
                 lease_from(response),
                 response.data_length if response.HasField("data_length") else None,

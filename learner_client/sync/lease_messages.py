@@ -28,18 +28,23 @@ def source_leases_from(messages: Iterable[pb.SourceLeases]) -> _BySource:
 def source_leases_to(leases: _BySource) -> list[pb.SourceLeases]:
     """Returns the messages of leases by source."""
     return [
-        pb.SourceLeases(source=source_to(source), leases=map(_lease_to, own))
-        for source, own in leases.items()
+        pb.SourceLeases(source=source_to(source), leases=map(_lease_to, of_source))
+        for source, of_source in leases.items()
     ]
 
 
 def unnamed_leases_to(leases: _BySource) -> list[pb.DataLease]:
-    """Returns those of the unnamed source, for a leader before release 0.7.0."""
-    return [_lease_to(x) for source, own in leases.items() if source.name == UNNAMED for x in own]
+    """Returns the leases of the unnamed source, for a leader that supports no named ones."""
+    return [
+        _lease_to(lease)
+        for source, of_source in leases.items()
+        if source.name == UNNAMED
+        for lease in of_source
+    ]
 
 
 def places_to(places: LeasePlaces | None) -> bytes:
-    """Returns the packed places in named sources; empty without any."""
+    """Packs how far the lease of each named source has been read; empty without any."""
     return PackedPlaces.pack(places).packed if places else b""
 
 

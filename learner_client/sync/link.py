@@ -52,7 +52,7 @@ class LearnerLink:
     runtime: Runtime
 
     def clock(self) -> types_pb2.Clock:
-        """Returns the learner's current vector clock."""
+        """Returns the local step and the fragments' global steps, which most messages carry."""
         if self.exchange.grant is None:
             return types_pb2.Clock(sender=self.identity.learner_id)
         core = self.exchange.core
@@ -65,7 +65,7 @@ class LearnerLink:
             checkpoint_progress=self.exchange.snapshots.progress,
         )
 
-    def inner_step(self, report: StepReport) -> synchronizer_pb2.InnerStep:
+    def encode_report(self, report: StepReport) -> synchronizer_pb2.InnerStep:
         """Converts a report to its protobuf message."""
         clock = self.clock()
         clock.own_step = report.local_step
@@ -87,14 +87,14 @@ class LearnerLink:
 
 
 def _signals_message(signals: Signals) -> synchronizer_pb2.TrainingSignals:
-    own, first = (
-        None if x is None else synchronizer_pb2.BatchOpening(**x._asdict())
-        for x in (signals.opening, signals.first_opening)
+    opening, first_opening = (
+        None if batches is None else synchronizer_pb2.BatchOpening(**batches._asdict())
+        for batches in (signals.opening, signals.first_opening)
     )
     return synchronizer_pb2.TrainingSignals(
         learning_rate=signals.learning_rate,
-        opening=own,
-        first_opening=first,
+        opening=opening,
+        first_opening=first_opening,
         epochs=signals.epochs,
         steps_left=signals.steps_left,
     )

@@ -1,4 +1,10 @@
-"""Carries the record of a learner's loaders to the leader, and back at the next join."""
+"""Carries the record of a learner's loaders to the leader, and back at the next join.
+
+The leader stores the record without reading it, so that a restarted learner continues in its data
+even without a checkpoint. The record has two JSON texts for each rank. ``starts`` describes how
+each loader began its epoch, and is large. ``places`` says how far each has been read, and changes
+with every step.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +20,7 @@ from learner_client.data.record import with_restored
 
 _MAX_UNPACKED_BYTES: Final = 1 << 26
 _TOO_LARGE: Final = ("too large",)
-"""No release can read this note, so the next process knows that its shard's record is lost."""
+"""Replaces a record that is too large. It cannot be decoded, so a restart knows of the loss."""
 
 
 class NoteSender:
@@ -28,31 +34,32 @@ class NoteSender:
         """Adds the notes if they are of that step. Newer ones go with the next report."""
         if notes is None or notes.local_step != step.clock.own_step:
             return
-        record = pb.LoaderRecord(local_step=notes.local_step, places=_packed(notes.places))
+        record = pb.LoaderRecord(local_step=notes.local_step, places=_pack(notes.places))
         if notes.starts != self._starts:
-            self._starts, record.starts = notes.starts, _packed(notes.starts)
+            self._starts = notes.starts
+            record.starts = _pack(notes.starts)
             self._fits = record.ByteSize() <= MAX_LOADER_RECORD_BYTES
         if not self._fits:
-            record.starts = record.places = _packed(_TOO_LARGE)
+            record.starts = record.places = _pack(_TOO_LARGE)
         step.loaders.CopyFrom(record)
 
 
 def notes_from(record: pb.LoaderRecord) -> LoaderNotes | None:
     """Returns the notes in a join's response, or None if it has none that can be read."""
     try:
-        places = _unpacked(record.places)
+        places = _unpack(record.places)
         if record.restored_places:
-            of_root, *_ = _unpacked(record.restored_places)
+            of_root, *_ = _unpack(record.restored_places)
             places = tuple(with_restored(x, of_root) for x in places)
-        return LoaderNotes(record.local_step, _unpacked(record.starts), places)
+        return LoaderNotes(record.local_step, _unpack(record.starts), places)
     except (zstandard.ZstdError, ValueError, TypeError):
         return None
 
 
-def _packed(texts: tuple[str, ...]) -> bytes:
+def _pack(texts: tuple[str, ...]) -> bytes:
     return zstandard.compress(json.dumps(texts).encode(), 1)
 
 
-def _unpacked(packed: bytes) -> tuple[str, ...]:
+def _unpack(packed: bytes) -> tuple[str, ...]:
     text = zstandard.ZstdDecompressor().stream_reader(packed).read(_MAX_UNPACKED_BYTES)
     return tuple(json.loads(text))

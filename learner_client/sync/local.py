@@ -42,10 +42,10 @@ def local_settings(mode: str, settings: RunSettings | None) -> RunSettings | Non
 
 
 class LocalRun:
-    """Publishes the learner's own fragments unchanged, at a fleet's pace of P per H inner steps.
+    """Publishes the learner's own fragments unchanged, each once per ``sync_interval`` steps.
 
     The model trains exactly as it would without a learner. Layout, versions, schedules and saved
-    states still use the same code paths as in a fleet.
+    states still use the same code paths as in a fleet. The training thread makes all calls.
 
     Raises:
         DilocoError: ``LAYOUT_IMPOSSIBLE`` and ``LAYOUT_MISMATCH``, as on joining a fleet.
@@ -92,19 +92,25 @@ class LocalRun:
         exchange.on_all_fragments_held()
 
     def publish_due(self, num_tokens: int) -> None:
-        """Publishes the global steps that fall within the inner step about to be counted."""
+        """Publishes one fragment for each global step that falls within this inner step.
+
+        Call it before the step is counted. If the step's ``num_tokens`` use up the token budget, at
+        least one more global step follows, and ends the run.
+        """
         core = self._exchange.core
         settings = self._settings
         num_fragments = self._layout.num_fragments
         interval = settings.sync_interval
-        before, after = ((core.local_step + n) * num_fragments // interval for n in (0, 1))
-        last = core.global_step + after - before
+        rounds_before = core.local_step * num_fragments // interval
+        rounds_after = (core.local_step + 1) * num_fragments // interval
+        last_due = core.global_step + rounds_after - rounds_before
         self._num_tokens += num_tokens
-        end = self._exchange.run_progress.last_step
-        if not end and 0 < settings.total_tokens <= self._num_tokens:
-            last = max(last, core.global_step + 1)
-            self._exchange.on_last_step(last)
-        for step in range(core.global_step + 1, min(last, end or last) + 1):
+        if last_of_run := self._exchange.run_progress.last_step:
+            last_due = min(last_due, last_of_run)
+        elif 0 < settings.total_tokens <= self._num_tokens:
+            last_due = max(last_due, core.global_step + 1)
+            self._exchange.on_last_step(last_due)
+        for step in range(core.global_step + 1, last_due + 1):
             self._publish(step % num_fragments, step)
 
     def publish_all(self) -> None:

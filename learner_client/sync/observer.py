@@ -1,4 +1,9 @@
-"""Follows a run's published parameters without contributing to it."""
+"""Follows a run's published parameters without contributing to it.
+
+Exports and evaluators use it. The observer first downloads a *cut*, the model at one global step,
+and then applies the leader's stream of updates. It yields a model only when the leader says that
+the observer has caught up, because the fragments may not belong to one global step in between.
+"""
 
 from __future__ import annotations
 
@@ -43,9 +48,9 @@ class Published:
         global_step: last committed global step when it was complete.
         versions: version of every fragment, by index.
         vectors: published copies, by fragment; read them with `values_of`.
-        is_final: whether the leader has declared it the end of the run, as since release 0.5.0.
+        is_final: whether the leader has declared it the end of the run.
         term: that of the leader which served it.
-        num_tokens: the tokens that the run had trained; 0 from a leader before release 0.5.0.
+        num_tokens: the tokens that the run had trained; 0 if the leader does not count them.
     """
 
     global_step: int
@@ -84,7 +89,7 @@ class Observer:
         self._held: dict[int, tuple[Version, Vector]] = {}
         self._file = file_for_model(layout.num_parameters, scratch)
         self._backoff = Backoff()
-        self._away = False
+        self._is_disconnected = False
         self._request = synchronizer_pb2.WatchRequest(
             run_id=settings.run_id,
             watcher_id=name,
@@ -112,13 +117,13 @@ class Observer:
                 await self._search.settle()
                 async with contextlib.aclosing(self._watch()) as copies:
                     async for published in copies:
-                        self._came_back()
+                        self._on_connected()
                         yield published
                 error = DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream")
             except DilocoError as caught:
                 error = caught
             error = self._search.on_error(error)
-            self._lost(error)
+            self._on_error(error)
             pause_s = self._backoff.failed(random.random())
             await asyncio.sleep(self._search.pause_s(pause_s))
 
@@ -140,51 +145,51 @@ class Observer:
                 if not is_stripe_lost(error):
                     raise
 
-    def _came_back(self) -> None:
+    def _on_connected(self) -> None:
         self._backoff.succeeded()
-        if self._away:
+        if self._is_disconnected:
             _LOG.info("%s: the synchronizer is back", self._name)
-            self._away = False
+            self._is_disconnected = False
 
-    def _lost(self, error: DilocoError) -> None:
+    def _on_error(self, error: DilocoError) -> None:
         """Prepares the next attempt after an error, or raises the error if it is fatal."""
         if error.reason in FRAGMENT_BROKEN:
             _LOG.error("%s: %s", self._name, error)
             self._held.pop(int(error.details["fragment"]), None)
         elif is_fatal(error):
             raise error
-        elif not self._away:
+        elif not self._is_disconnected:
             _LOG.info("%s: waiting for the synchronizer: %s", self._name, error)
-            self._away = True
+            self._is_disconnected = True
 
     async def _watch(self) -> AsyncGenerator[Published, None]:
-        """Yields one cut, if the hub lends one, and then follows the stream of updates."""
+        """Yields the model at one global step, if the leader can pin it, and then newer ones."""
         if (cut := await self._while_leading(self._reader.read())) is not None:
-            yield self._published(cut)
+            yield self._assemble_model(cut)
         stager = UpdateStager(self._layout)
-        held = held_to({p: version for p, (version, _) in self._held.items()})
+        held = held_to({index: version for index, (version, _) in self._held.items()})
         request = synchronizer_pb2.WatchRequest(held=held, fetches_ranges=cut is not None)
         request.MergeFrom(self._request)
         call = striped_watch.watch(self._search.transport, request, stager.largest_bytes)
-        routes = self._reader.routes()
+        routes = self._reader.open_routes()
         async with contextlib.aclosing(routes), contextlib.aclosing(call) as responses:
             while (response := await self._while_leading(anext(responses, None))) is not None:
                 kind = response.WhichOneof("kind")
                 if response.header.shard_addresses:
-                    await self._while_leading(self._reader.take(routes, response.header))
+                    await self._while_leading(self._reader.fetch_announced(routes, response.header))
                     self._num_chunks += 1
                 elif kind == "header":
-                    stager.header(response.header)
+                    stager.begin(response.header)
                 elif kind == "chunk":
                     self._num_chunks += 1
-                    staged = stager.chunk(response.chunk)
+                    staged = stager.add_chunk(response.chunk)
                     if staged is not None:
                         vector = await asyncio.to_thread(self._apply, staged)
                         self._held[staged.fragment] = (staged.result, vector)
                 elif kind == "caught_up" and len(self._held) == self._layout.num_fragments:
                     clock = response.caught_up.clock
                     if clock != cut:
-                        yield self._published(clock)
+                        yield self._assemble_model(clock)
 
     def _apply(self, update: StagedUpdate) -> Vector:
         """Returns the fragment's new copy. It runs in a thread."""
@@ -203,23 +208,23 @@ class Observer:
         """
         loop = asyncio.get_running_loop()
         reading = asyncio.ensure_future(read)
-        looking = loop.create_task(
+        probing = loop.create_task(
             self._search.keep_watch(
                 self._settings.lease_timeout_s, lambda: (True, self._num_chunks)
             )
         )
         try:
-            await asyncio.wait((reading, looking), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((reading, probing), return_when=asyncio.FIRST_COMPLETED)
             if not reading.done():
-                looking.result()
+                probing.result()
             return reading.result()
         finally:
             reading.cancel()
-            looking.cancel()
-            await asyncio.gather(reading, looking, return_exceptions=True)
+            probing.cancel()
+            await asyncio.gather(reading, probing, return_exceptions=True)
 
-    def _published(self, clock: Clock) -> Published:
-        held = [self._held[p] for p in range(self._layout.num_fragments)]
+    def _assemble_model(self, clock: Clock) -> Published:
+        held = [self._held[index] for index in range(self._layout.num_fragments)]
         return Published(
             global_step=clock.own_step,
             is_final=clock.is_final,

@@ -25,16 +25,16 @@ def is_announcement(header: pb.UpdateHeader) -> bool:
     return bool(header.shard_addresses or header.max_parts)
 
 
-async def without_outdated(responses: Responses) -> Responses:
+async def skip_outdated(responses: Responses) -> Responses:
     """Yields a stream's messages, but of the waiting announcements only each fragment's newest.
 
     Announcements are so small that flow control never holds them back. A learner that is slower
     than the rounds would otherwise fall ever further behind, and ask for versions that are gone.
     The stream's error is raised after the last message.
     """
-    waiting: dict[
-        object, pb.WatchResponse
-    ] = {}  # A newer announcement keeps the older one's place.
+    # Announcements are keyed by fragment, so a newer one takes the older one's turn. Any other
+    # message has the key None and waits for an empty queue, which keeps flow control working.
+    waiting: dict[object, pb.WatchResponse] = {}
     changed = asyncio.Condition()
 
     async def read() -> None:
@@ -61,7 +61,8 @@ async def without_outdated(responses: Responses) -> Responses:
         while True:
             async with changed:
                 await changed.wait_for(lambda: waiting)
-                response = waiting.pop(key := next(iter(waiting)))
+                key = next(iter(waiting))
+                response = waiting.pop(key)
                 changed.notify_all()
             if key is _END:
                 break
@@ -104,12 +105,14 @@ class Prefetcher(Generic[T]):
     async def _read(
         self, responses: Responses, queue: asyncio.Queue[pb.WatchResponse | None]
     ) -> None:
+        """Queues each message once the consumer has finished the last, and starts fetches early."""
         previous: int | None = None
         async with aclosing(responses):
             async for response in responses:
                 header = response.header
                 fragment = header.fragment if is_announcement(header) else None
-                # A fetch names the version that is held, so that must not be about to change.
+                # A fetch names the fragment's held version. It may start early only if the message
+                # that the consumer is working on announces another fragment.
                 if fragment is not None and previous not in (None, fragment):
                     self._started[fragment] = asyncio.create_task(self._fetch(header))
                 await queue.join()

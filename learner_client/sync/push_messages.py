@@ -1,4 +1,9 @@
-"""Encodes and sends resumable pushes of outer gradients and initial parameters."""
+"""Encodes and sends resumable pushes of outer gradients and initial parameters.
+
+A *push* uploads one fragment, as a header and then chunks. A synchronizer may spread its work over
+*shards*, each of which takes one *range* of the fragment. In an island, a learner of several ranks,
+each rank sends its own *part* of a range. The header always goes to the leader.
+"""
 
 from __future__ import annotations
 
@@ -62,13 +67,13 @@ class Ranges:
     def __len__(self) -> int:
         return sum(len(x.payload) for x in self.parts)
 
-    def to(self, addresses: Sequence[str]) -> Ranges:
+    def with_addresses(self, addresses: Sequence[str]) -> Ranges:
         """Returns the same payload for other addresses of the same shards."""
         return Ranges(tuple(x._replace(address=addresses[x.shard]) for x in self.parts))
 
     @property
     def num_shards(self) -> int:
-        """The least number of addresses that `to` takes."""
+        """The number of shards that need an address."""
         return 1 + max(x.shard for x in self.parts)
 
 
@@ -91,13 +96,13 @@ class Parts:
     def __len__(self) -> int:
         return self.num_bytes
 
-    def to(self, addresses: Sequence[str]) -> Parts:
+    def with_addresses(self, addresses: Sequence[str]) -> Parts:
         """Returns the same payload for other addresses of the same shards."""
         return replace(self, addresses=tuple(addresses))
 
     @property
     def num_shards(self) -> int:
-        """The least number of addresses that `to` takes."""
+        """The number of shards that need an address."""
         return len(self.addresses)
 
 
@@ -105,11 +110,11 @@ Body = Payload | Ranges | Parts
 """What follows the header of a push, or travels beside it."""
 
 
-def redirected(body: Body, addresses: Sequence[str]) -> Ranges | Parts:
-    """Returns a relayed push's payload for the addresses of the hub. Raises MALFORMED."""
+def redirect(body: Body, addresses: Sequence[str]) -> Ranges | Parts:
+    """Readdresses a payload from a site's relay to the shards themselves. Raises MALFORMED."""
     if not isinstance(body, Ranges | Parts) or count_shards(addresses) < body.num_shards:
         raise malformed("the leader redirects a push to other shards than it has")
-    return body.to(addresses)
+    return body.with_addresses(addresses)
 
 
 def count_shards(addresses: Sequence[str]) -> int:
@@ -153,17 +158,17 @@ def encode_for(
         return encode_part(slice(None))
     parts = tuple(
         RangePayload(
-            x.shard,
-            addresses[x.shard],
-            *encode_part(slice(x.start, x.stop)),
+            shard_range.shard,
+            addresses[shard_range.shard],
+            *encode_part(slice(shard_range.start, shard_range.stop)),
             num_shards=len(addresses),
         )
-        for x in ranges_at(fragment, addresses)
+        for shard_range in ranges_at(fragment, addresses)
     )
-    return combined([x.encoding for x in parts]), Ranges(parts)
+    return combine_encodings([x.encoding for x in parts]), Ranges(parts)
 
 
-def combined(
+def combine_encodings(
     encodings: Sequence[types_pb2.Encoding], *, has_parts: bool = False
 ) -> types_pb2.Encoding:
     """Describes consecutive payloads as one. With ``has_parts``, it lists them too."""
@@ -218,16 +223,15 @@ async def send(
     sent = synchronizer_pb2.PushHeader()
     sent.CopyFrom(header)
     sent.offset_bytes = offset
-    first_bytes = SMALL_CHUNK_BYTES * begins_small
+    first_bytes = SMALL_CHUNK_BYTES if begins_small else 0
     upload = upload or Upload()
     response = await push_striped(transport, sent, payload, first_bytes, upload, striping=striping)
     if response is None:
-        response = await transport.push(_requests(sent, payload, first_bytes, upload))
+        response = await transport.push(_generate_requests(sent, payload, first_bytes, upload))
     if response.outcome == synchronizer_pb2.PUSH_OUTCOME_UNSPECIFIED:
         raise DilocoError(Reason.MALFORMED, "a push was answered without an outcome")
-    if response.outcome == synchronizer_pb2.PUSH_OUTCOME_RESUME and not (
-        0 <= response.staged_bytes <= len(payload)
-    ):
+    must_resume = response.outcome == synchronizer_pb2.PUSH_OUTCOME_RESUME
+    if must_resume and not 0 <= response.staged_bytes <= len(payload):
         raise DilocoError(
             Reason.MALFORMED,
             f"asked to resume at byte {response.staged_bytes} of a push of {len(payload)}",
@@ -235,7 +239,7 @@ async def send(
     return response
 
 
-async def _requests(
+async def _generate_requests(
     header: synchronizer_pb2.PushHeader, payload: Payload, first_bytes: int, upload: Upload
 ) -> AsyncGenerator[synchronizer_pb2.PushRequest, None]:
     yield synchronizer_pb2.PushRequest(header=header)

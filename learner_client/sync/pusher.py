@@ -1,4 +1,10 @@
-"""Answers each pull in the background by pushing from the newest copy of the fragment."""
+"""Answers each pull in the background by pushing from the newest copy of the fragment.
+
+A *pull* is the leader's request for one fragment, for the round of one global step. The *push* that
+answers it carries the outer gradient: the published copy minus the learner's own copy, the
+*capture*. Each push is a task of the event loop, which encodes in a thread, waits for its turn on
+the link, and sends until the leader answers. A push that fails is counted, and training goes on.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +31,11 @@ from learner_client.sync.feedback import Feedback
 from learner_client.sync.link import LearnerLink
 from learner_client.sync.push_messages import (
     Body,
-    redirected,
+    redirect,
     seed_header,
 )
 from learner_client.sync.uplink import Uplink, Upload
+from learner_client.transport.loading import number_in
 
 _LOG = logging.getLogger("learner_client")
 
@@ -77,7 +84,7 @@ class _Push:
     expires_at: float | None = None
     limit: asyncio.Timeout | None = None
 
-    def expire(self) -> None:
+    def start_timeout(self) -> None:
         """Allows ``push_timeout_s`` more for the answer, because the round no longer waits."""
         if self.expires_at is None:
             self.expires_at = asyncio.get_running_loop().time() + self.grant.settings.push_timeout_s
@@ -90,22 +97,22 @@ class Pusher:
 
     Args:
         link: the learner's connection and shared state.
-        on_session_lost: called when a rejection requires a new join or ends the session.
+        on_connection_lost: called when the leader rejects the learner itself, or no longer leads.
         notify: queues a message on the report stream.
     """
 
     def __init__(
         self,
         link: LearnerLink,
-        on_session_lost: Callable[[DilocoError], None],
+        on_connection_lost: Callable[[DilocoError], None],
         notify: Callable[[synchronizer_pb2.ReportRequest], None] = lambda _: None,
     ) -> None:
         self._notify = notify
         self._link = link
-        self._on_session_lost = on_session_lost
+        self._on_connection_lost = on_connection_lost
         self._feedback = Feedback[Residual]()
         self._uplink = Uplink()
-        self._was_accepted = True
+        self._was_last_accepted = True
         self._above_bound_at: dict[int, int] = {}
         """By fragment, the global step of the first of its consecutive NORM_BOUND rejections."""
         self._tasks: dict[asyncio.Task[None], _Push] = {}
@@ -125,13 +132,14 @@ class Pusher:
         """Starts a push, to ``shards`` if there are any, or returns the reason for declining.
 
         The number of pushes in flight is capped, so that a synchronizer cannot make the learner
-        hold unlimited payloads. A push that outlasts a positive ``report_after_s`` is reported.
-        ``chunk_bytes`` is the size that the leader offers.
+        hold unlimited payloads. After a positive ``report_after_s``, the leader gets regular
+        notices that the push is still being worked on. ``chunk_bytes`` is the size that it offers.
         """
-        self._expire(lambda global_step: global_step == pull.global_step)
+        # A round that pulls again no longer waits for its earlier push.
+        self._start_timeouts(lambda global_step: global_step == pull.global_step)
         if len(self._tasks) >= most_pushes(grant.settings.overlap):
             return Reason.OUT_OF_MEMORY_BUDGET
-        work = self._link.exchange.pull(pull)
+        work = self._link.exchange.answer_pull(pull)
         if isinstance(work, AnswerDecline):
             return work.reason
         push = _Push(pull, grant, Upload(agreed_chunk_bytes(chunk_bytes)))
@@ -144,12 +152,12 @@ class Pusher:
 
     def on_committed(self, committed: int) -> None:
         """Starts the timeout of the pushes whose rounds, up to this global step, are over."""
-        self._expire(lambda global_step: global_step <= committed)
+        self._start_timeouts(lambda global_step: global_step <= committed)
 
-    def _expire(self, is_over: Callable[[int], bool]) -> None:
+    def _start_timeouts(self, is_over: Callable[[int], bool]) -> None:
         for push in self._tasks.values():
             if self._link.runtime.has_time and is_over(push.pull.global_step):
-                push.expire()
+                push.start_timeout()
 
     def keep_only(self, grant: Grant) -> None:
         """Cancels the pushes of earlier incarnations and terms, which would be rejected."""
@@ -227,6 +235,7 @@ class Pusher:
         push.next_report = asyncio.get_running_loop().call_later(min(delay_s, interval_s), report)
 
     async def _push(self, push: _Push, work: PushWork, shards: Sequence[str]) -> None:
+        """Encodes and delivers one push, and records the outcome."""
         link = self._link
         grant = push.grant
         stamp = work.answer.stamp
@@ -244,7 +253,7 @@ class Pusher:
             )
         finally:
             link.exchange.release(work.capture)
-        header = _push_header(
+        header = _build_header(
             work,
             learner_id=link.identity.learner_id,
             incarnation=grant.incarnation,
@@ -255,7 +264,7 @@ class Pusher:
         header.frozen_pieces.extend(frozen)
         header.MergeFrom(synchronizer_pb2.PushHeader(trace=link.exchange.trace.to_send()))
         try:
-            async with asyncio.timeout_at(push.expires_at) as push.limit, self._turn(push):
+            async with asyncio.timeout_at(push.expires_at) as push.limit, self._wait_for_turn(push):
                 response = await self.deliver(header, payload, push.upload)
         except TimeoutError:
             self._record_result(stamp, accepted=False, outcome=str(Reason.TOO_LATE))
@@ -263,34 +272,45 @@ class Pusher:
             return
         except DilocoError as error:
             self._record_result(stamp, accepted=False, outcome=str(error.reason))
-            if not self._check_session(error):
+            if not self._end_connection_if_required(error):
                 self._warn_undelivered(stamp.fragment, str(error))
             return
         finally:
             push.limit = None
+        self._on_answer(work, header, response, next_residual)
+
+    def _on_answer(
+        self,
+        work: PushWork,
+        header: synchronizer_pb2.PushHeader,
+        response: synchronizer_pb2.PushResponse,
+        next_residual: Residual | None,
+    ) -> None:
+        """Records the leader's answer. The codec's error is kept only if this push is merged."""
+        pull = work.answer.pull
         accepted = response.outcome == synchronizer_pb2.PUSH_OUTCOME_ACCEPTED
         outcome = "ACCEPTED" if accepted else str(reason_of(response.reason))
-        self._record_result(stamp, accepted=accepted, outcome=outcome)
+        self._record_result(work.answer.stamp, accepted=accepted, outcome=outcome)
         if not accepted:
             self._on_rejected(header, response)
             return
         if response.reason == Reason.DUPLICATE:
             return  # A round may pull twice, so a different copy may have won.
-        link.exchange.on_push_merged(work)
+        self._link.exchange.on_push_merged(work)
         if next_residual is not None:
-            self._feedback.accepted(
+            self._feedback.keep(
                 pull.fragment, term=pull.term, global_step=pull.global_step, residual=next_residual
             )
 
     def _withdraw(self, pull: PullRequest, stamp: Stamp) -> None:
-        """Declines a pull whose copy was vetoed."""
+        """Declines a pull after all, because a check of the captured weights has objected."""
         self._link.exchange.on_push_result(stamp, accepted=False, outcome=str(Reason.NOT_READY))
         declined = synchronizer_pb2.PullDeclined(
             global_step=pull.global_step, fragment=pull.fragment, reason=Reason.NOT_READY
         )
         self._notify(synchronizer_pb2.ReportRequest(pull_declined=declined))
 
-    def _turn(self, push: _Push) -> contextlib.AbstractAsyncContextManager[None]:
+    def _wait_for_turn(self, push: _Push) -> contextlib.AbstractAsyncContextManager[None]:
         """Queues a push behind the earlier ones.
 
         Only a push whose progress is reported may wait, or the leader would take it for stalled.
@@ -299,7 +319,7 @@ class Pusher:
         return self._uplink.turn(push.upload) if may_wait else contextlib.nullcontext()
 
     def _record_result(self, stamp: Stamp, *, accepted: bool, outcome: str) -> None:
-        self._was_accepted = accepted
+        self._was_last_accepted = accepted
         if accepted:
             self._undelivered.discard(stamp.fragment)
             self._above_bound_at.pop(stamp.fragment, None)
@@ -338,23 +358,24 @@ class Pusher:
         backoff = Backoff(first_s=0.05, most_s=1.0)
         offset = 0
         failure = DilocoError(Reason.NO_PROGRESS, "the push was resumed too many times")
-        num_attempts = counted_bytes = 0
+        num_attempts = 0
+        offset_at_reset = 0
         while num_attempts < _MAX_ATTEMPTS:
-            num_attempts = num_attempts + 1
+            num_attempts += 1
             sent_before = offset
             try:
                 response = await self._link.routes.push(
                     header,
                     payload,
                     offset,
-                    begins_small=not self._was_accepted,
+                    begins_small=not self._was_last_accepted,
                     upload=upload,
                 )
             except DilocoError as error:
                 if error.reason not in _RETRIED:
                     raise
                 failure = error
-                offset = _resume_at(error, len(payload))
+                offset = _parse_resume_offset(error, len(payload))
                 self._last_error = str(error)
                 self._link.exchange.record_failure(error)
             else:
@@ -364,13 +385,15 @@ class Pusher:
                     self._link.exchange.count_bytes(up=len(payload))
                     return response
                 if header.is_relayed and response.shard_addresses:
-                    payload = redirected(payload, response.shard_addresses)
+                    # The site's relay has failed, so the leader wants the push directly.
+                    payload = redirect(payload, response.shard_addresses)
                     header.is_relayed = False
                     continue
                 offset = response.staged_bytes
-                if offset >= counted_bytes + CHUNK_BYTES:
+                # Each further chunk that has arrived earns a new series of attempts.
+                if offset >= offset_at_reset + CHUNK_BYTES:
                     num_attempts = 0
-                    counted_bytes = offset
+                    offset_at_reset = offset
                 if offset > sent_before:
                     continue
             await runtime.sleep(backoff.failed(runtime.rng.random()))
@@ -392,16 +415,19 @@ class Pusher:
     def _on_rejected(
         self, header: synchronizer_pb2.PushHeader, response: synchronizer_pb2.PushResponse
     ) -> None:
+        """Logs a rejection, as a warning if it points to a fault. Some end the connection too."""
         reason = reason_of(response.reason)
         refused = response.outcome == synchronizer_pb2.PUSH_OUTCOME_REFUSED
         if reason is Reason.NORM_BOUND:
             # If the whole fleet's gradient norm jumps, the first learners are rejected until the
             # others follow. That happens once per fragment, or twice if the jump falls between two
             # copies.
-            first = self._above_bound_at.setdefault(header.fragment, header.global_step)
+            first_rejected_step = self._above_bound_at.setdefault(
+                header.fragment, header.global_step
+            )
             layout = self._link.exchange.layout
             assert layout is not None, "joined"
-            is_fault = header.global_step > first + layout.num_fragments
+            is_fault = header.global_step > first_rejected_step + layout.num_fragments
         else:
             # ALREADY_MERGED means the fragment was pulled again before its update was applied.
             is_fault = refused and reason is not Reason.ALREADY_MERGED
@@ -415,17 +441,17 @@ class Pusher:
             reason,
             response.message,
         )
-        self._check_session(DilocoError(reason, response.message))
+        self._end_connection_if_required(DilocoError(reason, response.message))
 
-    def _check_session(self, error: DilocoError) -> bool:
-        """Ends the session if the error requires it, and returns whether it did."""
+    def _end_connection_if_required(self, error: DilocoError) -> bool:
+        """Ends the connection if an error concerns more than one push. Returns whether it did."""
         is_over = error.reason in REJOIN or error.reason in LEAVES
         if is_over:
-            self._on_session_lost(error)
+            self._on_connection_lost(error)
         return is_over
 
 
-def _push_header(
+def _build_header(
     work: PushWork,
     *,
     learner_id: str,
@@ -455,10 +481,9 @@ def _push_header(
     )
 
 
-def _resume_at(error: DilocoError, num_bytes: int) -> int:
+def _parse_resume_offset(error: DilocoError, num_bytes: int) -> int:
     """Returns the resume offset that an error carries, or 0."""
-    expected = error.details.get("expected", "") if error.reason is Reason.OFFSET_MISMATCH else ""
-    offset = (
-        int(expected) if expected.isascii() and expected.isdigit() and len(expected) <= 18 else 0
-    )
+    if error.reason is not Reason.OFFSET_MISMATCH:
+        return 0
+    offset = number_in(error, "expected") or 0
     return offset if offset <= num_bytes else 0

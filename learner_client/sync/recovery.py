@@ -3,6 +3,12 @@
 The parameters arrive on the watch stream, as for any learner. Later updates wait for the first step
 boundary. A recovered learner's counters therefore start at 0 for every fragment, and its first
 pushes have little weight.
+
+The *inner state* is that of the optimizer. The leader picks a *donor*, and passes on its header and
+chunks. The bytes may instead travel in *lanes*, further streams that can avoid the leader. A peer's
+state is not always worth the wait, so it is compared with the learner's own checkpoint before the
+request, at the header, and as the download shows the link's speed. All of this runs in the
+background event loop, while the training thread waits for the join.
 """
 
 from __future__ import annotations
@@ -34,7 +40,7 @@ _LOG = logging.getLogger("learner_client")
 _PATIENCE: Final = 2.0
 """Multiple of the push timeout. The synchronizer ends a stalled recovery sooner if it is alive."""
 
-_SESSION_LOST: Final = frozenset(
+_CONNECTION_LOST: Final = frozenset(
     {*REJOIN, Reason.UNAVAILABLE, Reason.STARTING, Reason.DRAINING, Reason.NOT_LEADING,
      Reason.FENCED}
 )  # fmt: skip
@@ -54,12 +60,12 @@ class Recoverer:
         link: the learner's connection and shared state.
         registry: receives the state.
         watcher: holds the published copies.
-        rank: ranks a peer's offer against the state that the learner has.
+        choose_source: returns the better of an offer and the state that the learner has.
         expected_bytes: the size of the inner state in its checkpoint, or of rank 0's part of it.
 
     Attributes:
-        choice: the result of that, unless the peer won and then gave no state.
-        fresh_at: the global step at which the restored state was last fresh; None without one.
+        choice: the source that won; None until then, or if a peer won but gave no state.
+        fresh_at: the global step at which the peer's state began as a new optimizer's, or None.
         mismatch: the last error, if a peer's state did not fit.
     """
 
@@ -68,7 +74,7 @@ class Recoverer:
         link: LearnerLink,
         registry: Registry,
         watcher: Watcher,
-        rank: Callable[[Offer], Choice],
+        choose_source: Callable[[Offer], Choice],
         expected_bytes: int,
     ) -> None:
         self.choice: Choice | None = None
@@ -76,11 +82,11 @@ class Recoverer:
         self.mismatch: DilocoError | None = None
         self._link = link
         self._registry = registry
-        self._rank = rank
+        self._choose_source = choose_source
         self._watcher = watcher
         self._expected_bytes = expected_bytes
         self._download = Download()
-        self._held = asyncio.Event()
+        self._all_fragments_held = asyncio.Event()
         self._is_over = False
         self._num_attempts = 0
         self._max_lanes = 0
@@ -88,62 +94,67 @@ class Recoverer:
 
     def may_train(self) -> bool:
         """Records that every fragment is held, and returns whether training may start."""
-        self._held.set()
+        self._all_fragments_held.set()
         return self._is_over
 
     async def run(self, grant: Grant) -> None:
-        """Runs the recovery in the current session, unless it has already ended.
+        """Runs the recovery on the current connection, unless it has already ended.
 
         Raises:
-            DilocoError: the session was lost. The next session continues the recovery.
+            DilocoError: the connection was lost. The next one continues the recovery.
         """
         if self._is_over:
             return
         failure = None
         if not grant.seed:  # The seeding learner is the first, so it has no peer.
             await self._catch_up()
-            if self._wins(Offer(Source.PEER, wait=self._download.wait_for(self._expected_bytes))):
+            wait = self._download.wait_for(self._expected_bytes)
+            if self._prefer_peer(Offer(Source.PEER, wait=wait)):
                 failure = await self._recover(grant)
         if self._writing is not None:  # Training must not start while the model is being written.
             await asyncio.gather(self._writing, return_exceptions=True)
         self._is_over = True
         if failure is not None:
-            self._report(failure)
-        if self._held.is_set():
+            self._log_failure(failure)
+        if self._all_fragments_held.is_set():
             self._link.exchange.on_all_fragments_held()
 
     async def _catch_up(self) -> None:
         """Waits until every fragment is held, and measures the link by their download."""
         counts = self._link.exchange.counts
-        measure = self._stopwatch()
+        measure = self._start_stopwatch()
         before = counts.bytes_down
-        await self._held.wait()
+        await self._all_fragments_held.wait()
         self._download = measure(counts.bytes_down - before)
 
-    def _stopwatch(self) -> Callable[[int], Download]:
-        """Returns a function that describes the download of so many bytes since this call."""
+    def _start_stopwatch(self) -> Callable[[int], Download]:
+        """Returns a function that pairs a count of bytes with the time since this call.
+
+        The time is given in seconds, and in syncs of one round for each fragment.
+        """
         clock = self._link.runtime.clock
         exchange = self._link.exchange
         assert exchange.layout is not None, "joined"
-        due = exchange.core.due
+        schedule = exchange.core.due
         num_fragments = exchange.layout.num_fragments
-        # The first round may have been about to end, so it does not count.
         began = clock()
-        first = due.global_step + 1
+        # The first round may have been about to end, so it does not count.
+        first_step = schedule.global_step + 1
         return lambda num_bytes: Download(
-            num_bytes, clock() - began, max(due.global_step - first, 0) / num_fragments
+            num_bytes, clock() - began, max(schedule.global_step - first_step, 0) / num_fragments
         )
 
-    def _wins(self, peer: Offer) -> bool:
-        choice = self._rank(peer)
+    def _prefer_peer(self, peer: Offer) -> bool:
+        """Returns whether a peer's offer is the best source, and else records the better one."""
+        choice = self._choose_source(peer)
         self.choice = None if choice.source is Source.PEER else choice
         return self.choice is None
 
-    def _report(self, failure: DilocoError) -> None:
+    def _log_failure(self, failure: DilocoError) -> None:
         learner_id = self._link.identity.learner_id
         if failure.reason is Reason.LAYOUT_MISMATCH:
             self.mismatch = failure
-        if self._rank(Offer(Source.FRESH)).source in CHECKPOINTS:
+        if self._choose_source(Offer(Source.FRESH)).source in CHECKPOINTS:
             _LOG.info("%s: keeping the checkpoint's inner state: %s", learner_id, failure)
             return
         had_peer = self._num_attempts > 1 or "donor" in failure.details
@@ -159,21 +170,20 @@ class Recoverer:
                 "waiting for the inner state of a peer, "
                 f"attempt {self._num_attempts + 1} of {RECOVERY_ATTEMPTS}",
             )
-            self._num_attempts += 1  # A lost session counts too, so that recovery always ends.
+            self._num_attempts += 1  # A lost connection counts too, so that recovery always ends.
             try:
                 await self._attempt(grant)
             except DilocoError as error:
-                if error.reason in _SESSION_LOST:
+                if error.reason in _CONNECTION_LOST:
                     raise
                 # A copy without the traceback, whose frames hold the tensors received so far.
                 failure = DilocoError(error.reason, error.message)
                 failure.details = error.details
             else:
                 return None
-            # A donor's lanes may fail where its own stream works, so that gets a turn too.
-            if failure.reason in _NOT_RETRIED and not (
-                self._max_lanes and "donor" in failure.details
-            ):
+            # A donor's lanes may fail where its main stream works. The next attempt uses that.
+            may_be_lanes_fault = self._max_lanes > 0 and "donor" in failure.details
+            if failure.reason in _NOT_RETRIED and not may_be_lanes_fault:
                 break
             _LOG.info("%s: recovery failed: %s", self._link.identity.learner_id, failure)
         return failure
@@ -185,7 +195,7 @@ class Recoverer:
             DilocoError: the attempt failed, and nothing was restored.
         """
         header, state, num_bytes = await self._receive(grant)
-        choice = self._rank(Offer(Source.PEER))
+        choice = self._choose_source(Offer(Source.PEER))
         await self._restore(state)
         self.choice = choice
         self.fresh_at = header.clock.fresh_at
@@ -197,14 +207,14 @@ class Recoverer:
             num_bytes,
         )
 
-    async def _write_published(self, before: asyncio.Future[None] | None) -> None:
+    async def _write_published(self, earlier_write: asyncio.Future[None] | None) -> None:
         """Writes the published weights into the model, as they are when a donor starts to send.
 
-        The donor's weight copies match those weights. Later updates then shift the restored copies
-        by as much as the run has moved during the transfer.
+        An optimizer may keep its own copies of the weights, and the donor's match these. Later
+        updates then shift the restored copies by as much as the run has moved during the transfer.
         """
-        if before is not None:
-            await asyncio.gather(before, return_exceptions=True)
+        if earlier_write is not None:
+            await asyncio.gather(earlier_write, return_exceptions=True)
         link = self._link
         layout = self._link.exchange.layout
         assert layout is not None, "joined"
@@ -238,7 +248,7 @@ class Recoverer:
     async def _receive(
         self, grant: Grant
     ) -> tuple[synchronizer_pb2.RecoverHeader, NotedTensors, int]:
-        """Returns the donor's header, its state, which is verified by digest, and the bytes.
+        """Returns the donor's header, its state, which is verified by digest, and its size.
 
         Raises:
             DilocoError: the transfer failed.
@@ -247,10 +257,11 @@ class Recoverer:
         layout = self._link.exchange.layout
         settings = grant.settings
         assert layout is not None, "joined"
-        header, incoming = synchronizer_pb2.RecoverHeader(), None
-        measure = self._stopwatch()
+        header = synchronizer_pb2.RecoverHeader()
+        incoming: Incoming | None = None
+        measure = self._start_stopwatch()
         limit_s = _PATIENCE * settings.push_timeout_s
-        async with contextlib.aclosing(self._call(grant)) as responses:
+        async with contextlib.aclosing(self._open_stream(grant)) as responses:
             while True:
                 try:
                     async with link.runtime.limit(limit_s):
@@ -266,11 +277,11 @@ class Recoverer:
                 if kind == "waiting":
                     continue
                 if kind == "header":
-                    header, measure = response.header, self._stopwatch()
-                    self._check_donor(
-                        header, header.encoding.payload_bytes + header.lanes.data_bytes
-                    )
-                    incoming = self._incoming(header, grant, inner_state_limit(layout))
+                    header = response.header
+                    measure = self._start_stopwatch()
+                    total_bytes = header.encoding.payload_bytes + header.lanes.data_bytes
+                    self._check_donor(header, total_bytes)
+                    incoming = self._make_receiver(header, grant, inner_state_limit(layout))
                     self._writing = asyncio.ensure_future(self._write_published(self._writing))
                 elif incoming is None:
                     raise malformed("inner state came without a header")
@@ -281,23 +292,25 @@ class Recoverer:
                         reach(FaultPoint.MID_RECOVERY)
                     await incoming.take(chunk.offset_bytes, data, link.runtime)
                     download = measure(chunk.offset_bytes + len(data))
-                    # The bytes of lanes do not pass here, and only a checkpoint is an alternative.
-                    if download.is_measured and self._expected_bytes and not header.lanes.count:
+                    has_checkpoint = self._expected_bytes > 0
+                    # Bytes in lanes do not pass here, so their speed is unknown.
+                    if has_checkpoint and download.is_measured and not header.lanes.count:
                         self._download = download
                         self._check_donor(header, incoming.num_bytes - download.num_bytes)
         if incoming is None:
             raise DilocoError(Reason.TRUNCATED, "the recovery ended without a header")
         return header, await link.runtime.offload(incoming.finish), incoming.num_bytes
 
-    def _call(self, grant: Grant) -> striped_recovery.Responses:
-        """Only the first attempt has stripes, in case they are why it fails."""
+    def _open_stream(self, grant: Grant) -> striped_recovery.Responses:
+        """Starts the ``Recover`` call. A retry uses no extra connections, in case those failed."""
         if self._num_attempts == 1:
-            return striped_recovery.receive(self._link, grant, self._requests(grant))
-        return self._link.transport.recover(self._requests(grant))
+            return striped_recovery.receive(self._link, grant, self._generate_requests(grant))
+        return self._link.transport.recover(self._generate_requests(grant))
 
-    def _incoming(
+    def _make_receiver(
         self, header: synchronizer_pb2.RecoverHeader, grant: Grant, max_bytes: int
     ) -> Incoming:
+        """Returns the registry's receiver, with an adapter if one process gets a single lane."""
         if self._max_lanes > 1 or not header.HasField("lanes"):
             return self._registry.incoming(header, max_bytes)
         state = self._registry.incoming(without_lanes(header), max_bytes)
@@ -308,16 +321,17 @@ class Recoverer:
         fresh_at = header.clock.fresh_at
         now = max(header.clock.known_global_steps, default=0)
         wait = self._download.wait_for(missing_bytes)
-        if not self._wins(Offer(Source.PEER, num_global_steps=now - fresh_at, wait=wait)):
+        if not self._prefer_peer(Offer(Source.PEER, num_global_steps=now - fresh_at, wait=wait)):
             raise DilocoError(Reason.NO_DONOR, f"{header.donor_id} loses against {self.choice}")
 
-    async def _requests(
+    async def _generate_requests(
         self, grant: Grant
     ) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
+        """Yields the only request, which lists the held versions. A retry accepts no lanes."""
         clock = self._link.clock()
         versions = self._watcher.versions
         del clock.known_global_steps[:]
-        clock.known_global_steps.extend(versions[p].global_step for p in sorted(versions))
+        clock.known_global_steps.extend(versions[index].global_step for index in sorted(versions))
         hello = synchronizer_pb2.RecoverHello(
             learner_id=self._link.identity.learner_id,
             incarnation=incarnation_to(grant.incarnation),

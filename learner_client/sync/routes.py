@@ -1,7 +1,13 @@
 """Routes the ranges of pushes and updates to and from the shards. See docs/scale-out.md.
 
-Headers, responses and their order always come from the leader. A range whose shard is not known to
-answer goes through the leader too, which passes it on. A site's relay acts like a shard.
+A *shard* is a process of the synchronizer that holds one *range* of every fragment. A site's relay
+acts like a shard. A *part* is the share of a range that one rank of an island sends or fetches.
+*Stripes* are extra connections for one large transfer.
+
+Headers, responses and their order always come from the leader. A range goes directly to its shard
+only while that is known to answer. After a failure, a *probe* pings the shard in the background,
+and meanwhile the range goes through the leader, which passes it on. A shard that only this learner
+cannot reach therefore stops no round. One event loop makes all calls.
 """
 
 from __future__ import annotations
@@ -46,7 +52,7 @@ RETRY_S: Final = 0.5
 _FIRST_CONTACT_S: Final = 0.5
 """Seconds that a range waits for the first connection to its shard."""
 
-_PASSING: Final = frozenset({Reason.UNAVAILABLE, Reason.TRUNCATED, Reason.TOO_MANY_STREAMS})
+_TRANSIENT: Final = frozenset({Reason.UNAVAILABLE, Reason.TRUNCATED, Reason.TOO_MANY_STREAMS})
 _STALLED: Final = (Reason.TOO_LATE, Reason.NO_PROGRESS)
 
 
@@ -74,7 +80,7 @@ class _Route:
 
     calls: Transport | None = None
     probe: asyncio.Task[None] | None = None
-    was_missed: bool = False
+    was_unreachable: bool = False
 
 
 class Routes:
@@ -123,7 +129,11 @@ class Routes:
         begins_small: bool = False,
         upload: Upload | None = None,
     ) -> pb.PushResponse:
-        """Like `send` to the leader. Ranges and parts go beside it, with their own offsets."""
+        """Sends a push, and returns the leader's answer.
+
+        A plain payload follows its header to the leader, from byte ``offset`` on. Ranges and parts
+        travel on streams of their own, and resume by themselves.
+        """
         if not isinstance(payload, Ranges | Parts):
             return await send(
                 self._leader,
@@ -150,15 +160,18 @@ class Routes:
     async def _push_ranges(
         self, header: pb.PushHeader, ranges: Ranges, upload: Upload
     ) -> pb.PushResponse:
-        whole = pb.PushHeader(ranges=[x.encoding for x in ranges.parts])
-        whole.MergeFrom(header)
+        leader_header = pb.PushHeader(ranges=[x.encoding for x in ranges.parts])
+        leader_header.MergeFrom(header)
         uploads = zip(ranges.parts, upload.split(len(ranges.parts)), strict=True)
-        tasks = {asyncio.create_task(self.upload(header, x, own)): x.address for x, own in uploads}
+        tasks = {
+            asyncio.create_task(self.upload(header, part, part_upload)): part.address
+            for part, part_upload in uploads
+        }
         try:
-            response = await send(self._leader, whole, b"", 0)
+            response = await send(self._leader, leader_header, b"", 0)
             for task, address in tasks.items():
                 if response.reason in _STALLED and not task.done():
-                    self._doubt(address)
+                    self._start_probe(address)
             return response
         finally:
             await cancel(*tasks)
@@ -166,11 +179,11 @@ class Routes:
     async def _push_parts(
         self, header: pb.PushHeader, parts: Parts, upload: Upload
     ) -> pb.PushResponse:
-        whole = pb.PushHeader(ranges=parts.ranges)
-        whole.MergeFrom(header)
+        leader_header = pb.PushHeader(ranges=parts.ranges)
+        leader_header.MergeFrom(header)
         uploading = asyncio.create_task(parts.upload(parts.addresses, self, header, upload))
         try:
-            return await send(self._leader, whole, b"", 0)
+            return await send(self._leader, leader_header, b"", 0)
         finally:
             await cancel(uploading)
 
@@ -178,15 +191,18 @@ class Routes:
         """Sends a range or a part until it has arrived. Cancel it once the push is answered."""
         upload.record_progress()
         try:
-            await self._upload(push, part, upload)
+            await self._upload_with_retries(push, part, upload)
         except asyncio.CancelledError:
-            # An island's ranks do not learn why the leader has ended their push.
+            # An island's ranks do not see the leader's answer, so they detect a stall themselves.
             idle_s = asyncio.get_running_loop().time() - (upload.progressed_at or 0.0)
             if part.part is not None and idle_s > PATIENCE_S:
-                self._doubt(part.address)
+                self._start_probe(part.address)
             raise
 
-    async def _upload(self, push: pb.PushHeader, part: RangePayload, upload: Upload) -> None:
+    async def _upload_with_retries(
+        self, push: pb.PushHeader, part: RangePayload, upload: Upload
+    ) -> None:
+        """Tries the shard, then the leader, and after a pause both again, without a limit."""
         header = pb.PushHeader(
             kind=pb.PUSH_KIND_RANGE if part.part is None else pb.PUSH_KIND_PART,
             learner_id=push.learner_id,
@@ -198,7 +214,7 @@ class Routes:
             part=part.part or 0,
         )
         offset = 0
-        num_failed_relays = 0
+        num_leader_failures = 0
         stripings = _Stripings.of(
             part.address, part.num_shards, may_stripe=part.may_stripe, is_part=part.part is not None
         )
@@ -212,12 +228,12 @@ class Routes:
                 )
             except DilocoError as error:
                 if direct is not None:
-                    self._doubt(part.address)
+                    self._start_probe(part.address)
                     direct = None
                     continue
-                num_failed_relays += 1
+                num_leader_failures += 1
                 # The first failure may be the loss of the leader, which ends the whole push.
-                if num_failed_relays == 2 and part.address:
+                if num_leader_failures == 2 and part.address:
                     self._warn_undelivered(header, error)
             else:
                 if response.outcome != pb.PUSH_OUTCOME_RESUME:
@@ -243,7 +259,10 @@ class Routes:
     async def watch(
         self, request: pb.WatchRequest, largest_bytes: int = 0
     ) -> AsyncGenerator[pb.WatchResponse, None]:
-        """Like `striped_watch.watch`. A header that names shards is to be followed by `fetch`."""
+        """Yields the leader's stream of updates, and counts its chunks as progress.
+
+        A header that names shards has no chunks after it. The caller must `fetch` that update.
+        """
         fragment = 0
         request.fetches_ranges = True
         async with aclosing(striped_watch.watch(self._leader, request, largest_bytes)) as responses:
@@ -255,7 +274,7 @@ class Routes:
                 yield response
 
     def record_chunk(self, transfer: Hashable, num_bytes: int) -> None:
-        """Records that an update has arrived up to a byte."""
+        """Records that a download, which ``transfer`` names, has reached byte ``num_bytes``."""
         self.num_chunks += 1
         self._arrivals.reach(transfer, num_bytes)
 
@@ -283,12 +302,12 @@ class Routes:
         """
         tasks = []
         for part in parts:
-            own = pb.WatchRequest()
-            own.CopyFrom(request)
-            own.range.shard = part.shard
+            part_request = pb.WatchRequest()
+            part_request.CopyFrom(request)
+            part_request.range.shard = part.shard
             if header.max_parts:
-                own.range.start = part.start
-                own.range.stop = part.stop
+                part_request.range.start = part.start
+                part_request.range.stop = part.stop
             address = header.shard_addresses[part.shard] if header.shard_addresses else ""
             stripings = _Stripings.of(
                 address,
@@ -296,7 +315,11 @@ class Routes:
                 may_stripe=may_stripe,
                 is_part=header.max_parts > 0,
             )
-            tasks.append(asyncio.create_task(self._fetch(address, part, own, stripings)))
+            tasks.append(
+                asyncio.create_task(
+                    self._fetch_with_retries(address, part, part_request, stripings)
+                )
+            )
         try:
             return await asyncio.gather(*tasks)
         except DilocoError as error:
@@ -306,7 +329,7 @@ class Routes:
         finally:
             await cancel(*tasks)
 
-    async def _fetch(
+    async def _fetch_with_retries(
         self, address: str, part: Range, request: pb.WatchRequest, stripings: _Stripings
     ) -> RangeUpdate:
         def watch(calls: Transport, striping: Striping) -> AsyncGenerator[pb.WatchResponse, None]:
@@ -322,12 +345,12 @@ class Routes:
                         raise
                     if is_stripe_lost(error):
                         continue  # The extra connections now rest, and the main one still works.
-                    self._doubt(address)
+                    self._start_probe(address)
             try:
                 stream = watch(self._leader, stripings.to_leader)
                 return await self._receive(stream, part, request, None)
             except DilocoError as error:
-                if error.reason not in _PASSING:
+                if error.reason not in _TRANSIENT:
                     raise
             await asyncio.sleep(RETRY_S)
 
@@ -363,49 +386,55 @@ class Routes:
         Raises:
             DilocoError: ``UNAVAILABLE`` if the shard does not respond.
         """
-        if address and (direct := await self._reach(address, PATIENCE_S)) is not None:
-            return direct
-        if address:
+        if not address:
+            return self._leader
+        if (direct := await self._reach(address, PATIENCE_S)) is None:
             raise DilocoError(Reason.UNAVAILABLE, f"the shard at {address!r} is unreachable")
-        return self._leader
+        return direct
 
     async def _reach(self, address: str, wait_s: float = _FIRST_CONTACT_S) -> Transport | None:
-        """Returns a shard's transport only if it is known to respond, so no round is delayed."""
+        """Returns a shard's transport if the shard is known to respond, and otherwise None.
+
+        It waits up to ``wait_s`` for a probe, unless the last one has failed.
+        """
         if not address:
             return None
-        route = self._routes[address] = self._routes.pop(address, _Route())  # newest last
+        route = self._routes.pop(address, _Route())
+        self._routes[address] = route  # The most recently used route comes last.
         if route.calls is None:
-            self._doubt(address)
-        if route.probe is not None and not route.was_missed:
+            self._start_probe(address)
+        if route.probe is not None and not route.was_unreachable:
             await asyncio.wait([route.probe], timeout=wait_s)
         return route.calls if route.probe is None else None
 
-    def _doubt(self, address: str) -> None:
+    def _start_probe(self, address: str) -> None:
         route = self._routes.get(address)
         if route is not None and route.probe is None:
             route.probe = asyncio.create_task(self._probe(address, route))
 
     async def _probe(self, address: str, route: _Route) -> None:
+        """Dials and pings a shard, and closes its transport if that fails."""
+        # Shards may move, so the least recently used address is forgotten in the end.
         if len(self._routes) > 2 * MAX_SHARDS and (oldest := next(iter(self._routes))) != address:
             await _close(self._routes.pop(oldest))
         try:
             route.calls = route.calls or self._dial(address)
             await _ping(route.calls, self._name)
         except DilocoError as error:
-            if not route.was_missed:
+            if not route.was_unreachable:
                 text = (
                     "%s: the shard or relay at %.300r is unreachable; trying through the leader: %s"
                 )
                 _LOG.warning(text, self._name, address, error)
             calls = route.calls
             route.calls = None
-            route.was_missed = True
+            route.was_unreachable = True
             if calls is not None:
                 await calls.aclose()
         else:
-            if route.was_missed:
+            if route.was_unreachable:
                 _LOG.info("%s: the shard or relay at %r is reachable again", self._name, address)
-            route.was_missed = False
+            route.was_unreachable = False
         route.probe = None
 
 

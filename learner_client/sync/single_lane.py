@@ -1,7 +1,9 @@
-"""Lets one process send or receive inner state in a lane, so that it can stay inside a site.
+"""Lets one process send or receive optimizer state in a lane, so that it stays inside a site.
 
-The format is that between two islands. The recovery's own stream carries the safetensors header,
-the digest of each window, and a last byte.
+A recovery's own stream passes through the leader, which may be far away. A *lane* is a further
+route, which can pass through the site's relay instead. It carries the tensors' bytes, one *window*
+per call. The recovery's own stream carries only the safetensors header, the digest of each window,
+and a last byte. Two islands use the same format with several lanes.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ _LENGTH_BYTES: Final = 8
 """A safetensors payload begins with the length of its header."""
 
 
-def _lane(link: LearnerLink, grant: Grant, lanes: pb.Lanes, number: int) -> Lane:
+def _make_lane(link: LearnerLink, grant: Grant, lanes: pb.Lanes, number: int) -> Lane:
     hello = pb.RecoverHello(
         learner_id=link.identity.learner_id,
         incarnation=incarnation_to(grant.incarnation),
@@ -43,7 +45,7 @@ def _lane(link: LearnerLink, grant: Grant, lanes: pb.Lanes, number: int) -> Lane
 
 def _window_sizes(lanes: pb.Lanes) -> Iterator[int]:
     starts = range(0, lanes.data_bytes, lanes.window_bytes)
-    return (min(lanes.window_bytes, lanes.data_bytes - at) for at in starts)
+    return (min(lanes.window_bytes, lanes.data_bytes - start) for start in starts)
 
 
 class OutgoingInLane(OutgoingTensors):
@@ -69,8 +71,8 @@ class OutgoingInLane(OutgoingTensors):
 
     async def describe(self, _runtime: Runtime, _meter: ProgressMeter) -> types_pb2.Encoding:
         """Returns the size of what the recovery's own stream carries."""
-        length = await self._take(_LENGTH_BYTES)
-        self._header = bytes(length + await self._take(int.from_bytes(length, "little")))
+        length = await self._read_exactly(_LENGTH_BYTES)
+        self._header = bytes(length + await self._read_exactly(int.from_bytes(length, "little")))
         lanes = self.lanes
         lanes.header_bytes = len(self._header)
         lanes.data_bytes = self._state.num_bytes - lanes.header_bytes
@@ -79,20 +81,20 @@ class OutgoingInLane(OutgoingTensors):
         return types_pb2.Encoding(codec=INNER_STATE_CODEC, payload_bytes=self.num_bytes)
 
     async def chunks(self, runtime: Runtime) -> AsyncIterator[bytes]:
-        """Yields that, and sends each window after its digest."""
+        """Yields the recovery's own stream, and sends each window after yielding its digest."""
         for chunk in iter_chunks(self._header):
             yield bytes(chunk)
         for number, size in enumerate(_window_sizes(self.lanes)):
-            window = memoryview(await self._take(size))
+            window = memoryview(await self._read_exactly(size))
             yield await runtime.offload(partial(xxhash.xxh3_128_digest, window))
-            await _lane(self._link, self._grant, self.lanes, number).send(window)
+            await _make_lane(self._link, self._grant, self.lanes, number).send(window)
         yield END
 
     def discard(self) -> None:
-        """See `OutgoingTensors`."""
+        """Frees the tensors that have not been sent."""
         self._state.discard()
 
-    async def _take(self, num_bytes: int) -> bytearray:
+    async def _read_exactly(self, num_bytes: int) -> bytearray:
         taken = self._unsent
         while len(taken) < num_bytes:
             if (chunk := await anext(self._chunks, None)) is None:
@@ -111,7 +113,9 @@ def without_lanes(header: pb.RecoverHeader) -> pb.RecoverHeader:
 
 
 class IncomingInLane:
-    """Receives a state from one lane, into the receiver of its header `without_lanes`.
+    """Receives a state from one lane, and passes its bytes to ``state`` as one payload.
+
+    ``state`` must have been made for the header that `without_lanes` returns.
 
     Raises:
         DilocoError: MALFORMED for more lanes, or windows that are too large.
@@ -121,19 +125,19 @@ class IncomingInLane:
         if lanes.count != 1 or not 0 < lanes.window_bytes <= MAX_WINDOW_BYTES:
             raise malformed(f"a donor offers {lanes.count} lanes of {lanes.window_bytes} bytes")
         assert isinstance(state, IncomingTensors), "the header has no lanes"
-        state.is_verified = True
+        state.is_verified = True  # Each window has a digest, and the whole has none.
         self._state = state
         self._link = link
         self._grant = grant
         self._lanes = lanes
         self.num_bytes = state.num_bytes
         self._windows = enumerate(_window_sizes(lanes))
-        self._at = 0
+        self._num_received = 0
         self._unread = b""
 
     async def take(self, _offset: int, data: bytes, runtime: Runtime) -> None:
         """Takes the next chunk of the recovery's own stream, and each window that it announces."""
-        if (missing := self._lanes.header_bytes - self._at) > 0:
+        if (missing := self._lanes.header_bytes - self._num_received) > 0:
             await self._add(data[:missing], runtime)
             data = data[missing:]
         self._unread += data
@@ -142,13 +146,14 @@ class IncomingInLane:
             self._unread = self._unread[DIGEST_BYTES:]
             if (window := next(self._windows, None)) is None:
                 raise malformed("a donor sends more windows than it has announced")
-            lane = _lane(self._link, self._grant, self._lanes, window[0])
-            await self._add(await lane.receive(window[1], digest), runtime)
+            number, num_bytes = window
+            lane = _make_lane(self._link, self._grant, self._lanes, number)
+            await self._add(await lane.receive(num_bytes, digest), runtime)
 
     async def _add(self, data: bytes | memoryview, runtime: Runtime) -> None:
-        await runtime.offload(partial(self._state.add, self._at, data))
-        self._at += len(data)
+        await runtime.offload(partial(self._state.add, self._num_received, data))
+        self._num_received += len(data)
 
     def finish(self) -> NotedTensors:
-        """See `Incoming`."""
+        """Returns the received tensors. Raises ``DilocoError`` if any bytes are missing."""
         return self._state.finish()

@@ -1,8 +1,16 @@
 """Saves and restores a learner's training state, with no help from the script.
 
-The `Registry` says *what* the state is, the `Finder` *where* files are, and `best_source` *which*
-source wins. The manager says *when*. It also shares the one host copy: a periodic checkpoint gives
-way to a snapshot or a donation, a donation waits for a snapshot, and a snapshot leaves out a donor.
+The `Registry` copies and loads the state, the `Finder` locates files, and `best_source` chooses
+among the *offers* of files, a peer and the script. The manager decides when each of them acts.
+
+The state is copied for three purposes. A periodic *checkpoint* is this learner's own. A *snapshot*
+saves the whole fleet at one global step, its *cut*. A *donation* goes to a peer that is starting.
+Host memory must hold only one such copy. A checkpoint therefore gives way to the other two, a
+donation waits for a snapshot, and a snapshot leaves out a learner that is donating.
+
+An operator may restore the run from a snapshot while this learner trains. Its optimizer state then
+stems from *discarded* rounds, and is neither checkpointed nor donated until `before_step` has tried
+to load the snapshot's.
 """
 
 from __future__ import annotations
@@ -126,49 +134,50 @@ class StateManager:
             self._finder = Finder(learner_id, folder, options.resume_from)
         self.saved: ResumePoint | None = None
         self.source: Choice | None = None
-        # The global step at which the inner state was last fresh, here or in its donors.
+        # The global step at which the state began as a new optimizer's, here or in a donor.
         self._fresh_at = 0
-        # What the optimizer holds, unless that is the script's state, and the file that it is from.
-        self._held: Offer | None = None
-        self._path: Location | None = None
-        self._versions: Mapping[int, Version] = {}
+        # The state that the optimizer holds; None unless a file was loaded or a state declared.
+        self._loaded: Offer | None = None
+        self._loaded_path: Location | None = None
+        self._loaded_versions: Mapping[int, Version] = {}
         self._num_inner_bytes = 0
         self._checkpoint_id = ""
         self._origin = Origin()
-        self._going_back: Future[Found | None] | None = None
+        self._snapshot_read: Future[Found | None] | None = None
         self._writer: PeriodicWriter | None = None
         self._donor: Donor | None = None
         self._recoverer: Recoverer | None = None
-        self._reported: set[str] = set()
-        self._last_step: int | None = None
-        self._is_void = False
-        self._is_trainers = False
-        self._trainers_state: Offer | None = None
+        self._reported_problems: set[str] = set()
+        self._last_complete_step: int | None = None
+        self._is_progress_void = False
+        self._has_trainer = False
+        self._trainer_offer: Offer | None = None
         self._is_memory_checked = False
 
     @property
     def has_files(self) -> bool:
-        """Whether there is a state and a place for it."""
+        """Whether the state can be saved, and has a location to be written to or read from."""
         return self._finder is not None
 
     def resume_point(self) -> ResumePoint:
-        """Returns the learner's own part of a checkpoint."""
+        """Returns the learner's counters and versions, as a checkpoint stores them."""
         return replace(self._resume_point(), fresh_at=self._fresh_at)
 
     # -- before the join -------------------------------------------------------------------
 
     def declare_restored(self, saved: ResumePoint | None = None) -> None:
         """Records that the script restores the optimizer, and perhaps the point to resume from."""
-        self._held = Offer(Source.DECLARED)
+        self._loaded = Offer(Source.DECLARED)
         if saved is not None:
             self._resume(saved)
 
     def declare_trainer(self) -> None:
-        """Records that any state in the optimizer is from a trainer's checkpoint.
+        """Records that any state in the optimizer was loaded by a trainer, such as Lightning.
 
-        A trainer resumes from its newest one, which knows nothing of a restore of the run.
+        A trainer resumes from its newest checkpoint, even if the run has since gone back to a
+        snapshot.
         """
-        self._is_trainers = True
+        self._has_trainer = True
 
     def restore(self, run: RunFacts, *, waited_s: float = math.inf) -> None:
         """Restores the best file of this run, if there is one. It blocks.
@@ -181,8 +190,8 @@ class StateManager:
             DilocoError: ``UNAVAILABLE`` if the caller should try again, or an error of
                 ``resume_from``.
         """
-        if self._is_trainers and run.origin and run.origin.restored_snapshot:
-            self._doubt_trainer()
+        if self._has_trainer and run.origin and run.origin.restored_snapshot:
+            self._demote_trainer_state()
         if (finder := self._finder) is None:
             return
         snapshots = self._exchange.snapshots
@@ -193,58 +202,72 @@ class StateManager:
                 self._exchange.warn(Reason.SNAPSHOT_FAILED, error.message)
         patience_s = min(_OUTAGE_S, (self._options.join_timeout_s or math.inf) / 2)
         finder.locate(run, may_retry=waited_s < patience_s)
-        paths = finder.candidates(snapshots.directory) if self._held is None else {}
-        while self._held is None and (source := self._best(*map(Offer, paths)).source) in paths:
+        paths = finder.candidates(snapshots.directory) if self._loaded is None else {}
+        # An unread file is assumed to be ideal, so files are read best first until one is loaded.
+        while (
+            self._loaded is None
+            and (source := self._choose_source(*map(Offer, paths)).source) in paths
+        ):
             with (
                 self._exchange.join_progress.tracking(),
                 finder.noting_failure(is_required=source is Source.GIVEN),
             ):
-                self._try(source, finder.read(source, paths.pop(source)))
-        is_scripts = self._best().source in (Source.DECLARED, Source.SCRIPT)
-        if is_scripts and run.origin and run.fingerprint and not (self.saved and self.saved.copies):
+                self._load_if_best(source, finder.read(source, paths.pop(source)))
+        is_from_script = self._choose_source().source in (Source.DECLARED, Source.SCRIPT)
+        has_published_copies = self.saved and self.saved.copies
+        if is_from_script and not has_published_copies and run.origin and run.fingerprint:
             self._read_published(finder, run.origin)
 
-    def _doubt_trainer(self) -> None:
-        """Ranks a trainer's state below those that are known to be of the run's history."""
-        if self._registry is None or self._held not in (None, Offer(Source.DECLARED)):
+    def _demote_trainer_state(self) -> None:
+        """Lets other sources beat a trainer's state, which may stem from discarded rounds."""
+        if self._registry is None or self._loaded not in (None, Offer(Source.DECLARED)):
             return
         # Lightning loads the state that it has declared only after the join.
-        if (num_steps := math.inf if self._held else self._registry.num_steps) is not None:
-            self._trainers_state = Offer(Source.SCRIPT, num_steps, may_be_discarded=True)
-            self._held = None
+        num_steps = math.inf if self._loaded else self._registry.num_steps
+        if num_steps is not None:
+            self._trainer_offer = Offer(Source.SCRIPT, num_steps, may_be_discarded=True)
+            self._loaded = None
 
     def saved_copy(self, fragment: Fragment) -> Published | None:
         """Returns a fragment's published copy from the file that `restore` read. It blocks."""
-        return self._states.saved_copies.assemble(fragment) if self.has_files else None
+        return self._required_registry.saved_copies.assemble(fragment) if self.has_files else None
 
     def _read_published(self, finder: Finder, origin: Origin) -> None:
-        """Takes only the published copies from the own checkpoint, for a script that lacks them."""
+        """Reads only the run's published weights from this learner's checkpoint.
+
+        A script that restores its own state lacks them, and the join would have to download them.
+        """
         if (path := finder.own_path(origin.run_uid)) is None:
             return
         # Updates from before the script's state would overwrite its unmerged progress.
-        least_step = 0 if self.saved is None else _newest(self.saved.versions)
+        least_step = 0 if self.saved is None else _newest_step(self.saved.versions)
         try:
             with self._exchange.join_progress.tracking():
                 found = finder.read(Source.OWN, path)
-                if found is not None and _newest(found.saved.versions) >= least_step:
-                    self._states.restore(found.main, path, "published")
+                if found is not None and _newest_step(found.saved.versions) >= least_step:
+                    self._required_registry.restore(found.main, path, "published")
         except Exception as error:  # The script's state does not depend on this file.
             _LOG.warning(
                 "%s: the published weights must be downloaded: %s", self._learner_id, error
             )
 
-    def _try(self, source: Source, found: Found | None) -> None:
+    def _load_if_best(self, source: Source, found: Found | None) -> None:
+        """Loads a file if its contents confirm that it is the best source.
+
+        Another learner's file gives its optimizer state, but not its counters or its data position.
+        """
         if found is None:
             return
         saved = found.saved
-        offer = Offer(source, num_steps_in(found.main), _newest(saved.versions) - saved.fresh_at)
-        if self._best(offer).source is not source:
+        num_global_steps = _newest_step(saved.versions) - saved.fresh_at
+        offer = Offer(source, num_steps_in(found.main), num_global_steps)
+        if self._choose_source(offer).source is not source:
             return
         extent: Final = "optimizer" if source is Source.OTHER else "all"
-        self._states.restore(found.main, found.path, extent)
-        self._held = offer
-        self._path = found.path
-        self._versions = saved.versions
+        self._required_registry.restore(found.main, found.path, extent)
+        self._loaded = offer
+        self._loaded_path = found.path
+        self._loaded_versions = saved.versions
         self._num_inner_bytes = sum(x.nbytes for x in found.main.inner.values())
         self._checkpoint_id = checkpoint_id_of(found.main)
         if source is Source.OTHER:
@@ -256,18 +279,25 @@ class StateManager:
     def _resume(self, saved: ResumePoint) -> None:
         self.saved = saved
         self._fresh_at = saved.fresh_at
-        if self._exchange.is_divided:  # Its ranks take their ranges through `saved_copy`.
+        if self._exchange.is_divided:  # An island's ranks get their copies through `saved_copy`.
             saved.drop_copies()
 
-    def _best(self, *offers: Offer, published: Mapping[int, Version] | None = None) -> Choice:
-        """Ranks offers together with the state that the optimizer holds."""
-        if self._held is not None:
+    def _choose_source(
+        self, *offers: Offer, published: Mapping[int, Version] | None = None
+    ) -> Choice:
+        """Returns the best among ``offers`` and the state that the optimizer holds now.
+
+        ``published`` has the run's current versions, which show how old a loaded file is.
+        """
+        if self._loaded is not None:
             age_syncs = math.inf
             if published:
-                age_syncs = max(_newest(published) - _newest(self._versions), 0) / len(published)
-            offers += (replace(self._held, age_syncs=age_syncs),)
-        elif self._trainers_state is not None:
-            offers += (self._trainers_state,)
+                age_syncs = max(
+                    _newest_step(published) - _newest_step(self._loaded_versions), 0
+                ) / len(published)
+            offers += (replace(self._loaded, age_syncs=age_syncs),)
+        elif self._trainer_offer is not None:
+            offers += (self._trainer_offer,)
         elif self._registry is not None and (num_steps := self._registry.num_steps) is not None:
             offers += (Offer(Source.SCRIPT, num_steps),)
         return best_source(offers, self._options.recover)
@@ -277,18 +307,18 @@ class StateManager:
     def connect(self, link: LearnerLink, watcher: Watcher) -> None:
         """Sets up donation and recovery. ``watcher`` holds the published copies."""
         self._donor = Donor(link, self._registry)
-        if self._best(Offer(Source.PEER)).source is Source.PEER:
+        if self._choose_source(Offer(Source.PEER)).source is Source.PEER:
             self._recoverer = Recoverer(
                 link,
-                self._states,
+                self._required_registry,
                 watcher,
-                lambda x: self._best(x, published=watcher.versions),
+                lambda offer: self._choose_source(offer, published=watcher.versions),
                 self._num_inner_bytes,
             )
             link.exchange.hold_training_until(self._recoverer.may_train)
 
     async def recover(self, grant: Grant) -> None:
-        """Asks a peer in the current session, if still needed. Raises as `Recoverer.run`."""
+        """Asks a peer for its state, if that is still needed. Raises as `Recoverer.run`."""
         if self._recoverer is not None:
             await self._recoverer.run(grant)
 
@@ -310,7 +340,7 @@ class StateManager:
         saved = self.saved
         assert exchange.grant is not None, "joined"
         self._origin = origin = exchange.grant.origin
-        self.source = choice = (self._recoverer and self._recoverer.choice) or self._best()
+        self.source = choice = (self._recoverer and self._recoverer.choice) or self._choose_source()
         if self._recoverer is not None and self._recoverer.fresh_at is not None:
             self._fresh_at = self._recoverer.fresh_at
         if self._registry is not None:
@@ -337,7 +367,7 @@ class StateManager:
                 self._capture,
                 every_s=self._options.checkpoint_every_s,
                 warn=lambda cause: exchange.warn(Reason.CHECKPOINT_FAILED, cause),
-                waited_s=lambda: self._states.copier.waited_s,
+                waited_s=lambda: self._required_registry.copier.waited_s,
                 stop_timeout_s=self._options.stop_timeout_s or math.inf,
             )
             self._writer.checkpoint_id = self._checkpoint_id
@@ -348,25 +378,30 @@ class StateManager:
             self._registry.copier.settle()
 
     def before_step(self) -> None:
-        """Goes back to the learner's file in a snapshot, if the run was restored from that."""
+        """Calls `settle`, and follows the run if that was restored from a snapshot.
+
+        A thread reads this learner's file in the snapshot while training goes on, and a later call
+        loads it. A script that restores the optimizer by itself keeps its state.
+        """
         self.settle()
         if not self._is_discarded:
             return
         assert self._exchange.grant is not None, "joined"
         finder = self._finder
         origin = self._exchange.grant.origin
-        if finder is not None and (self._is_trainers or self._held != Offer(Source.DECLARED)):
-            if self._going_back is None:
+        is_left_to_script = self._loaded == Offer(Source.DECLARED) and not self._has_trainer
+        if finder is not None and not is_left_to_script:
+            if self._snapshot_read is None:
                 pool = thread_pool(1, "checkpoint")
                 directory = self._exchange.snapshots.directory
-                self._going_back = pool.submit(finder.read_restored, origin, directory)
+                self._snapshot_read = pool.submit(finder.read_restored, origin, directory)
                 pool.shutdown(wait=False)
-            if not self._going_back.done():
+            if not self._snapshot_read.done():
                 return
-            found = self._going_back.result()
-            self._going_back = None
+            found = self._snapshot_read.result()
+            self._snapshot_read = None
             with finder.noting_failure():
-                self._go_back(found, origin.restored_snapshot)
+                self._load_from_snapshot(found, origin.restored_snapshot)
             self._warn_of_damage(finder)
         self._origin = origin
         if self._writer is not None:
@@ -380,7 +415,7 @@ class StateManager:
         assert cut is not None, "called by the boundary"
         if self._donor is not None and self._donor.holds_copy:
             raise DilocoError(Reason.CHECKPOINT_FAILED, "it is sending its state to a peer")
-        self._free_copy()
+        self._free_checkpoint_copy()
         if self._options.training_state is not None:
             return self._options.training_state()
         return self._capture(directory.part(cut.name, self._learner_id), "")
@@ -394,7 +429,7 @@ class StateManager:
         """Copies the state if a peer waits for it or a checkpoint is due. It never waits."""
         exchange = self._exchange
         donor = self._donor
-        self._last_step = exchange.core.counters.totals.num_steps
+        self._last_complete_step = exchange.core.counters.totals.num_steps
         if self._registry is not None and (warning := self._registry.objects.rates.after_step()):
             exchange.warn(Reason.FRESH_STATE, warning)
         if exchange.snapshots.holds_copy or self._is_discarded:
@@ -404,13 +439,14 @@ class StateManager:
         if self._writer is not None and not self._is_memory_checked:
             self._check_memory()
         if donor is not None:
-            donor.serve(exchange.core, self._fresh_at, self._free_copy)
-        if self._writer is not None and not (donor is not None and donor.holds_copy):
+            donor.serve(exchange.core, self._fresh_at, self._free_checkpoint_copy)
+        is_donating = donor is not None and donor.holds_copy
+        if self._writer is not None and not is_donating:
             self._writer.save_if_due()
 
     def skip_last_checkpoint(self) -> None:
         """Makes `save_at_stop` do nothing, because an error may have damaged the state."""
-        self._last_step = None
+        self._last_complete_step = None
 
     def save_at_stop(self, have_weights_changed: Callable[[], bool]) -> None:
         """Starts to write a last checkpoint, if this process has trained and still owns its id.
@@ -420,27 +456,27 @@ class StateManager:
                 for example to save averaged ones. A restart must not push that change.
         """
         exchange = self._exchange
-        last_step = self._last_step
-        self._last_step = None
+        last_step = self._last_complete_step
+        self._last_complete_step = None
         if self._writer is None or last_step is None or exchange.failure or self._is_discarded:
             return
-        if self._states.can_capture:
+        if self._required_registry.can_capture:
             exchange.snapshots.write(self._learner_id)
             if self._donor is not None:
                 self._donor.drop_copy()
             # Ctrl-C may have interrupted a step boundary, and left a fragment half written.
             is_interrupted = last_step != exchange.core.counters.totals.num_steps
-            self._is_void = is_interrupted or have_weights_changed()
+            self._is_progress_void = is_interrupted or have_weights_changed()
             self._writer.save()
 
     def close(self) -> None:
         """Waits until the last checkpoint is written."""
         if self._writer is not None:
-            self._states.copier.close()
+            self._required_registry.copier.close()
             self._writer.close()
 
     @property
-    def _states(self) -> Registry:
+    def _required_registry(self) -> Registry:
         assert self._registry is not None, "files and peers need it"
         return self._registry
 
@@ -450,52 +486,62 @@ class StateManager:
         grant = self._exchange.grant
         return grant is not None and self._origin.is_discarded_by(grant.origin)
 
-    def _go_back(self, found: Found | None, snapshot: str) -> None:
+    def _load_from_snapshot(self, found: Found | None, snapshot: str) -> None:
         if found is None:
             _LOG.warning(
                 "%s: the run went back to snapshot %s, which has no usable checkpoint of this "
                 "learner, so it keeps the optimizer state of the discarded rounds",
-                *(self._learner_id, snapshot),
+                self._learner_id,
+                snapshot,
             )
             return
         self._exchange.void_progress()
-        self._states.restore(found.main, found.path, "all but data")
+        self._required_registry.restore(found.main, found.path, "all but data")
         self._finish_restore()
         self._fresh_at = found.saved.fresh_at
         self.source = Choice(Source.SNAPSHOT, "the run went back while it was training")
         _LOG.info("%s: the optimizer state comes from %s", self._learner_id, self.source)
 
     def _finish_restore(self) -> None:
-        self._states.finish_restore()
+        self._required_registry.finish_restore()
         self._report_problems(Reason.FRESH_STATE)
 
-    def _free_copy(self) -> None:
+    def _free_checkpoint_copy(self) -> None:
         if self._writer is not None:
             self._writer.give_way()
-            self._states.release()
+            self._required_registry.release()
 
     @property
-    def _merged(self) -> list[str]:
+    def _merged_names(self) -> list[str]:
         assert self._exchange.layout is not None, "joined"
         return [spec.name for spec in self._exchange.layout.tensors]
 
     def _check_memory(self) -> None:
-        """Runs after the first step, which creates the optimizer's state, and before any copy."""
+        """Warns if host memory is too small for a copy of the state.
+
+        It runs after the first step, which creates the optimizer's state, and before any copy.
+        """
         self._is_memory_checked = True
-        if shortage := memory_shortage(self._states.copy_needs(self._merged)):
+        if shortage := memory_shortage(self._required_registry.copy_needs(self._merged_names)):
             self._exchange.warn(Reason.MEMORY_TOO_SMALL, shortage)
 
     def _capture(self, target: Location, keep: str, may_overlap: bool = False) -> TrainingState:
-        own = replace(self.resume_point(), is_void=self._is_void)
-        state = self._states.capture(
-            self._merged, target, keep, self._exchange.bases, may_overlap=may_overlap
+        """Copies the state and the resume point to the host, for the file ``target``.
+
+        ``keep`` is the id of an island's checkpoint that lies there now, whose files must survive.
+        With ``may_overlap``, the copying may go on until the next optimizer step.
+        """
+        point = replace(self.resume_point(), is_void=self._is_progress_void)
+        state = self._required_registry.capture(
+            self._merged_names, target, keep, self._exchange.bases, may_overlap=may_overlap
         )
         self._report_problems(Reason.CHECKPOINT_FAILED)
-        return replace(state, learner=state.learner | own.to_dict(copy=False))
+        return replace(state, learner=state.learner | point.to_dict(copy=False))
 
     def _record_file(self, finder: Finder, journal: Journal) -> None:
-        source = self._held and self._held.source
-        path = self._path
+        """Logs which file was loaded, and keeps a later start from using ``resume_from`` again."""
+        source = self._loaded and self._loaded.source
+        path = self._loaded_path
         if path is not None:
             whose = "another learner's" if source is Source.OTHER else "its"
             _LOG.info("%s: resuming from %s checkpoint %s", self._learner_id, whose, path)
@@ -507,7 +553,7 @@ class StateManager:
             journal.write("not_resumed", reason=str(failures[0].reason), detail=failures[0].message)
 
     def _warn_of_damage(self, finder: Finder) -> None:
-        """Another source may hide the damage, but its storage will do the same again."""
+        """Warns of unreadable checkpoints even if another source served, as the fault may recur."""
         for failure in finder.failures:
             if failure.reason in (Reason.CORRUPT, Reason.STORAGE_FAILED):
                 self._exchange.warn(
@@ -519,7 +565,8 @@ class StateManager:
         registry = self._registry
         folder = self._options.checkpoints
         # A learner that is merely slow to start with the others has lost nothing.
-        is_mid_run = core.global_step >= (1 if core.local_step else len(core.versions))
+        first_late_step = 1 if core.local_step else len(core.versions)
+        is_mid_run = core.global_step >= first_late_step
         if not is_mid_run or (registry is not None and registry.is_stateless):
             return
         failures = [*(self._finder.failures if self._finder else ())]
@@ -553,10 +600,10 @@ class StateManager:
         )
 
     def _report_problems(self, reason: Reason) -> None:
-        for problem in sorted(self._states.objects.problems - self._reported):
-            self._reported.add(problem)
+        for problem in sorted(self._required_registry.objects.problems - self._reported_problems):
+            self._reported_problems.add(problem)
             self._exchange.warn(reason, problem)
 
 
-def _newest(versions: Mapping[int, Version]) -> int:
+def _newest_step(versions: Mapping[int, Version]) -> int:
     return max((version.global_step for version in versions.values()), default=0)

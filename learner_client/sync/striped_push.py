@@ -1,7 +1,9 @@
-"""Sends one push over several connections.
+"""Sends one push over several connections, because one alone may not fill a long link.
 
-Every stream takes the next chunk when it is ready for one, so a faster connection carries more. The
-main stream stays open until the stripes are confirmed, and repeats the chunks of any that is not.
+The *main stream* carries the header and gets the answer. Each extra connection carries a *stripe*,
+a further stream of chunks. Every stream takes the next chunk when it is ready for one, so a faster
+connection carries more. The main stream stays open until the stripes are confirmed, and repeats the
+chunks of any that is not. A lost stripe therefore does not fail the push.
 """
 
 from __future__ import annotations
@@ -62,6 +64,7 @@ async def push_striped(
     if (pool := extra_connections(transport)) is None:
         return None
     extras = await pool.choose(len(payload) - header.offset_bytes, striping)
+    # A connection rests for a while after a failure.
     usable = [x for x in extras if not x.rest_left_s and x.num_pushes < _MAX_PUSHES]
     if not usable:
         return None
@@ -93,14 +96,15 @@ class _StripedPush:
         self._first_bytes = first_bytes
         self._patience_s = patience_s
         start = header.offset_bytes + first_bytes
-        self._unsent = _offsets(start, len(payload), upload)
+        self._unsent = _deal_offsets(start, len(payload), upload)
         self._stripes: dict[asyncio.Task[None], _Stripe] = {}
-        self._is_repeating = self._is_over = False
+        self._is_repeating = False
+        self._is_over = False
 
     async def run(self, transport: Transport, extras: list[ExtraConnection]) -> pb.PushResponse:
         for extra in extras:
             stripe = _Stripe(extra)
-            self._stripes[asyncio.create_task(self._send(stripe))] = stripe
+            self._stripes[asyncio.create_task(self._send_stripe(stripe))] = stripe
             extra.num_pushes += 1
         try:
             response = await transport.push(self._main_requests())
@@ -117,18 +121,19 @@ class _StripedPush:
     async def _main_requests(self) -> AsyncGenerator[pb.PushRequest, None]:
         yield pb.PushRequest(header=self._header)
         if self._first_bytes:
-            yield self._chunk(self._header.offset_bytes, self._first_bytes)
+            yield self._build_chunk(self._header.offset_bytes, self._first_bytes)
         for offset in self._unsent:
-            yield self._chunk(offset)
+            yield self._build_chunk(offset)
         await asyncio.wait(self._stripes, timeout=self._patience_s)
         self._is_repeating = True
         stripes = self._stripes.values()
-        # A stream loses its last chunks, and the synchronizer answers as soon as it has them all.
+        # A broken stream loses its last chunks, so those are repeated first. The synchronizer
+        # answers as soon as it has every byte.
         for offset in sorted((x for stripe in stripes for x in stripe.unconfirmed), reverse=True):
             if not self._is_over and any(offset in stripe.unconfirmed for stripe in stripes):
-                yield self._chunk(offset)
+                yield self._build_chunk(offset)
 
-    async def _send(self, stripe: _Stripe) -> None:
+    async def _send_stripe(self, stripe: _Stripe) -> None:
         requests = self._stripe_requests(stripe)
         try:
             response = await stripe.extra.calls.ask(lambda link: link.synchronizer.Push(requests))
@@ -154,16 +159,16 @@ class _StripedPush:
         )
         for offset in self._unsent:
             stripe.unconfirmed.add(offset)
-            yield self._chunk(offset)
+            yield self._build_chunk(offset)
 
-    def _chunk(self, offset: int, num_bytes: int = STRIPE_CHUNK_BYTES) -> pb.PushRequest:
+    def _build_chunk(self, offset: int, num_bytes: int = STRIPE_CHUNK_BYTES) -> pb.PushRequest:
         data = self._payload[offset : offset + num_bytes]
         if crosses_half(offset, len(data), len(self._payload)):
             reach(FaultPoint.MID_PUSH)
         return raw_message(pb.PushRequest, offset, data)
 
 
-def _offsets(start: int, stop: int, upload: Upload) -> Iterator[int]:
+def _deal_offsets(start: int, stop: int, upload: Upload) -> Iterator[int]:
     """Yields the offset of each chunk, to whichever stream is ready for one."""
     for offset in range(start, stop, STRIPE_CHUNK_BYTES):
         upload.record_progress()

@@ -1,7 +1,7 @@
-"""Sends and receives inner state over several connections.
+"""Sends and receives optimizer state over extra connections, which are called *stripes*.
 
-A recovery is striped only if the learner's pushes are, so it never outnumbers them on a busy link.
-It has connections of its own, so that they do not queue behind it.
+A recovery is striped only if the learner's pushes are, so it cannot crowd them out on a busy link.
+It has connections of its own, so that pushes do not queue behind it.
 """
 
 from __future__ import annotations
@@ -30,32 +30,35 @@ Responses = AsyncGenerator[pb.RecoverResponse, None]
 
 
 async def receive(link: LearnerLink, grant: Grant, requests: Requests) -> Responses:
-    """Like `Transport.recover`, for a recipient. Raises TRUNCATED if a stripe is lost."""
+    """Makes a recipient's ``Recover`` call, and yields the responses of all streams in order.
+
+    It raises ``TRUNCATED`` if a stripe is lost.
+    """
     stripes = DownloadStripes(link.identity.learner_id, incarnation_to(grant.incarnation))
-    async with _connections(link, grant) as extras, aclosing(stripes):
+    async with _open_connections(link, grant) as extras, aclosing(stripes):
         if extras:
-            named = pb.RecoverHello(
+            hello_fields = pb.RecoverHello(
                 transfer_id=stripes.transfer_id, num_stripes=stripes.open(extras)
             )
-            requests = _with_hello(requests, named)
+            requests = _extend_hellos(requests, hello_fields)
         async with aclosing(link.transport.recover(requests)) as responses:
             async for response in responses:
                 yield await stripes.resolve(response)
 
 
 async def donate(link: LearnerLink, grant: Grant, requests: Requests) -> Responses:
-    """Like `Transport.recover`, for a donor."""
-    named = pb.RecoverHello(
+    """Makes a donor's ``Recover`` call, and deals its chunks among the main stream and stripes."""
+    hello_fields = pb.RecoverHello(
         learner_id=link.identity.learner_id,
         incarnation=incarnation_to(grant.incarnation),
         transfer_id=new_transfer_id(),
     )
-    async with _connections(link, grant) as extras:
+    async with _open_connections(link, grant) as extras:
         dealer = Dealer(len(extras))
         if extras:
-            requests = dealer.spread(pb.RecoverRequest, _with_hello(requests, named))
+            requests = dealer.spread(pb.RecoverRequest, _extend_hellos(requests, hello_fields))
         senders = [
-            asyncio.create_task(_send_stripe(extra, number, named, dealer))
+            asyncio.create_task(_send_stripe(extra, number, hello_fields, dealer))
             for number, extra in enumerate(extras, 1)
         ]
         try:
@@ -68,18 +71,21 @@ async def donate(link: LearnerLink, grant: Grant, requests: Requests) -> Respons
 
 
 @asynccontextmanager
-async def _connections(link: LearnerLink, grant: Grant) -> AsyncIterator[list[ExtraConnection]]:
+async def _open_connections(
+    link: LearnerLink, grant: Grant
+) -> AsyncIterator[list[ExtraConnection]]:
+    """Yields as many new connections as the largest push would use, which may be none."""
     layout = link.exchange.layout
     if layout is None or (pool := extra_connections(link.transport)) is None:
         yield []
         return
     codec = get_codec(codec_in_force(grant.settings.codec_up))
     _, push_bytes = codec.payload_bounds(max(x.num_elements for x in layout.fragments))
-    async with aclosing(pool.separate()) as own:
-        yield await own.choose(push_bytes, ANY_STREAM)
+    async with aclosing(pool.separate()) as separate_pool:
+        yield await separate_pool.choose(push_bytes, ANY_STREAM)
 
 
-async def _with_hello(requests: Requests, fields: pb.RecoverHello) -> Requests:
+async def _extend_hellos(requests: Requests, fields: pb.RecoverHello) -> Requests:
     async with aclosing(requests):
         async for request in requests:
             if request.HasField("hello"):
@@ -88,9 +94,9 @@ async def _with_hello(requests: Requests, fields: pb.RecoverHello) -> Requests:
 
 
 async def _send_stripe(
-    extra: ExtraConnection, number: int, named: pb.RecoverHello, dealer: Dealer
+    extra: ExtraConnection, number: int, hello_fields: pb.RecoverHello, dealer: Dealer
 ) -> None:
-    """Takes chunks only once the leader has admitted the stripe, so a refusal loses none."""
+    """Sends chunks on one stripe. It takes none until it is admitted, so a refusal loses none."""
     admitted: asyncio.Future[bool] = asyncio.Future()
 
     def answer(*, is_admitted: bool) -> None:
@@ -99,7 +105,7 @@ async def _send_stripe(
 
     async def requests() -> Requests:
         hello = pb.RecoverHello(stripe=number)
-        hello.MergeFrom(named)
+        hello.MergeFrom(hello_fields)
         yield pb.RecoverRequest(hello=hello)
         if not await admitted:
             return

@@ -1,7 +1,8 @@
 """Receives large updates over several connections, and yields their chunks in order.
 
-Headers and markers arrive only on the main stream. A header names the stripes that take turns with
-the main stream, so reading in the same turns restores the order without a buffer.
+A *stripe* is a stream on an extra connection, which carries only chunks. An update's header arrives
+on the main stream, and names the stripes that take turns with it. Reading in the same turns
+restores the order without a buffer.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.transport.base import Transport
 
 PATIENCE_S: Final = 2.0
-"""Seconds to wait for a stripe's chunk, in addition to `_SLOWER` times the longest wait so far."""
+"""Seconds to wait for a stripe's chunk, plus `_SLOWDOWN_FACTOR` times the longest wait so far."""
 
-_SLOWER: Final = 4
+_SLOWDOWN_FACTOR: Final = 4
 
 
 async def watch(
@@ -42,7 +43,7 @@ async def watch(
     stripes = DownloadStripes(
         main.watcher_id, main.incarnation if main.HasField("incarnation") else None
     )
-    # A range is fetched in every round, which must not cost another round trip each time.
+    # Asking whether the server takes stripes costs a round trip, too much for every round's range.
     asks_again = not main.HasField("range")
     pool = extra_connections(transport)
     if pool and (extras := await pool.choose(largest_bytes, striping, asks_again=asks_again)):
@@ -52,25 +53,25 @@ async def watch(
         async for response in responses:
             yield await stripes.resolve(response)
             if response.header.stripes:
-                async with aclosing(_in_turns(response.header, responses, stripes)) as chunks:
+                async with aclosing(_read_in_turns(response.header, responses, stripes)) as chunks:
                     async for chunk in chunks:
                         yield chunk
     stripes.record_success()
 
 
-async def _in_turns(
+async def _read_in_turns(
     header: pb.UpdateHeader, main: AsyncGenerator[pb.WatchResponse, None], stripes: DownloadStripes
 ) -> AsyncGenerator[pb.WatchResponse, None]:
     """Yields the chunks of one update. The caller validates them."""
     loop = asyncio.get_running_loop()
-    turns = itertools.cycle([0, *header.stripes])
+    turns = itertools.cycle([0, *header.stripes])  # 0 is the main stream.
     num_bytes = 0
     longest_s = 0.0
     response: pb.WatchResponse | None
     while num_bytes < header.encoding.payload_bytes:
         began = loop.time()
         if number := next(turns):
-            limit_s = PATIENCE_S + _SLOWER * longest_s
+            limit_s = PATIENCE_S + _SLOWDOWN_FACTOR * longest_s
             response = await stripes.take(number, pb.WatchResponse, limit_s)
         elif (response := await anext(main, None)) is None:
             return

@@ -2,6 +2,10 @@
 
 An update is decoded to fp32 and added to its base in one separate addition, so that every learner
 gets the same bits. Both the base and the result are always checked by digest.
+
+An update is either a fragment's whole *published copy*, or a *delta* to an earlier one, its *base*.
+A fragment's digest combines those of its *slabs* of 2**18 elements, so its ranges can be applied
+and hashed apart from each other.
 """
 
 from __future__ import annotations
@@ -61,11 +65,11 @@ class StagedUpdate:
     num_elements: int
     payload: memoryview
 
-    def change(self, held: tuple[Version, object] | None) -> RangeChange:
-        """Decodes it for the published copy that is held now.
+    def decode(self, held: tuple[Version, object] | None) -> RangeChange:
+        """Decodes the payload. ``held`` is the version and the copy that the learner has now.
 
         Raises:
-            DilocoError: ``BASE_MISMATCH`` if a delta's base is not that, or a decoding error.
+            DilocoError: ``BASE_MISMATCH`` if a delta builds on another, or a decoding error.
         """
         vector = get_codec(self.codec).view(self.payload, self.num_elements)
         if self.base is not None and (held is None or held[0].digest != self.base.digest):
@@ -95,7 +99,7 @@ class UpdateStager:
         self._header: synchronizer_pb2.UpdateHeader | None = None
         self._stager: Stager | None = None
 
-    def header(self, header: synchronizer_pb2.UpdateHeader) -> None:
+    def begin(self, header: synchronizer_pb2.UpdateHeader) -> None:
         """Starts an update.
 
         Raises:
@@ -114,13 +118,13 @@ class UpdateStager:
             )
         _check_encoding(header, self._layout.fragments[fragment].num_elements)
         codec = get_codec(header.encoding.codec)
-        _, most = codec.payload_bounds(header.encoding.num_elements)
+        _, max_bytes = codec.payload_bounds(header.encoding.num_elements)
         self._stager = Stager(
-            header.encoding.payload_bytes, header.encoding.digest, most, adopts=True
+            header.encoding.payload_bytes, header.encoding.digest, max_bytes, adopts=True
         )
         self._header = header
 
-    def chunk(self, chunk: types_pb2.Chunk) -> StagedUpdate | None:
+    def add_chunk(self, chunk: types_pb2.Chunk) -> StagedUpdate | None:
         """Adds a chunk; returns the update once it is complete.
 
         Raises:
@@ -168,15 +172,15 @@ def apply_update(
             ``DIGEST_MISMATCH`` if the result differs from the synchronizer's, or a decoding error.
     """
     base = None if held is None else held[1]
-    vector, slabs = apply_changes([update.change(held)], base, is_private=is_private)
-    return _verified(update.fragment, vector, slabs, update.result)
+    vector, slab_digests = apply_changes([update.decode(held)], base, is_private=is_private)
+    return _verify(update.fragment, vector, slab_digests, update.result)
 
 
-def _verified(fragment: int, vector: Floats, slabs: bytes, result: Version) -> torch.Tensor:
-    """Checks a whole fragment. A version from a store of release 0.1.0 has a SHA-256 digest."""
+def _verify(fragment: int, vector: Floats, slab_digests: bytes, result: Version) -> torch.Tensor:
+    """Returns a whole fragment as a tensor if it has the digest of ``result``, XXH3 or SHA-256."""
     kind = DigestKind.of(result.digest)
     is_xxh3 = kind is DigestKind.XXH3
-    digest = digest_of_slabs([slabs]) if is_xxh3 else copy_digest(bytes_of(vector), kind)
+    digest = digest_of_slabs([slab_digests]) if is_xxh3 else copy_digest(bytes_of(vector), kind)
     check_digest(fragment, digest, result)
     return torch.from_numpy(vector)
 
@@ -190,11 +194,13 @@ def apply_ranges(
     is_private: bool = False,
 ) -> torch.Tensor:
     """Like `apply_update`, for an update from shards. Either all ranges apply or none does."""
-    vector, slabs = apply_changes([change_of(x) for x in ranges], held, is_private=is_private)
-    return _verified(fragment, vector, slabs, result)
+    vector, slab_digests = apply_changes(
+        [decode_range(x) for x in ranges], held, is_private=is_private
+    )
+    return _verify(fragment, vector, slab_digests, result)
 
 
-def change_of(update: RangeUpdate) -> RangeChange:
+def decode_range(update: RangeUpdate) -> RangeChange:
     """Verifies and decodes a range that was fetched. Raises DilocoError."""
     return RangeChange(update.part.start, update.part.stop, update.is_full, update.vectors())
 
@@ -209,19 +215,19 @@ def apply_changes(
     Raises:
         DilocoError: ``MALFORMED`` for a delta without ``held``.
     """
-    at, end = (changes[0].start, changes[-1].stop) if changes else (0, 0)
-    vector = memory.empty(end - at, np.float32, is_private=is_private)
-    slabs = []
+    first, end = (changes[0].start, changes[-1].stop) if changes else (0, 0)
+    vector = memory.empty(end - first, np.float32, is_private=is_private)
+    slab_digests = []
     for start, stop, is_full, terms in changes:
-        part = slice(start - at, stop - at)
+        part = slice(start - first, stop - first)
         if is_full:
             total = Sum(*terms)
         elif held is not None:
             total = Sum(floats_of(held)[part], *terms)
         else:
             raise DilocoError(Reason.MALFORMED, "a delta came without a base")
-        slabs.append(total.write_to(vector[part]))
-    return vector, b"".join(slabs)
+        slab_digests.append(total.write_to(vector[part]))
+    return vector, b"".join(slab_digests)
 
 
 def check_digest(fragment: int, digest: bytes, result: Version) -> None:
@@ -243,7 +249,7 @@ def _check_encoding(header: synchronizer_pb2.UpdateHeader, num_elements: int) ->
             f"an update of fragment {header.fragment} has {encoding.num_elements} elements; the "
             f"fragment has {num_elements}",
         )
-    version_from(header.result)
+    version_from(header.result)  # Raises for an invalid version.
     if header.kind == synchronizer_pb2.UPDATE_KIND_DELTA:
         version_from(header.base)
     elif header.kind != synchronizer_pb2.UPDATE_KIND_FULL:

@@ -1,4 +1,11 @@
-"""Keeps a learner's published copy up to date from the synchronizer's watch stream."""
+"""Keeps a learner's published copy up to date from the synchronizer's watch stream.
+
+The learner states which version of each fragment it holds, and the leader streams what is missing
+and then every new *update*. An update is a header with chunks, or only an *announcement*, whose
+bytes the learner fetches from the synchronizer's shards. Each result is verified by its digest
+before it is offered to the training thread. After any damage, the watch simply begins again from
+the verified versions. It runs in the background event loop, and computes in threads.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +26,10 @@ from decoupled_diloco.values.versions import Version
 from learner_client.core.retry import Backoff
 from learner_client.model.handles import Published
 from learner_client.state.grants import Grant, Update
+from learner_client.sync.candidates import Candidates
 from learner_client.sync.carrier import Fetched
-from learner_client.sync.guesses import Guesses
 from learner_client.sync.link import LearnerLink
-from learner_client.sync.prefetch import Prefetcher, is_announcement, without_outdated
+from learner_client.sync.prefetch import Prefetcher, is_announcement, skip_outdated
 from learner_client.sync.updates import FRAGMENT_BROKEN, StagedUpdate, UpdateStager
 
 _LOG = logging.getLogger("learner_client")
@@ -51,15 +58,18 @@ class Watcher:
         link: the learner's connection and shared state.
         held: published copies from a saved state. Training waits until the watch has confirmed or
             replaced them.
-        guesses: stand in for the other fragments during the join.
+        candidates: local weights that may turn out to be the published copies of other fragments.
     """
 
     def __init__(
-        self, link: LearnerLink, held: Mapping[int, tuple[Version, Published]], guesses: Guesses
+        self,
+        link: LearnerLink,
+        held: Mapping[int, tuple[Version, Published]],
+        candidates: Candidates,
     ) -> None:
         self._link = link
         self._held: Held = dict(held)
-        self._guesses = guesses
+        self._candidates = candidates
         self._behind = set(held)  # fragments whose held copy may be older than the join
         self._num_tokens = 0
         self._backoff = Backoff()
@@ -67,19 +77,23 @@ class Watcher:
     @property
     def versions(self) -> dict[int, Version]:
         """Version held of each fragment."""
-        return {p: version for p, (version, _) in self._held.items()}
+        return {index: version for index, (version, _) in self._held.items()}
 
     def vector(self, fragment: int) -> Published | None:
         """Published copy held of a fragment."""
         held = self._held.get(fragment)
         return None if held is None else held[1]
 
-    async def seed_of(self, fragment: Fragment) -> Published:
-        """Returns the values to seed a run with. The model is read only before training starts."""
+    async def read_seed(self, fragment: Fragment) -> Published:
+        """Returns a fragment's initial weights for a leader that has no model.
+
+        Those are the newest published copy, if there is one. The model is read only before
+        training.
+        """
         vector = self.vector(fragment.index)
         if vector is None:
             vector = self._link.exchange.bases.get(fragment.index)
-        return await self._guesses.make(fragment) if vector is None else vector
+        return await self._candidates.read(fragment) if vector is None else vector
 
     async def run(self, grant: Grant) -> None:
         """Watches until the connection is lost.
@@ -91,7 +105,7 @@ class Watcher:
         assert exchange.layout is not None, "joined"
         for fragment in exchange.layout.fragments:
             if fragment.index not in self._held and not exchange.synced.done():
-                await self._guesses.make(fragment)
+                await self._candidates.read(fragment)
         while True:
             try:
                 try:
@@ -110,7 +124,7 @@ class Watcher:
         fragment = error.details.get("fragment", "")
         if error.reason in FRAGMENT_BROKEN and fragment.isdecimal():
             self._held.pop(int(fragment), None)
-            self._guesses.drop(int(fragment))
+            self._candidates.drop(int(fragment))
             if error.reason is Reason.DIGEST_MISMATCH:
                 self._link.exchange.on_digest_mismatch()
                 _LOG.error("%s: %s", learner_id, error)
@@ -124,6 +138,7 @@ class Watcher:
             raise error
 
     async def _stream(self, grant: Grant) -> None:
+        """Runs one ``Watch`` call, and applies its updates. It always ends with an error."""
         link = self._link
         layout = link.exchange.layout
         assert layout is not None, "joined"
@@ -133,7 +148,9 @@ class Watcher:
             watcher_id=link.identity.learner_id,
             incarnation=incarnation_to(grant.incarnation),
             held=held_to(self.versions),
-            guessed=held_to({p: version for p, (version, _) in self._guesses.made.items()}),
+            guessed=held_to(
+                {index: version for index, (version, _) in self._candidates.by_fragment.items()}
+            ),
             layout_fingerprint=layout.fingerprint,
             checks_xxh3=True,
             max_chunk_bytes=MAX_CHUNK_BYTES,
@@ -148,49 +165,49 @@ class Watcher:
         stream = link.routes.watch(request, stager.largest_bytes)
         has_parts = link.carrier.fetches_parts and grant.max_parts
         if grant.shard_addresses or has_parts or link.identity.site:
-            stream = fetches.read_ahead(without_outdated(stream))
+            stream = fetches.read_ahead(skip_outdated(stream))
         async with contextlib.aclosing(stream) as responses:
             async for response in responses:
                 link.exchange.on_connected()
                 kind = response.WhichOneof("kind")
                 if kind == "header":
-                    # Read the clock first, because it may be the marker of a cut before this
-                    # update.
-                    self._observe(response.header.clock)
+                    # The clock comes first. It may announce a snapshot that precedes this update.
+                    self._observe_clock(response.header.clock)
                     if not is_announcement(response.header):
-                        stager.header(response.header)
-                    elif await self._take_ranges(response.header, fetches):
+                        stager.begin(response.header)
+                    elif await self._apply_announced(response.header, fetches):
                         skipped.discard(response.header.fragment)
                     else:
                         skipped.add(response.header.fragment)
-                elif kind == "chunk" and (staged := stager.chunk(response.chunk)) is not None:
-                    await self._take_staged(staged, layout, grant)
+                elif kind == "chunk" and (staged := stager.add_chunk(response.chunk)) is not None:
+                    await self._apply_staged(staged, layout, grant)
                 elif kind == "caught_up":
-                    self._observe(response.caught_up.clock)
+                    self._observe_clock(response.caught_up.clock)
                     is_caught_up = True
                 if is_caught_up and not skipped:
                     self._behind.clear()
                     link.exchange.on_caught_up()
                 if not link.exchange.synced.done() or kind == "caught_up":
-                    self._check_complete(layout.num_fragments)
+                    self._allow_training_if_complete(layout.num_fragments)
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream of updates")
 
-    def _observe(self, clock: Clock) -> None:
+    def _observe_clock(self, clock: Clock) -> None:
         self._link.exchange.snapshots.observe(clock)
         self._num_tokens = clock.num_tokens
         if clock.is_final:
             self._link.exchange.on_last_step(clock.own_step)
 
-    def _base(self, fragment: int) -> tuple[Version, Published] | None:
+    def _base_of(self, fragment: int) -> tuple[Version, Published] | None:
         """Returns the values on which a fragment's next update may build."""
-        return self._held.get(fragment) or self._guesses.made.get(fragment)
+        return self._held.get(fragment) or self._candidates.by_fragment.get(fragment)
 
-    async def _take_staged(self, staged: StagedUpdate, layout: Layout, grant: Grant) -> None:
+    async def _apply_staged(self, staged: StagedUpdate, layout: Layout, grant: Grant) -> None:
         index = staged.fragment
         apply = partial(
-            self._link.carrier.apply, layout.fragments[index], staged, self._base(index)
+            self._link.carrier.apply, layout.fragments[index], staged, self._base_of(index)
         )
-        await self._take(index, staged.result, len(staged.payload), apply)
+        await self._apply_and_offer(index, staged.result, len(staged.payload), apply)
+        # If the fragment was merged again before the join, another delta must follow this one.
         next_merge = staged.result.global_step + layout.num_fragments
         if staged.base is not None and next_merge <= grant.global_step:
             self._behind.add(index)
@@ -203,16 +220,16 @@ class Watcher:
         result = version_from(header.result)
         if fragment >= layout.num_fragments:
             raise malformed(f"an update of fragment {fragment} of {layout.num_fragments}")
-        if (values := self._guesses.matching(fragment, result)) is not None:
+        if (values := self._candidates.find_matching(fragment, result)) is not None:
             return Fetched(0, lambda _result, _held: values)
-        held, _ = self._base(fragment) or (None, None)
+        held, _ = self._base_of(fragment) or (None, None)
         request = range_request(watch.watcher_id, fragment, 0, held, result)
         request.incarnation.CopyFrom(watch.incarnation)
         request.max_chunk_bytes = header.chunk_bytes
         link = self._link
         return await link.carrier.fetch(link.routes, layout.fragments[fragment], header, request)
 
-    async def _take_ranges(
+    async def _apply_announced(
         self, header: pb.UpdateHeader, fetches: Prefetcher[Fetched[Published] | None]
     ) -> bool:
         """Applies an announced update. Returns False if there is already a later one."""
@@ -220,35 +237,37 @@ class Watcher:
             return False
         fragment = header.fragment
         result = version_from(header.result)
-        _, base = self._base(fragment) or (None, None)
+        _, base = self._base_of(fragment) or (None, None)
         apply = partial(fetched.apply, result, base)
-        await self._take(fragment, result, fetched.num_bytes, apply)
+        await self._apply_and_offer(fragment, result, fetched.num_bytes, apply)
         return True
 
-    async def _take(
-        self, fragment: int, result: Version, num_bytes: int, apply: Callable[[], Published]
+    async def _apply_and_offer(
+        self, index: int, result: Version, num_bytes: int, apply: Callable[[], Published]
     ) -> None:
+        """Computes a new published copy in a thread, and queues it for the training thread."""
         exchange = self._link.exchange
 
         def prepare() -> Published:
             published = apply()
-            if (pushed := exchange.merged_copy(fragment, result)) is not None:
+            # An update that keeps the steps since a push also needs the copy that was pushed.
+            if (pushed := exchange.merged_copy(index, result)) is not None:
                 assert exchange.layout is not None, "joined"
-                planned = exchange.layout.fragments[fragment]
-                self._link.carrier.stage_pushed(planned, published, pushed)
+                fragment = exchange.layout.fragments[index]
+                self._link.carrier.stage_pushed(fragment, published, pushed)
             return published
 
         vector = await self._link.runtime.offload(prepare)
-        self._held[fragment] = (result, vector)
-        self._guesses.drop(fragment)
-        self._behind.discard(fragment)
+        self._held[index] = (result, vector)
+        self._candidates.drop(index)
+        self._behind.discard(index)
         exchange.count_bytes(down=num_bytes)
         exchange.offer(
-            Update(fragment=fragment, version=result, vector=vector, num_tokens=self._num_tokens)
+            Update(fragment=index, version=result, vector=vector, num_tokens=self._num_tokens)
         )
         self._backoff.succeeded()
 
-    def _check_complete(self, num_fragments: int) -> None:
+    def _allow_training_if_complete(self, num_fragments: int) -> None:
         if not self._behind and len(self._held) == num_fragments:
             self._link.exchange.on_all_fragments_held()
 

@@ -2,6 +2,12 @@
 
 All of it runs in one event loop. ``start_thread`` gives that loop its own thread, and ``run`` uses
 the current loop, which many learners can share.
+
+A join yields a `Grant`. The learner then keeps two streams open to the leading synchronizer. On the
+*report stream*, it sends its steps and heartbeats, and receives requests such as a *pull*, which
+asks it to push a fragment. On the *watch stream*, it receives the merged fragments. If either
+fails, both are reopened after a pause, while training goes on. Only a permanent error reaches the
+training thread, for example when a newer process with the same id has *fenced* this one.
 """
 
 from __future__ import annotations
@@ -30,8 +36,8 @@ from learner_client.state.grants import Grant
 from learner_client.sync import join_wait
 from learner_client.sync.admission import Admission, fetch_facts
 from learner_client.sync.buffer_sync import BufferSync
+from learner_client.sync.candidates import Candidates
 from learner_client.sync.carrier import AnyCarrier, caller_of
-from learner_client.sync.guesses import Guesses
 from learner_client.sync.lease_client import Leaser
 from learner_client.sync.lease_messages import source_leases_to, unnamed_leases_to
 from learner_client.sync.link import Identity, LearnerLink
@@ -88,14 +94,14 @@ class Worker:
         self._thread: threading.Thread | None = None
         self._wake = asyncio.Event()
         self._stop = asyncio.Event()
-        self._captured = asyncio.Event()
+        self._checkpoint_captured = asyncio.Event()
         self._routes: Routes | None = None
         self._stop_reason = ""
         self._notices: deque[synchronizer_pb2.ReportRequest] = deque(maxlen=_MAX_NOTICES)
-        self._seeded: Incarnation | None = None
+        self._seeded_as: Incarnation | None = None
         self._usual_loss: float | None = None
-        self._turn: object | None = None
-        self._session_failure: asyncio.Future[None] | None = None
+        self._current_stream: object | None = None
+        self._connection_failure: asyncio.Future[None] | None = None
 
     # -- from the training thread ----------------------------------------------------------
 
@@ -121,7 +127,7 @@ class Worker:
 
     def on_checkpoint_captured(self) -> None:
         """Signals that a snapshot checkpoint is ready to write. Does not block."""
-        self._call_soon(self._captured.set)
+        self._call_soon(self._checkpoint_captured.set)
 
     def stop(self, reason: str) -> None:
         """Asks the background work to leave the run and end. Does not block."""
@@ -172,9 +178,12 @@ class Worker:
         self._routes = link.routes
         work = self._loop.create_task(self._serve(link))
         stop = self._loop.create_task(self._stop.wait())
-        parts = self._loop.create_task(
+        checkpoints = self._loop.create_task(
             write_checkpoints(
-                link.exchange.snapshots, self._identity.learner_id, self._captured, link.runtime
+                link.exchange.snapshots,
+                self._identity.learner_id,
+                self._checkpoint_captured,
+                link.runtime,
             )
         )
         buffers = self._loop.create_task(self._buffers.run(link))
@@ -183,7 +192,7 @@ class Worker:
             await asyncio.wait((work, stop), return_when=asyncio.FIRST_COMPLETED)
             await self._buffers.flush(link)
         finally:
-            await cancel(work, stop, parts, buffers, joining)
+            await cancel(work, stop, checkpoints, buffers, joining)
             await self._leave(link)
             await link.routes.aclose()
             await link.transport.aclose()
@@ -204,7 +213,10 @@ class Worker:
             )
 
     async def _restore(self, link: LearnerLink) -> None:
-        """Waits for a leader, whose run decides which checkpoint the join must describe."""
+        """Restores a checkpoint before the join, and retries until a leader describes the run.
+
+        Only that description shows which checkpoints belong to the run.
+        """
         began: float | None = None
         while True:
             try:
@@ -218,9 +230,9 @@ class Worker:
                 if is_fatal(error := self._search.on_error(caught)):
                     raise error from None
                 self._exchange.on_disconnected(error)
-                await self._pause()
+                await self._back_off()
 
-    async def _pause(self) -> None:
+    async def _back_off(self) -> None:
         pause_s = self._backoff.failed(self._runtime.rng.random())
         await self._runtime.sleep(self._search.pause_s(pause_s))
 
@@ -232,9 +244,9 @@ class Worker:
         fenced it. If the leader has changed, it switches to the new one first.
         """
         saved = self._states.saved
-        guesses = Guesses(link, self._states.saved_copy)
-        watcher = Watcher(link, {} if saved is None else saved.copies, guesses)
-        pusher = Pusher(link, self._fail_session, self._notify)
+        candidates = Candidates(link, self._states.saved_copy)
+        watcher = Watcher(link, {} if saved is None else saved.copies, candidates)
+        pusher = Pusher(link, self._fail_connection, self._notify)
         search = self._search
         admission = Admission(link, self._search, saved)
         search.relay = admission.relay
@@ -248,7 +260,7 @@ class Worker:
                     await search.settle()
                     if grant is None:
                         grant = await admission.join(watcher.versions)
-                    await self._session(link, grant, watcher, pusher, leaser)
+                    await self._run_connection(link, grant, watcher, pusher, leaser)
                 except DilocoError as caught:
                     error = search.on_error(caught)
                     if error.reason is Reason.LEASE_LOST:
@@ -260,13 +272,13 @@ class Worker:
                         grant = None
                     if error.reason not in REJOIN:
                         self._exchange.on_disconnected(error)
-                    await self._pause()
+                    await self._back_off()
         finally:
             await self._states.disconnect()
             await pusher.aclose()
             await link.carrier.aclose()
 
-    async def _session(
+    async def _run_connection(
         self, link: LearnerLink, grant: Grant, watcher: Watcher, pusher: Pusher, leaser: Leaser
     ) -> None:
         """Runs one connection, from a successful join until it is lost."""
@@ -274,33 +286,33 @@ class Worker:
         pusher.keep_only(grant)
         caller = caller_of(self._identity.learner_id, grant)
         await link.carrier.connect(link.routes, self._search.transport.address, caller)
-        if grant.seed and self._seeded != grant.incarnation:
+        if grant.seed and self._seeded_as != grant.incarnation:
             await self._buffers.seed(link)
             await self._seed(grant, watcher, pusher)
-            self._seeded = grant.incarnation
-        self._session_failure = asyncio.get_running_loop().create_future()
+            self._seeded_as = grant.incarnation
+        self._connection_failure = asyncio.get_running_loop().create_future()
         streams = (
-            self._until_lost(self._report(link, grant, pusher)),
+            self._until_lost(self._run_report_stream(link, grant, pusher)),
             self._until_lost(watcher.run(grant)),
             self._until_lost(self._states.recover(grant)),
-            self._until_lost(_wait_for(self._session_failure)),
+            self._until_lost(_wait_for(self._connection_failure)),
             self._until_lost(
                 self._search.keep_watch(
-                    grant.settings.lease_timeout_s, lambda: self._progress(link)
+                    grant.settings.lease_timeout_s, lambda: self._watch_progress(link)
                 )
             ),
             self._until_lost(leaser.run(grant)),
         )
         await together(*streams)
 
-    def _progress(self, link: LearnerLink) -> tuple[bool, int]:
+    def _watch_progress(self, link: LearnerLink) -> tuple[bool, int]:
         """Returns whether updates can arrive, and a count that rises with each of their chunks."""
         connection = self._exchange.connection
         may_come = connection.online and connection.state is not State.FINISHED
         return may_come, link.routes.num_chunks
 
-    def _fail_session(self, error: DilocoError) -> None:
-        failure = self._session_failure
+    def _fail_connection(self, error: DilocoError) -> None:
+        failure = self._connection_failure
         if failure is not None and not failure.done():
             failure.set_exception(error)
 
@@ -313,19 +325,20 @@ class Worker:
                 raise
 
     async def _seed(self, grant: Grant, watcher: Watcher, pusher: Pusher) -> None:
+        """Uploads the initial weights of a new run, for as long as the leader wants them."""
         layout = self._exchange.layout
         assert layout is not None, "joined"
         for fragment in layout.fragments:
-            vector = await watcher.seed_of(fragment)
+            vector = await watcher.read_seed(fragment)
             if not await pusher.seed(fragment.index, vector, grant):
                 break
             self._exchange.join_progress.reach("seed", fragment.index)
         self._exchange.on_event(Event.SEEDED)
 
-    async def _report(self, link: LearnerLink, grant: Grant, pusher: Pusher) -> None:
+    async def _run_report_stream(self, link: LearnerLink, grant: Grant, pusher: Pusher) -> None:
         """Runs the bidirectional report stream."""
-        self._turn = turn = object()
-        requests = self._report_requests(link, grant, turn)
+        self._current_stream = stream_token = object()
+        requests = self._report_requests(link, grant, stream_token)
         try:
             async with contextlib.aclosing(link.transport.report(requests)) as responses:
                 try:
@@ -335,7 +348,7 @@ class Worker:
                         self._on_response(response, grant, pusher)
                 finally:
                     # A transport may ask for one more request after the call has ended.
-                    self._turn = None
+                    self._current_stream = None
         finally:
             # Closing the generator puts back a report that was taken but not sent. If the transport
             # is still waiting for a request, no report was taken.
@@ -408,8 +421,13 @@ class Worker:
         self._wake.set()
 
     async def _report_requests(
-        self, link: LearnerLink, grant: Grant, turn: object
+        self, link: LearnerLink, grant: Grant, stream_token: object
     ) -> AsyncGenerator[synchronizer_pb2.ReportRequest, None]:
+        """Yields a hello, and then notices and step reports, with heartbeats in between.
+
+        It ends once ``stream_token`` is no longer that of the current stream, so that a dead call
+        takes no reports away from its successor.
+        """
         yield synchronizer_pb2.ReportRequest(
             hello=synchronizer_pb2.ReportHello(
                 learner_id=self._identity.learner_id,
@@ -424,23 +442,14 @@ class Worker:
             # The grant is from an earlier leader and will be rejected. A report would be lost.
             await self._runtime.sleep(grant.settings.heartbeat_interval_s)
         notes = NoteSender()
-        while self._turn is turn:
+        while self._current_stream is stream_token:
             self._wake.clear()
-            while self._notices:
-                yield self._notices.popleft()
-            for name, reason in self._exchange.snapshots.take_missing():
-                if name.term == grant.term:
-                    missing = synchronizer_pb2.PartMissing(
-                        global_step=name.global_step, reason=reason
-                    )
-                    yield synchronizer_pb2.ReportRequest(part_missing=missing)
-            if grant.accepts_warnings and not self._exchange.warnings.are_kept:
-                for warning in self._take_warnings():
-                    yield synchronizer_pb2.ReportRequest(warning=warning)
+            for notice in self._take_notices(grant):
+                yield notice
             report = self._exchange.take_report()
             if report is not None:
                 is_sent = False
-                step = link.inner_step(report)
+                step = link.encode_report(report)
                 notes.add(step, self._exchange.signals.loaders)
                 try:
                     yield synchronizer_pb2.ReportRequest(inner_step=step)
@@ -454,7 +463,7 @@ class Worker:
                 async with self._runtime.limit(grant.settings.heartbeat_interval_s):
                     await self._wake.wait()
             except TimeoutError:
-                if self._turn is not turn:
+                if self._current_stream is not stream_token:
                     return
                 heartbeat = synchronizer_pb2.Heartbeat(
                     clock=link.clock(),
@@ -462,6 +471,18 @@ class Worker:
                     paused=self._exchange.is_paused(),
                 )
                 yield synchronizer_pb2.ReportRequest(heartbeat=heartbeat)
+
+    def _take_notices(self, grant: Grant) -> Iterator[synchronizer_pb2.ReportRequest]:
+        """Yields the queued notices, the snapshots that lack this learner, and the warnings."""
+        while self._notices:
+            yield self._notices.popleft()
+        for name, reason in self._exchange.snapshots.take_missing():
+            if name.term == grant.term:
+                missing = synchronizer_pb2.PartMissing(global_step=name.global_step, reason=reason)
+                yield synchronizer_pb2.ReportRequest(part_missing=missing)
+        if grant.accepts_warnings and not self._exchange.warnings.are_kept:
+            for warning in self._take_warnings():
+                yield synchronizer_pb2.ReportRequest(warning=warning)
 
     def _take_warnings(self) -> Iterator[synchronizer_pb2.LearnerWarning]:
         for code, message in self._exchange.warnings.take():

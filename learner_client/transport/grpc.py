@@ -6,8 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
-from decoupled_diloco.compat.wire import MAX_PLAIN_TENSORS
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import (
     ADMIN_DEADLINE_S,
     JOIN_DEADLINE_S,
@@ -21,6 +20,7 @@ from decoupled_diloco.rpc.rotating import ChannelStubs, RotatingConnection
 from decoupled_diloco.rpc.tensor_lists import packed, unpacked
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
+from learner_client.compat.leaders import check_reads_packed_tensors
 
 T = TypeVar("T")
 
@@ -89,13 +89,8 @@ class GrpcTransport:
                 lambda link: link.synchronizer.Join(sent, timeout=JOIN_DEADLINE_S)
             )
         except DilocoError as error:
-            # Those releases do not read packed lists, and have this one sentence for a new run.
-            if sent.packed and request.tensors and "no trainable tensors" in error.message:
-                raise UsageError(
-                    Reason.LAYOUT_IMPOSSIBLE,
-                    f"the limit of synchronizers before release 0.3.0 is {MAX_PLAIN_TENSORS:,} "
-                    f"tensors; upgrade the one at {self._address}",
-                ) from None
+            if sent.packed and request.tensors:
+                check_reads_packed_tensors(error, self._address)
             raise
         return unpacked(response)
 

@@ -23,7 +23,7 @@ class LoadWatcher:
     """Reads the count of loaded fragments in the errors of synchronizers that cannot serve yet.
 
     Only a new highest count is an advance, so a process that keeps dying in its load keeps no
-    learner waiting. Releases before 0.6.0 send no count.
+    learner waiting. An error without a count is ignored.
 
     Args:
         name: the caller's name, for log lines.

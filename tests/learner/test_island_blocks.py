@@ -18,7 +18,7 @@ from decoupled_diloco.layout.ranges import cut_fragment
 from decoupled_diloco.values.versions import SLAB
 from learner_client.island import transfers
 from learner_client.island.blocks import Run, Vector
-from learner_client.island.data_parallel import summed
+from learner_client.island.data_parallel import combine_steps
 from learner_client.island.parts import parts_of, relieve_root
 from learner_client.island.rpc.calls import Call
 from learner_client.model.sharding import Holder, Holders, Shard, Sharding
@@ -187,7 +187,7 @@ def sharded_by_rows(num_slabs, ranks=RANKS):
 def test_ranges_go_to_the_ranks_that_hold_most_of_them(fragment, runs, share):
     vector = Vector(runs, ONE_MACHINE)
     cuts = cut_fragment(fragment, vector.starts[-1], len(RANKS))
-    ranges = {x.shard: x[1:] for x in vector.with_nearest_owners(cuts)}
+    ranges = {x.shard: x[1:] for x in vector.assign_nearest_owners(cuts)}
     assert list(ranges.values()) == [x[1:] for x in cuts]
     sent = sum(transfers.size_of(vector.routing(x, ranges).without(x).reads) for x in RANKS)
     assert sent == share * vector.starts[-1]
@@ -195,7 +195,7 @@ def test_ranges_go_to_the_ranks_that_hold_most_of_them(fragment, runs, share):
 
 def test_ranks_take_turns_at_ranges_of_unequal_length():
     cuts = cut_fragment(1, 5 * SLAB, len(RANKS))
-    assert Vector([sharded_by_rows(5)], ONE_MACHINE).with_nearest_owners(cuts) == cuts
+    assert Vector([sharded_by_rows(5)], ONE_MACHINE).assign_nearest_owners(cuts) == cuts
 
 
 @pytest.mark.parametrize(
@@ -210,9 +210,9 @@ def test_rank_0_carries_a_few_slabs_fewer(slabs):
 def test_parts_are_whole_slabs_that_cover_a_fragment_once(fragment, size, num_ranks, num_shards):
     owned = relieve_root(fragment, cut_fragment(fragment, size, num_ranks))
     parts = parts_of(fragment, owned, num_shards)
-    assert [x.span.start for x in parts] + [size] == [0] + [x.span.stop for x in parts]
-    assert all(x.span.start % SLAB == 0 < x.span.num_elements for x in parts)
-    for _, group in itertools.groupby(parts, lambda x: x.span.shard):
+    assert [x.elements.start for x in parts] + [size] == [0] + [x.elements.stop for x in parts]
+    assert all(x.elements.start % SLAB == 0 < x.elements.num_elements for x in parts)
+    for _, group in itertools.groupby(parts, lambda x: x.elements.shard):
         each = list(group)
         assert [(x.number, x.siblings) for x in each] == [(i, len(each)) for i in range(len(each))]
 
@@ -227,10 +227,10 @@ def test_parts_are_whole_slabs_that_cover_a_fragment_once(fragment, size, num_ra
     ids=["all ranks count", "one rank counts", "the last stage has the loss"],
 )
 def test_each_batch_counts_once(steps):
-    assert summed(steps, [[0, 1], [2, 3]]) == (40, 2.5, 8)
+    assert combine_steps(steps, [[0, 1], [2, 3]]) == (40, 2.5, 8)
 
 
 def test_samples_are_counted_on_all_ranks_or_on_none():
     with pytest.raises(UsageError) as caught:
-        summed([(1, None, 1), (1, None, None)], [[0], [1]])
+        combine_steps([(1, None, 1), (1, None, None)], [[0], [1]])
     assert caught.value.reason is Reason.CONFIG_INVALID

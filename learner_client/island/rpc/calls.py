@@ -3,6 +3,10 @@
 A *job* computes, and may exchange tensors with the same job on other ranks. Every rank starts the
 jobs in the order in which rank 0 sent them, so the oldest always runs everywhere and none waits for
 ever. A *transfer* is a coroutine that waits for the synchronizer, and that rank 0 can cancel.
+
+Both are *calls*. An *order* runs on the training threads instead. A rank starts a call only after
+it has finished all earlier orders, because those may create the values that the call reads.
+Requests and replies travel as JSON over TCP, and their bytes over gloo.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ R = TypeVar("R")
 _NUM_THREADS: Final = 2
 """Jobs that run at once on a rank, so that an update need not wait for a push."""
 
-_NUMBERS: Final = 1 << 29
+_NUM_CALL_NUMBERS: Final = 1 << 29
 """Call numbers wrap around here, so that their tags fit 31 bits."""
 
 
@@ -98,7 +102,7 @@ class Calls:
         machines: a number for the machine of each rank.
         jobs: the methods that `run` and `scatter` may name.
         transfers: the methods that `transfer` and `transfer_keeping` may name.
-        held: the values that the calls work on.
+        held: this rank's share of each value, which the calls name by its number.
         on_close: awaited in this rank's event loop before that ends, if it has run a transfer.
         failure: why the channel broke before it was closed, if it did.
     """
@@ -132,14 +136,14 @@ class Calls:
         # The process aborts if gloo wakes a thread while the interpreter shuts down.
         atexit.register(self.close)
         if ranks.is_root:
-            self._start(partial(self._replies.collect, self._star.arrivals()))
+            self._start_thread(partial(self._replies.collect, self._star.arrivals()))
 
     # -- on every rank ---------------------------------------------------------------------
 
     def serve(self) -> None:
         """Starts to answer rank 0. Call it once all jobs and transfers are registered."""
         if self.rank != ROOT_RANK:
-            self._listener = self._start(self._listen)
+            self._listener = self._start_thread(self._listen)
 
     @contextlib.contextmanager
     def in_order(self) -> Iterator[None]:
@@ -184,25 +188,25 @@ class Calls:
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> list[R]:
-        """Like `run`, and each rank gets its entry of ``data`` as `Call.data`."""
+        """Like `run`, and each rank gets ``data[rank]`` as `Call.data`."""
         command = self.jobs.find(job)
         messenger = self._messenger
         own_error = None
-        with self._watching():
+        with self._breaking_on_error():
             number, answers = self._post(command.encode(args, kwargs), data)
             tag = _data_tag(number)
             sent = [messenger.send(rank, tag, x) for rank, x in data.items() if rank != ROOT_RANK]
             try:
-                own = job(self._make_call(number, data.get(ROOT_RANK, ())), *args, **kwargs)
+                own_result = job(self._make_call(number, data.get(ROOT_RANK, ())), *args, **kwargs)
             except DilocoError as error:
                 own_error = encode_error(error, self.rank)  # The replies must still be taken.
             replies = [_Reply(*x) for x in answers.result(self._timeout_s)]
             payloads = [messenger.receive(rank, tag, x.sizes) for rank, x in enumerate(replies, 1)]
-            for each in sent:
-                each.wait()
+            for sending in sent:
+                sending.wait()
         if own_error is not None:
             raise decode_error(own_error)
-        return [own, *map(partial(_decode_reply, command), replies, payloads)]
+        return [own_result, *map(partial(_decode_reply, command), replies, payloads)]
 
     async def transfer(
         self, transfer: Transfer[P, R], /, *args: P.args, **kwargs: P.kwargs
@@ -215,25 +219,30 @@ class Calls:
     ) -> list[R]:
         """Like `transfer`, and keeps a handle until all ranks reply, even after a cancellation."""
         command = self.transfers.find(transfer)
-        with self._watching():
+        with self._breaking_on_error():
             number, answers = self._post(command.encode(args, kwargs), {}, handle)
         try:
-            own = await transfer(*args, **kwargs)
-            with self._watching():
+            own_result = await transfer(*args, **kwargs)
+            with self._breaking_on_error():
                 replies = await asyncio.wrap_future(answers)
-            return [own, *(_decode_reply(command, _Reply(*x), []) for x in replies)]
+            return [own_result, *(_decode_reply(command, _Reply(*x), []) for x in replies)]
         finally:
             if not answers.done():
-                with contextlib.suppress(DilocoError), self._watching():
+                with contextlib.suppress(DilocoError), self._breaking_on_error():
                     self._post(self.transfers.find(self._cancel).encode([number], {}), {})
 
     def _post(
         self, request: Request, data: Mapping[int, Sequence[Payload]], keep: object = None
     ) -> tuple[int, Future[list[Any]]]:
+        """Sends a call to the other ranks. Returns its number, and the future of their replies.
+
+        ``keep`` stays alive until they have replied. The message also frees the values whose
+        handles are gone.
+        """
         with self._sending:
             if self._is_closed:
                 raise self.failure or DilocoError(Reason.UNAVAILABLE, "the island has left")
-            number = next(self._numbers) % _NUMBERS
+            number = next(self._numbers) % _NUM_CALL_NUMBERS
             released = self.held.take_released()
             answers = self._replies.expect(number, keep)
             sizes = {str(rank): list(map(len, x)) for rank, x in data.items()}
@@ -245,7 +254,7 @@ class Calls:
 
     def _listen(self) -> None:
         for _ in range(_NUM_THREADS):
-            self._start(self._work)
+            self._start_thread(self._run_jobs)
         with contextlib.suppress(RuntimeError, OSError):  # Either end has closed or died.
             for _, fields in self._star.arrivals():
                 if not self._dispatch(_Envelope(*fields)):
@@ -267,19 +276,19 @@ class Calls:
                 return False
         self.held.drop(envelope.released)
         if request.name in self.jobs.by_name:
-            own = envelope.sizes.get(str(self.rank), ())
-            data = self._messenger.receive(ROOT_RANK, _data_tag(number), own)
+            sizes = envelope.sizes.get(str(self.rank), ())
+            data = self._messenger.receive(ROOT_RANK, _data_tag(number), sizes)
             self._queue.put(partial(self._run_job, number, request, data))
             return True
         if self._loop is None:
             self._loop = (loop_factory() or asyncio.new_event_loop)()
-            self._start(self._run_loop)
+            self._start_thread(self._run_loop)
         self._loop.call_soon_threadsafe(self._begin_transfer, number, request)
         return True
 
-    def _work(self) -> None:
+    def _run_jobs(self) -> None:
         while (work := self._queue.get()) is not None:
-            with contextlib.suppress(DilocoError), self._watching():
+            with contextlib.suppress(DilocoError), self._breaking_on_error():
                 work()
             del work  # It refers to the bytes of the request.
 
@@ -293,7 +302,7 @@ class Calls:
             self._send_result(number, command, result)
 
     def _send_result(self, number: int, command: Command, result: object) -> None:
-        with contextlib.suppress(DilocoError), self._watching():
+        with contextlib.suppress(DilocoError), self._breaking_on_error():
             payloads: list[Payload] = []
             encoded = command.reply.encode(result, payloads)
             with self._sending:
@@ -303,7 +312,7 @@ class Calls:
     def _send_error(self, number: int, error: Exception) -> None:
         if not isinstance(error, DilocoError):
             _LOG.error("rank %d: a transfer failed", self.rank, exc_info=error)
-        with contextlib.suppress(DilocoError), self._watching(), self._sending:
+        with contextlib.suppress(DilocoError), self._breaking_on_error(), self._sending:
             self._star.send((number, _Reply(error=encode_error(error, self.rank))))
 
     def _run_loop(self) -> None:
@@ -324,12 +333,13 @@ class Calls:
 
         def reply(task: asyncio.Task[Any]) -> None:
             del self._running[number]
-            error = DilocoError(Reason.UNAVAILABLE, "cancelled") if task.cancelled() else None
-            if (caught := error or task.exception()) is None:
-                self._send_result(number, command, task.result())
+            if task.cancelled():
+                self._send_error(number, DilocoError(Reason.UNAVAILABLE, "cancelled"))
+            elif (error := task.exception()) is not None:
+                assert isinstance(error, Exception), "others end the loop"
+                self._send_error(number, error)
             else:
-                assert isinstance(caught, Exception), "others end the loop"
-                self._send_error(number, caught)
+                self._send_result(number, command, task.result())
 
         self._running[number] = asyncio.create_task(command.execute(request))
         self._running[number].add_done_callback(reply)
@@ -344,7 +354,7 @@ class Calls:
         return Call(data, partial(self._messenger.exchange, _data_tag(number) + 1))
 
     @contextlib.contextmanager
-    def _watching(self) -> Iterator[None]:
+    def _breaking_on_error(self) -> Iterator[None]:
         """Breaks the channel after an unexpected error, because other ranks wait for this one."""
         try:
             with reaching_ranks():
@@ -371,7 +381,7 @@ class Calls:
         with self._changed:
             return self._threads.pop() if self._threads else None
 
-    def _start(self, work: Callable[[], None]) -> threading.Thread:
+    def _start_thread(self, work: Callable[[], None]) -> threading.Thread:
         # A daemon, unlike the threads of an executor, for which the interpreter waits before it
         # calls `close`.
         def run() -> None:

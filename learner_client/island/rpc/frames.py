@@ -18,13 +18,13 @@ LENGTH_BYTES: Final = 8
 
 
 def frame_of(value: object) -> bytearray:
-    """Encodes the length and the JSON."""
+    """Returns a *frame*: the length of a value's JSON, and then that JSON."""
     body = json.dumps(value).encode()
     return bytearray(len(body).to_bytes(LENGTH_BYTES) + body)
 
 
 def size_of(frame: bytearray) -> int:
-    """Returns the bytes of a whole frame, given at least its length."""
+    """Returns the size of a whole frame, of which only the first `LENGTH_BYTES` are needed."""
     return LENGTH_BYTES + int.from_bytes(frame[:LENGTH_BYTES])
 
 

@@ -17,10 +17,10 @@ from decoupled_diloco.codecs import Payload
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.tensors import bytes_of
 
-_NEVER_SENT: Final = (1 << 31) - 1
+_UNUSED_TAG: Final = (1 << 31) - 1
 
 Addressed = Iterable[tuple[int, Tensor]]
-"""Tensors, each after the rank at the other end. Both ends list theirs in the same order."""
+"""Pairs of the other end's rank and a tensor. Both ends list their tensors in the same order."""
 
 
 class Sending(NamedTuple):
@@ -46,7 +46,7 @@ class Messenger:
 
     def send(self, rank: int, tag: int, data: Sequence[Payload]) -> Sending:
         """Starts to send bytes. It does not block."""
-        tensors = [_borrowed(x) for x in data if len(x)]
+        tensors = [_borrow_as_tensor(x) for x in data if len(x)]
         return Sending([self._group.send([x], rank, tag) for x in tensors], (data, tensors))
 
     def receive(self, rank: int, tag: int, sizes: Sequence[int]) -> list[Payload]:
@@ -66,7 +66,7 @@ class Messenger:
         # gloo cannot cancel a receive. When one times out, it closes all connections of the group.
         for rank in set(range(self._group.size())) - {self._group.rank()}:
             with contextlib.suppress(RuntimeError):
-                work = self._group.recv([torch.empty(1, device="cpu")], rank, _NEVER_SENT)
+                work = self._group.recv([torch.empty(1, device="cpu")], rank, _UNUSED_TAG)
                 work.wait(timedelta(milliseconds=1))
 
     def _fill(self, tensor: Tensor, rank: int, tag: int) -> Tensor:
@@ -75,7 +75,10 @@ class Messenger:
         return tensor
 
 
-def _borrowed(data: Payload) -> Tensor:
-    """Returns bytes as a tensor without a copy. torch warns of read-only memory, so that is hid."""
+def _borrow_as_tensor(data: Payload) -> Tensor:
+    """Returns a tensor on the memory of ``data``, which the caller must keep alive.
+
+    Going through its address avoids torch's warning about read-only buffers.
+    """
     address = np.frombuffer(data, np.uint8).ctypes.data
     return torch.frombuffer((ctypes.c_uint8 * len(data)).from_address(address), dtype=torch.uint8)

@@ -1,7 +1,10 @@
-"""The training threads of an island: rank 0 broadcasts commands, and all ranks execute them.
+"""Coordinates the training threads of an island, a job whose ranks act as one learner.
 
-Only rank 0 has the control stream, so only it knows which collectives a call needs. It
-announces each collective, and finally the call's result or error.
+Only rank 0 hears from the synchronizer, so only it knows what work a step needs. All ranks
+therefore enter `Ranks.on_root` together. Rank 0 does the work there, and sends an *order* whenever
+the others must take part. They execute its orders until it sends the result or the error.
+
+All ranks must call a method that is marked as a *collective*, in the same order.
 """
 
 from __future__ import annotations
@@ -133,19 +136,25 @@ class Ranks:
         positions = [numbers[digest] for digest, _ in rows]
         starts = list(itertools.accumulate(sizes.values(), initial=0))
         frames = bytearray(starts[-1])
-        if positions.index(own := positions[self.rank]) == self.rank:
-            frames[starts[own] : starts[own + 1]] = frame
+        # The first rank that has a value contributes it, and the others leave zeros there.
+        if positions.index(own_position := positions[self.rank]) == self.rank:
+            frames[starts[own_position] : starts[own_position + 1]] = frame
         self._all_reduce(frames)
-        return [value_of(frames[a:b]) for a, b in itertools.pairwise(starts)], positions
+        return [
+            value_of(frames[start:stop]) for start, stop in itertools.pairwise(starts)
+        ], positions
 
     def share_table(self, own: Mapping[str, V]) -> RankTable[V]:
-        """Returns every rank's value for each of its tensors. A collective."""
+        """Returns a table of every rank's values by tensor name, given this rank's. A collective.
+
+        Names and values are shared apart, because ranks mostly differ only in their values.
+        """
         pattern, values = split_row(own)
         distinct, positions = self.share_distinct(values)
         return RankTable(*self.share_distinct(pattern), [distinct[x] for x in positions])
 
     def broadcast(self, value: T | None) -> T:
-        """Returns rank 0's value. Unlike a command, rank 0 need not send it to each rank itself."""
+        """Returns rank 0's JSON value on all ranks. A collective, which suits large values."""
         distinct, _ = self.share_distinct(value if self.is_root else None)
         return cast(T, distinct[ROOT_RANK])
 
@@ -154,9 +163,10 @@ class Ranks:
         self.reduce(call, None, len)
 
     def reduce(self, call: str, value: T, combine: Callable[[list[T]], R]) -> R:
-        """Like `meet`, and returns what rank 0 makes of every rank's JSON value.
+        """Gathers every rank's JSON value on rank 0, and returns ``combine`` of them on all.
 
-        ``combine`` runs inside `on_root`, so it may send commands.
+        ``combine`` runs inside `on_root`, so it may send orders. All ranks raise ``UsageError``
+        unless they name the same ``call``.
         """
 
         def gather() -> R:
@@ -199,7 +209,7 @@ class Ranks:
                 so that the other ranks do not time out.
         """
         if not self.is_root:
-            return cast(T, self._run_commands())
+            return cast(T, self._follow_orders())
         self._are_listening = True
         try:
             with self._sending_keep_alives() if may_wait else contextlib.nullcontext():
@@ -232,6 +242,7 @@ class Ranks:
 
     @contextlib.contextmanager
     def _sending(self, request: Request) -> Iterator[None]:
+        """Sends an order, and keeps other threads from sending one until the block has ended."""
         with self._lock:
             if not self._are_listening:
                 raise DilocoError(Reason.UNAVAILABLE, "the ranks are out of step; restart them")
@@ -244,7 +255,8 @@ class Ranks:
                     self._are_listening = False  # The other ranks are stuck inside the command.
                 raise
 
-    def _run_commands(self) -> object:
+    def _follow_orders(self) -> object:
+        """Executes rank 0's orders until it sends its result or its error."""
         while True:
             with reaching_ranks():
                 request = Request(*self._star.receive(ROOT_RANK))

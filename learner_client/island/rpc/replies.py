@@ -47,9 +47,8 @@ class Replies:
                 by_rank = self._pending[number].by_rank
                 by_rank[rank] = reply
                 if len(by_rank) == self._count:
-                    self._pending.pop(number).future.set_result(
-                        [by_rank[x] for x in sorted(by_rank)]
-                    )
+                    replies = [by_rank[x] for x in sorted(by_rank)]
+                    self._pending.pop(number).future.set_result(replies)
         except OSError as error:
             with self._lock:
                 self._failure = error

@@ -35,7 +35,7 @@ class Star:
 
     Args:
         rank: this process's rank.
-        share: see ``Ranks.share``.
+        share: a collective that returns every rank's JSON value, by rank.
         timeout_s: seconds to wait for another rank.
     """
 
@@ -48,20 +48,20 @@ class Star:
                 world_size = len(share([*server.getsockname()[:2], token.hex()]))
                 self._accept(server, token, world_size - 1, time.monotonic() + timeout_s)
         else:
-            host, port, text = share(None)[ROOT_RANK]
-            self._sockets[ROOT_RANK] = own = socket.create_connection((host, port), timeout_s)
-            own.sendall(bytes.fromhex(text) + rank.to_bytes(_RANK_BYTES))
-        for each in self._sockets.values():
-            each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            each.settimeout(timeout_s)
+            host, port, token_hex = share(None)[ROOT_RANK]
+            self._sockets[ROOT_RANK] = to_root = socket.create_connection((host, port), timeout_s)
+            to_root.sendall(bytes.fromhex(token_hex) + rank.to_bytes(_RANK_BYTES))
+        for connection in self._sockets.values():
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection.settimeout(timeout_s)
 
     def send(self, value: object) -> None:
         """Sends a value on all connections. A broken one does not stop the others."""
         frame = frame_of(value)
         failure = None
-        for each in self._sockets.values():
+        for connection in self._sockets.values():
             try:
-                each.sendall(frame, socket.MSG_NOSIGNAL)
+                connection.sendall(frame, socket.MSG_NOSIGNAL)
             except OSError as error:
                 failure = error
         if failure is not None:
@@ -75,8 +75,8 @@ class Star:
     def arrivals(self) -> Iterator[tuple[int, Any]]:
         """Yields each value with its sender, and waits for the next without a timeout."""
         with selectors.DefaultSelector() as selector:
-            for rank, each in self._sockets.items():
-                selector.register(each, selectors.EVENT_READ, rank)
+            for rank, connection in self._sockets.items():
+                selector.register(connection, selectors.EVENT_READ, rank)
             while self._sockets:
                 for key, _ in selector.select():
                     yield key.data, self.receive(key.data)
@@ -84,8 +84,8 @@ class Star:
     def has_unread(self) -> bool:
         """Whether a value has arrived from any rank, even one that has died since. Never waits."""
         with selectors.DefaultSelector() as selector:
-            for each in self._sockets.values():
-                selector.register(each, selectors.EVENT_READ, each)
+            for connection in self._sockets.values():
+                selector.register(connection, selectors.EVENT_READ, connection)
             for key, _ in selector.select(0):
                 with contextlib.suppress(OSError):
                     if key.data.recv(1, socket.MSG_PEEK):
@@ -98,9 +98,9 @@ class Star:
 
     def disconnect(self) -> None:
         """Fails the waits at both ends of all connections. Any thread may call it."""
-        for each in self._sockets.values():
+        for connection in self._sockets.values():
             with contextlib.suppress(OSError):
-                each.shutdown(socket.SHUT_RDWR)
+                connection.shutdown(socket.SHUT_RDWR)
 
     def _accept(self, server: socket.socket, token: bytes, count: int, deadline: float) -> None:
         """Admits the ranks. Only they have the token, and any other caller is dropped."""
@@ -123,8 +123,8 @@ def _read(source: socket.socket, size: int) -> bytearray:
 
 
 def _close(sockets: dict[int, socket.socket]) -> None:
-    for each in sockets.values():
-        each.close()
+    for connection in sockets.values():
+        connection.close()
 
 
 def _listen() -> socket.socket:

@@ -62,9 +62,9 @@ def make_exchange() -> Exchange:
 
 def step(exchange: Exchange, value: float) -> None:
     """One boundary; every copy that is due gets ``value``."""
-    for item in exchange.count(1):
+    for item in exchange.count_step(1):
         exchange.on_update_applied(item)
-    captures = exchange.to_copy()
+    captures = exchange.prepare_captures()
     for capture in captures:
         capture.vector.fill_(value)
     for capture in captures:
@@ -74,12 +74,12 @@ def step(exchange: Exchange, value: float) -> None:
 def test_a_copy_that_is_being_read_is_never_written():
     exchange = make_exchange()
     step(exchange, 1.0)
-    work = exchange.pull(pull(1))
+    work = exchange.answer_pull(pull(1))
     assert isinstance(work, PushWork)
     for value in range(2, 9):
         step(exchange, float(value))
         assert work.capture.vector.tolist() == [1.0] * 4
-    newer = exchange.pull(pull(1))
+    newer = exchange.answer_pull(pull(1))
     assert isinstance(newer, PushWork)
     assert newer.capture.vector.tolist() == [8.0] * 4
     assert newer.answer.counters.num_steps == 8
@@ -90,7 +90,7 @@ def test_buffers_are_reused_once_they_have_no_readers():
     buffers = set()
     for value in range(20):
         step(exchange, float(value))
-        work = exchange.pull(pull(1))
+        work = exchange.answer_pull(pull(1))
         assert isinstance(work, PushWork)
         buffers.add(work.capture.buffer.data_ptr())
         exchange.release(work.capture)
@@ -100,7 +100,7 @@ def test_buffers_are_reused_once_they_have_no_readers():
 def test_two_readers_hold_a_buffer_until_both_are_done():
     exchange = make_exchange()
     step(exchange, 1.0)
-    first, second = exchange.pull(pull(1)), exchange.pull(pull(1))
+    first, second = exchange.answer_pull(pull(1)), exchange.answer_pull(pull(1))
     assert isinstance(first, PushWork)
     assert isinstance(second, PushWork)
     exchange.release(first.capture)
@@ -113,13 +113,13 @@ def test_the_base_is_the_applied_copy_and_is_stable_during_a_push():
     exchange = make_exchange()
     step(exchange, 1.0)
     exchange.offer(update(1, 1, 50.0))
-    work = exchange.pull(pull(1))
+    work = exchange.answer_pull(pull(1))
     assert isinstance(work, PushWork)
     assert work.base.tolist() == [1.0] * 4
     step(exchange, 2.0)
     assert work.base.tolist() == [1.0] * 4
     assert exchange.bases[1].tolist() == [50.0] * 4
-    assert isinstance(exchange.pull(pull(1)), AnswerDecline)
+    assert isinstance(exchange.answer_pull(pull(1)), AnswerDecline)
 
 
 def test_an_applied_version_is_not_written_again():

@@ -9,7 +9,7 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from learner_client.sync.prefetch import Prefetcher, without_outdated
+from learner_client.sync.prefetch import Prefetcher, skip_outdated
 
 pytestmark = pytest.mark.asyncio
 
@@ -73,7 +73,7 @@ async def test_a_slow_learner_gets_only_the_newest_of_the_waiting_announcements(
     steps = []
 
     async def consume():
-        async for response in without_outdated(rounds()):
+        async for response in skip_outdated(rounds()):
             steps.append(response.header.result.global_step)  # noqa: PERF401 - kept after the error
 
     with pytest.raises(DilocoError) as caught:

@@ -73,7 +73,7 @@ async def test_a_residual_is_kept_only_of_the_very_push_that_was_merged(reason, 
 async def test_a_residual_is_handed_to_one_push_only():
     """That push overwrites it."""
     feedback, residual = Feedback(), torch.ones(3).numpy()
-    feedback.accepted(1, term=2, global_step=5, residual=residual)
+    feedback.keep(1, term=2, global_step=5, residual=residual)
     assert feedback.take(1, term=2, base_step=1) is None
     assert feedback.take(1, term=2, base_step=5) is residual
     assert feedback.take(1, term=2, base_step=5) is None

@@ -54,13 +54,13 @@ def test_a_whole_fragment_comes_through_however_it_is_cut(codec, fragment, data)
     header, payload = full(fragment, vector, codec)
     stager = UpdateStager(LAYOUT)
     for _ in range(2):
-        stager.header(header)
+        stager.begin(header)
         staged, offset = None, 0
         while offset < len(payload):
             assert staged is None
             size = data.draw(st.integers(1, len(payload) - offset))
             chunk = types_pb2.Chunk(offset_bytes=offset, data=payload[offset : offset + size])
-            staged = stager.chunk(chunk)
+            staged = stager.add_chunk(chunk)
             offset += size
         assert staged is not None
         assert torch.equal(apply_update(staged, None), vector)
@@ -84,7 +84,7 @@ def test_a_header_that_cannot_be_right_is_refused_before_anything_is_allocated(n
     header, _ = full(1, vector_of(1))
     spoil(header)
     with pytest.raises(DilocoError) as caught:
-        UpdateStager(LAYOUT).header(header)
+        UpdateStager(LAYOUT).begin(header)
     assert caught.value.reason is reason
 
 
@@ -94,13 +94,13 @@ def test_a_delta_of_an_unknown_codec_is_refused():
     header.base.digest = bytes(32)
     header.encoding.codec = "gzip"
     with pytest.raises(DilocoError, match="gzip"):
-        UpdateStager(LAYOUT).header(header)
+        UpdateStager(LAYOUT).begin(header)
 
 
 def test_chunks_out_of_place_are_refused():
     header, payload = full(1, vector_of(1))
     with pytest.raises(DilocoError, match="before the header"):
-        UpdateStager(LAYOUT).chunk(types_pb2.Chunk(data=payload))
+        UpdateStager(LAYOUT).add_chunk(types_pb2.Chunk(data=payload))
     for chunk, reason in [
         (types_pb2.Chunk(offset_bytes=4, data=payload[4:]), Reason.OFFSET_MISMATCH),
         (types_pb2.Chunk(data=payload + b"x"), Reason.OVERSIZED),
@@ -109,14 +109,14 @@ def test_chunks_out_of_place_are_refused():
         (types_pb2.Chunk(data=bytes(len(payload))), Reason.CORRUPT),
     ]:
         stager = UpdateStager(LAYOUT)
-        stager.header(header)
+        stager.begin(header)
         with pytest.raises(DilocoError) as caught:
-            stager.chunk(chunk)
+            stager.add_chunk(chunk)
         assert caught.value.reason is reason
     stager = UpdateStager(LAYOUT)
-    stager.header(header)
+    stager.begin(header)
     with pytest.raises(DilocoError, match="before the previous one"):
-        stager.header(header)
+        stager.begin(header)
 
 
 @examples(200)
@@ -146,11 +146,11 @@ def test_nonsense_raises_our_errors_only(messages):
     for message in messages:
         try:
             if isinstance(message, types_pb2.Chunk):
-                staged = stager.chunk(message)
+                staged = stager.add_chunk(message)
                 if staged is not None:
                     apply_update(staged, None)
             else:
-                stager.header(message)
+                stager.begin(message)
         except DilocoError:
             return
 

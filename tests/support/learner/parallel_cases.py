@@ -264,15 +264,15 @@ def break_lanes(rank: int) -> None:
 
 
 def corrupt_next_update(rank: int) -> None:
-    original, errors = shares.change_of, [DilocoError(Reason.CORRUPT, "not zstd")]
+    original, errors = shares.decode_range, [DilocoError(Reason.CORRUPT, "not zstd")]
 
-    def change_of(update):
+    def decode_range(update):
         if errors:
             raise errors.pop()
         return original(update)
 
     if dist.get_rank() == rank:
-        patches.enter_context(mock.patch.object(shares, "change_of", change_of))
+        patches.enter_context(mock.patch.object(shares, "decode_range", decode_range))
 
 
 def allow_any_owners() -> None:

@@ -17,7 +17,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import SLAB, digest_of_slabs
 from learner_client.island.connections import part_payload
 from learner_client.island.parts import parts_of
-from learner_client.sync.push_messages import Parts, combined, encode
+from learner_client.sync.push_messages import Parts, combine_encodings, encode
 from learner_client.sync.updates import apply_changes, change_of
 from learner_client.sync.uplink import Upload
 from tests.support.synchronizer.fake_learner import ACCEPTED, REFUSED
@@ -39,7 +39,7 @@ class PushInParts:
         self.parts = [
             part_payload(
                 x,
-                *encode(vector[x.span.start : x.span.stop], "int4+zstd", PROTOCOL_VERSION),
+                *encode(vector[x.elements.start : x.elements.stop], "int4+zstd", PROTOCOL_VERSION),
                 shards,
             )
             for x in parts
@@ -49,9 +49,9 @@ class PushInParts:
         by_shard = {
             x.shard: [y.encoding for y in self.parts if y.shard == x.shard] for x in self.parts
         }
-        ranges = [combined(x, has_parts=True) for x in by_shard.values()]
+        ranges = [combine_encodings(x, has_parts=True) for x in by_shard.values()]
         has_shards = bool(self.parts[0].address)
-        self.header.encoding.CopyFrom(combined(ranges) if has_shards else ranges[0])
+        self.header.encoding.CopyFrom(combine_encodings(ranges) if has_shards else ranges[0])
         body = Parts(ranges if has_shards else (), 0, lambda *_: asyncio.sleep(0))
         return asyncio.create_task(self._fleet.routes.push(self.header, body, 0))
 
@@ -96,7 +96,7 @@ async def test_the_parts_of_an_update_add_up_to_its_version(tmp_path, num_shards
     async with scripted(tmp_path, num_shards, SETTINGS) as fleet:
         size, addresses = fleet.layout.fragments[1].num_elements, fleet.replica.addresses
         header = pb.UpdateHeader(fragment=1, shard_addresses=addresses, max_parts=4)
-        spans = [x.span for x in parts_of(1, cut_fragment(1, size, 4), len(addresses))]
+        spans = [x.elements for x in parts_of(1, cut_fragment(1, size, 4), len(addresses))]
 
         async def fetch(held, result, parts=spans):
             return await fleet.routes.fetch(header, range_request("a", 1, 0, held, result), parts)
