@@ -403,7 +403,7 @@ class Reason(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Entry:
+class Handling:
     """The gRPC status, exit code and retry policy of a reason.
 
     Attributes:
@@ -417,18 +417,18 @@ class Entry:
     retry: bool = False
 
 
-_USAGE = Entry(status="INVALID_ARGUMENT", exit_code=EXIT_USAGE)
-_INCOMPATIBLE = Entry(status="INVALID_ARGUMENT", exit_code=EXIT_INCOMPATIBLE)
-_FENCED = Entry(status="FAILED_PRECONDITION", exit_code=EXIT_INCOMPATIBLE)
-_REFUSED = Entry(status="FAILED_PRECONDITION", exit_code=EXIT_USAGE)
-_LATER = Entry(status="UNAVAILABLE", exit_code=EXIT_RETRY, retry=True)
-_DROPPED = Entry(status="ABORTED", exit_code=EXIT_RETRY, retry=True)
-_BAD_BYTES = Entry(status="DATA_LOSS", exit_code=EXIT_INTERNAL, retry=True)
-_BAD_PUSH = Entry(status="INVALID_ARGUMENT", exit_code=EXIT_INTERNAL)
-_FORBIDDEN = Entry(status="PERMISSION_DENIED", exit_code=EXIT_INCOMPATIBLE)
-_STORAGE = Entry(status="INTERNAL", exit_code=EXIT_STORAGE)
+_USAGE = Handling(status="INVALID_ARGUMENT", exit_code=EXIT_USAGE)
+_INCOMPATIBLE = Handling(status="INVALID_ARGUMENT", exit_code=EXIT_INCOMPATIBLE)
+_FENCED = Handling(status="FAILED_PRECONDITION", exit_code=EXIT_INCOMPATIBLE)
+_REFUSED = Handling(status="FAILED_PRECONDITION", exit_code=EXIT_USAGE)
+_LATER = Handling(status="UNAVAILABLE", exit_code=EXIT_RETRY, retry=True)
+_DROPPED = Handling(status="ABORTED", exit_code=EXIT_RETRY, retry=True)
+_BAD_BYTES = Handling(status="DATA_LOSS", exit_code=EXIT_INTERNAL, retry=True)
+_BAD_PUSH = Handling(status="INVALID_ARGUMENT", exit_code=EXIT_INTERNAL)
+_FORBIDDEN = Handling(status="PERMISSION_DENIED", exit_code=EXIT_INCOMPATIBLE)
+_STORAGE = Handling(status="INTERNAL", exit_code=EXIT_STORAGE)
 
-CATALOGUE: Final[dict[Reason, Entry]] = {
+CATALOGUE: Final[dict[Reason, Handling]] = {
     Reason.CONFIG_INVALID: _USAGE,
     Reason.CONFIG_UNKNOWN_KEY: _USAGE,
     Reason.CONFIG_CONFLICT: _USAGE,
@@ -440,31 +440,35 @@ CATALOGUE: Final[dict[Reason, Entry]] = {
     Reason.DATA_MISMATCH: _INCOMPATIBLE,
     Reason.RUN_NOT_FOUND: _USAGE,
     Reason.DEVICE_UNAVAILABLE: _USAGE,
-    Reason.COMMAND_FAILED: Entry(status="INTERNAL", exit_code=EXIT_INTERNAL),
+    Reason.COMMAND_FAILED: Handling(status="INTERNAL", exit_code=EXIT_INTERNAL),
     Reason.FAULT_IMPOSSIBLE: _USAGE,
     Reason.TARGET_NOT_FOUND: _USAGE,
     Reason.ENGINE_UNAVAILABLE: _USAGE,
-    Reason.PROTOCOL_MISMATCH: Entry(status="FAILED_PRECONDITION", exit_code=EXIT_INCOMPATIBLE),
+    Reason.PROTOCOL_MISMATCH: Handling(status="FAILED_PRECONDITION", exit_code=EXIT_INCOMPATIBLE),
     Reason.RUN_MISMATCH: _FENCED,
     Reason.LAYOUT_MISMATCH: _INCOMPATIBLE,
     Reason.LAYOUT_IMPOSSIBLE: _INCOMPATIBLE,
     Reason.NO_SHARD_LEFT: _REFUSED,
-    Reason.UNKNOWN_LEARNER: Entry(status="NOT_FOUND", exit_code=EXIT_RETRY, retry=True),
+    Reason.UNKNOWN_LEARNER: Handling(status="NOT_FOUND", exit_code=EXIT_RETRY, retry=True),
     Reason.FENCED: _FENCED,
-    Reason.STALE_TERM: Entry(status="FAILED_PRECONDITION", exit_code=EXIT_RETRY, retry=True),
+    Reason.STALE_TERM: Handling(status="FAILED_PRECONDITION", exit_code=EXIT_RETRY, retry=True),
     Reason.NOT_LEADING: _LATER,
     Reason.BAD_CLAIM: _FORBIDDEN,
     Reason.LEADS_ALREADY: _REFUSED,
     Reason.HUB_ANSWERS: _REFUSED,
     Reason.QUARANTINED: _DROPPED,
-    Reason.TOO_MANY_STREAMS: Entry(status="RESOURCE_EXHAUSTED", exit_code=EXIT_RETRY, retry=True),
+    Reason.TOO_MANY_STREAMS: Handling(
+        status="RESOURCE_EXHAUSTED", exit_code=EXIT_RETRY, retry=True
+    ),
     Reason.DRAINING: _LATER,
     Reason.STARTING: _LATER,
     Reason.UNAVAILABLE: _LATER,
     # Certificates and tokens are read again when their files change: the next attempt may succeed.
     Reason.TLS_FAILED: _LATER,
-    Reason.UNAUTHENTICATED: Entry(status="UNAUTHENTICATED", exit_code=EXIT_RETRY, retry=True),
-    Reason.CERTIFICATE_EXPIRED: Entry(status="UNAUTHENTICATED", exit_code=EXIT_RETRY, retry=True),
+    Reason.UNAUTHENTICATED: Handling(status="UNAUTHENTICATED", exit_code=EXIT_RETRY, retry=True),
+    Reason.CERTIFICATE_EXPIRED: Handling(
+        status="UNAUTHENTICATED", exit_code=EXIT_RETRY, retry=True
+    ),
     Reason.IDENTITY_MISMATCH: _FORBIDDEN,
     Reason.PERMISSION_DENIED: _FORBIDDEN,
     Reason.NOT_ASKED: _DROPPED,
@@ -472,11 +476,11 @@ CATALOGUE: Final[dict[Reason, Entry]] = {
     Reason.TOO_LATE: _DROPPED,
     Reason.NO_PROGRESS: _DROPPED,
     Reason.LEARNER_GONE: _DROPPED,
-    Reason.DUPLICATE: Entry(status="ALREADY_EXISTS", exit_code=EXIT_INTERNAL),
+    Reason.DUPLICATE: Handling(status="ALREADY_EXISTS", exit_code=EXIT_INTERNAL),
     Reason.ALREADY_MERGED: _DROPPED,
     Reason.STALE_BASE: _DROPPED,
     Reason.BASE_MISMATCH: _DROPPED,
-    Reason.UNKNOWN_FRAGMENT: Entry(status="NOT_FOUND", exit_code=EXIT_INTERNAL),
+    Reason.UNKNOWN_FRAGMENT: Handling(status="NOT_FOUND", exit_code=EXIT_INTERNAL),
     Reason.NON_FINITE: _BAD_PUSH,
     Reason.NORM_BOUND: _BAD_PUSH,
     Reason.BAD_COUNTERS: _BAD_PUSH,
@@ -484,8 +488,8 @@ CATALOGUE: Final[dict[Reason, Entry]] = {
     Reason.OVERSIZED: _BAD_PUSH,
     Reason.CORRUPT: _BAD_BYTES,
     Reason.CODEC_MISMATCH: _BAD_PUSH,
-    Reason.OFFSET_MISMATCH: Entry(status="OUT_OF_RANGE", exit_code=EXIT_INTERNAL, retry=True),
-    Reason.OUT_OF_MEMORY_BUDGET: Entry(
+    Reason.OFFSET_MISMATCH: Handling(status="OUT_OF_RANGE", exit_code=EXIT_INTERNAL, retry=True),
+    Reason.OUT_OF_MEMORY_BUDGET: Handling(
         status="RESOURCE_EXHAUSTED", exit_code=EXIT_RETRY, retry=True
     ),
     Reason.MALFORMED: _BAD_PUSH,
@@ -495,8 +499,8 @@ CATALOGUE: Final[dict[Reason, Entry]] = {
     Reason.RECOVERY_VOID: _DROPPED,
     Reason.LEASE_LOST: _DROPPED,
     Reason.DATA_SET_ASIDE: _DROPPED,
-    Reason.SNAPSHOT_FAILED: Entry(status="ABORTED", exit_code=EXIT_STORAGE, retry=True),
-    Reason.SNAPSHOT_NOT_FOUND: Entry(status="NOT_FOUND", exit_code=EXIT_USAGE),
+    Reason.SNAPSHOT_FAILED: Handling(status="ABORTED", exit_code=EXIT_STORAGE, retry=True),
+    Reason.SNAPSHOT_NOT_FOUND: Handling(status="NOT_FOUND", exit_code=EXIT_USAGE),
     Reason.FRESH_STATE: _DROPPED,
     Reason.CHECKPOINT_FAILED: _STORAGE,
     Reason.MEMORY_TOO_SMALL: _DROPPED,
@@ -532,8 +536,8 @@ CATALOGUE: Final[dict[Reason, Entry]] = {
     Reason.RELAY_UNUSED: _DROPPED,
     Reason.STORE_CORRUPT: _STORAGE,
     Reason.STORE_LOST: _STORAGE,
-    Reason.STORE_TOO_NEW: Entry(status="FAILED_PRECONDITION", exit_code=EXIT_INCOMPATIBLE),
-    Reason.STORE_REMOVED: Entry(status="UNAVAILABLE", exit_code=EXIT_RETRY, retry=True),
+    Reason.STORE_TOO_NEW: Handling(status="FAILED_PRECONDITION", exit_code=EXIT_INCOMPATIBLE),
+    Reason.STORE_REMOVED: Handling(status="UNAVAILABLE", exit_code=EXIT_RETRY, retry=True),
     Reason.STORE_LOCKED: _STORAGE,
     Reason.DISK_FULL: _STORAGE,
     Reason.STORAGE_FAILED: _STORAGE,
@@ -543,8 +547,8 @@ CATALOGUE: Final[dict[Reason, Entry]] = {
     Reason.TAPE_TOO_NEW: _INCOMPATIBLE,
     Reason.NOT_REPLAYABLE: _INCOMPATIBLE,
     Reason.REPLAY_DIVERGED: _INCOMPATIBLE,
-    Reason.UNIMPLEMENTED: Entry(status="UNIMPLEMENTED", exit_code=EXIT_INTERNAL),
-    Reason.INTERNAL: Entry(status="INTERNAL", exit_code=EXIT_INTERNAL),
+    Reason.UNIMPLEMENTED: Handling(status="UNIMPLEMENTED", exit_code=EXIT_INTERNAL),
+    Reason.INTERNAL: Handling(status="INTERNAL", exit_code=EXIT_INTERNAL),
 }
 
 
@@ -573,8 +577,8 @@ class DilocoError(Exception):
         return type(self).__new__, (type(self), *self.args), vars(self)
 
     @property
-    def entry(self) -> Entry:
-        """The catalogue's entry for this reason."""
+    def entry(self) -> Handling:
+        """How the catalogue handles this reason."""
         return CATALOGUE[self.reason]
 
     @property

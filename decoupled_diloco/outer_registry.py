@@ -42,20 +42,20 @@ def load_optimizer(name: str) -> Any:  # noqa: ANN401 - `OuterOptimizer.named` h
         raise _missing(name, f"give one of {names}, or install the package that provides it here")
     if len(found) > 1:
         raise _missing(name, f"both {' and '.join(found)} have that name; uninstall one of them")
-    [(place, entry_point)] = found.items()
+    [(target, entry_point)] = found.items()
     try:
         loaded = entry_point.load()
     except Exception as error:
-        raise _missing(name, f"{place} cannot be loaded ({error!r}); mend its package") from error
+        raise _missing(name, f"{target} cannot be loaded ({error!r}); mend its package") from error
     base = pkgutil.resolve_name("decoupled_diloco.outer:OuterOptimizer")
     if base not in getattr(loaded, "__mro__", ()):
-        raise _missing(name, f"{place} is no subclass of OuterOptimizer; mend its entry point")
+        raise _missing(name, f"{target} is no subclass of OuterOptimizer; mend its entry point")
     if "self" in inspect.signature(loaded.step).parameters:
-        raise _missing(name, f"the step of {place} is no class method; mend its package")
+        raise _missing(name, f"the step of {target} is no class method; mend its package")
     settings = pkgutil.resolve_name("decoupled_diloco.settings:RunSettings").__dataclass_fields__
     if unknown := ", ".join(sorted(loaded.defaults.keys() - settings.keys())):
         raise _missing(
-            name, f"the defaults of {place} name {unknown}, which is no setting of [run]"
+            name, f"the defaults of {target} name {unknown}, which is no setting of [run]"
         )
     return loaded
 

@@ -75,7 +75,7 @@ def shard_name(replica: int, index: int) -> str:
 
     Args:
         replica: index of its synchronizer. Like its store, the first one's shards have no suffix.
-        index: its place among that synchronizer's shards.
+        index: its number among that synchronizer's shards.
     """
     return f"shard-{index}" + (f"-replica-{replica}" if replica else "")
 
@@ -198,7 +198,7 @@ class RunFiles:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProcessEntry:
+class ProcessInfo:
     """One process as ``fleet.json`` shows it.
 
     Attributes:
@@ -238,7 +238,7 @@ class FleetFile:
     pid: int
     state: str
     started: float
-    processes: tuple[ProcessEntry, ...]
+    processes: tuple[ProcessInfo, ...]
     pages: tuple[str, ...] = ()
 
     def write(self, path: Path) -> None:
@@ -258,7 +258,7 @@ def read_fleet(path: Path) -> FleetFile:
     """
     try:
         values: Any = json.loads(path.read_text(encoding="utf-8"))
-        processes = tuple(ProcessEntry(**entry) for entry in values.pop("processes"))
+        processes = tuple(ProcessInfo(**info) for info in values.pop("processes"))
         pages = tuple(str(page) for page in values.pop("pages", ()))
         return FleetFile(processes=processes, pages=pages, **values)
     except OSError as error:

@@ -151,15 +151,17 @@ class Stager:
                 offset=offset,
                 expected=self._num_bytes,
             )
-        self.place(offset, data)
+        self.insert(offset, data)
 
-    def place(self, offset: int, data: Payload) -> None:
+    def insert(self, offset: int, data: Payload) -> None:
         """Takes a chunk in any order. It may repeat bytes, but cannot change hashed ones.
 
         Raises:
             DilocoError: ``OVERSIZED`` as `add`; ``MALFORMED`` if it leaves too many gaps.
         """
-        start, end, ahead = max(offset, self._num_bytes), offset + len(data), self._ahead
+        start = max(offset, self._num_bytes)
+        end = offset + len(data)
+        ahead = self._ahead
         if end > self._expected_bytes:
             raise _oversized(end, self._expected_bytes)
         if start >= end:
@@ -174,7 +176,8 @@ class Stager:
         fresh = memoryview(data)[start - offset :]
         self._write(start, fresh)
         if first < last:
-            start, end = min(start, ahead[first][0]), max(end, ahead[last - 1][1])
+            start = min(start, ahead[first][0])
+            end = max(end, ahead[last - 1][1])
         if start > self._num_bytes:
             ahead[first:last] = [(start, end)]
         else:

@@ -139,13 +139,16 @@ def load_settings(
         flag = flags.get(name)
         if flag is not None and flag != ():
             where = f"flag {setting.flag}"
-            origins[name], values[name] = "flag", parse_value(setting, flag, where)
+            origins[name] = "flag"
+            values[name] = parse_value(setting, flag, where)
         elif variable in environ:
             text = environ[variable]
-            origins[name], values[name] = "env", parse_text(setting, text, f"variable {variable}")
+            origins[name] = "env"
+            values[name] = parse_text(setting, text, f"variable {variable}")
         elif name in in_file:
             where = f"{file}, {_key(section, name)}"
-            origins[name], values[name] = "file", parse_value(setting, in_file[name], where)
+            origins[name] = "file"
+            values[name] = parse_value(setting, in_file[name], where)
         elif setting.default is dataclasses.MISSING:
             raise UsageError(
                 Reason.CONFIG_INVALID,
@@ -153,7 +156,8 @@ def load_settings(
                 "in the configuration file",
             )
         else:
-            origins[name], values[name] = "default", defaults.get(name, setting.default)
+            origins[name] = "default"
+            values[name] = defaults.get(name, setting.default)
     values |= {k: defaults.get(k, v) for k, v in _implied(cls, values) if origins[k] == "default"}
     value = _construct(cls, values, origins, prefix)
     return Loaded(value=value, origins=MappingProxyType(origins), section=section)

@@ -92,8 +92,8 @@ def parse_toml(text: str) -> dict[str, Any]:
 
 
 def _explain(text: str, message: str) -> str:
-    place = re.search(r"at line (\d+)", message)
-    line = text.split("\n")[int(place[1]) - 1] if place else text.rstrip().rpartition("\n")[2]
+    match = re.search(r"at line (\d+)", message)
+    line = text.split("\n")[int(match[1]) - 1] if match else text.rstrip().rpartition("\n")[2]
     is_syntax = not message.startswith("Cannot")  # as opposed to a key or table given twice
     hints = [hint for pattern, hint in _TOML_HINTS if is_syntax and re.search(pattern, line[:500])]
     shown = re.sub(r"://.*@", "://***@", line.strip())[:120]

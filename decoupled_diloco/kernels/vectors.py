@@ -101,7 +101,8 @@ class Units:
         """Returns the units for a range of whole slabs. Norms and factors still cover all units."""
         part = copy.copy(self)
         is_inside = (self.ends > start) & (self.ends <= stop)
-        part.ends, part._own_units = self.ends[is_inside] - start, self._own_units[is_inside]
+        part.ends = self.ends[is_inside] - start
+        part._own_units = self._own_units[is_inside]
         return part
 
     def spread(self, factors: float | Doubles) -> Floats:

@@ -14,7 +14,7 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 
-class Span(NamedTuple):
+class Segment(NamedTuple):
     """The granules ``start`` to ``stop`` of one item."""
 
     item: int
@@ -48,33 +48,33 @@ def share_bins(sizes: Sequence[int], limits: Sequence[int], total: int) -> list[
     return counts
 
 
-def cut_evenly(sizes: Sequence[int], granules: Sequence[int], count: int) -> list[list[Span]]:
+def cut_evenly(sizes: Sequence[int], granules: Sequence[int], count: int) -> list[list[Segment]]:
     """Cuts the items, laid end to end, into ``count`` non-empty runs of whole granules.
 
     Item i has ``granules[i]`` granules of equal size; ``count`` is at most their sum. Each cut is
-    at the granule border nearest to its even place, so that a run exceeds the mean by at most one
-    granule (the largest); where granules are scarce a run is a single one.
+    at the granule border nearest to its even position, so that a run exceeds the mean by at most
+    one granule (the largest); where granules are scarce a run is a single one.
     """
     first = list(accumulate(granules, initial=0))
     start = list(accumulate(sizes, initial=0))
     borders = [0]
     for run in range(1, count):
-        even = start[-1] * run  # the even place, times count to stay exact
+        even = start[-1] * run  # the even position, times count to stay exact
         item = bisect_right(start, even // count) - 1
         granule = count * (sizes[item] // granules[item])
         past = even - count * start[item]
         nearest = first[item] + (2 * past + granule) // (2 * granule)
         borders.append(min(max(nearest, borders[-1] + 1), first[-1] - (count - run)))
     borders.append(first[-1])
-    return [_spans(first, begin, end) for begin, end in pairwise(borders)]
+    return [_segments(first, begin, end) for begin, end in pairwise(borders)]
 
 
-def _spans(first: Sequence[int], begin: int, end: int) -> list[Span]:
+def _segments(first: Sequence[int], begin: int, end: int) -> list[Segment]:
     """The granules ``begin`` to ``end``, counted over all items, by item."""
-    spans = []
+    segments = []
     item = bisect_right(first, begin) - 1
     while first[item] < end:
         stop = min(end, first[item + 1])
-        spans.append(Span(item, max(begin, first[item]) - first[item], stop - first[item]))
+        segments.append(Segment(item, max(begin, first[item]) - first[item], stop - first[item]))
         item += 1
-    return spans
+    return segments

@@ -127,7 +127,7 @@ class OuterStep:
         look_ahead = mu * (1 - mu) if optimizer.heloco else mu
         numbers = (optimizer.learning_rate, mu, look_ahead, optimizer.nesterov and mu > 0)
         old = (state.published, state.residual, state.momentum)
-        published, residual, momentum = (_staggered(size, place) for place in range(3))
+        published, residual, momentum = (_staggered(size, slot) for slot in range(3))
         update = memory.empty(layout.num_bytes(size), np.uint8).data
         new = (published, residual, momentum)
         target = Coded.of(layout, size, update).buffers
@@ -183,6 +183,6 @@ class OuterStep:
         return Stepped(after, update, is_taken=False)
 
 
-def _staggered(size: int, place: int) -> Floats:
-    """Returns an uninitialized fp32 [size] for the first, second or third place in a state."""
-    return memory.empty(size + 2 * _STAGGER, np.float32)[place * _STAGGER :][:size]
+def _staggered(size: int, slot: int) -> Floats:
+    """Returns an uninitialized fp32 [size] for the first, second or third slot in a state."""
+    return memory.empty(size + 2 * _STAGGER, np.float32)[slot * _STAGGER :][:size]

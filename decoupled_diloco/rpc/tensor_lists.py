@@ -46,7 +46,7 @@ def packed(message: Listing) -> Listing:
         UsageError: ``LAYOUT_IMPOSSIBLE``, naming the limit that the model exceeds.
     """
     kind = type(message)
-    count = _num_entries(message)
+    count = _num_items(message)
     check_num_tensors(count)
     if count <= MAX_PLAIN_TENSORS and message.ByteSize() <= MAX_MESSAGE_BYTES:
         return message
@@ -89,7 +89,7 @@ def unpacked(message: Listing) -> Listing:
         except (zstandard.ZstdError, DecodeError) as error:
             raise malformed(f"the list of tensors cannot be unpacked: {error}") from None
         room -= size
-        check_num_tensors(_num_entries(message) + _num_entries(part))
+        check_num_tensors(_num_items(message) + _num_items(part))
         # Other fields are ignored, because access control has seen only the outer ones.
         for name in _FIELDS[kind]:
             getattr(message, name).extend(getattr(part, name))
@@ -109,5 +109,5 @@ def _parts_of(message: Listing) -> Iterator[tuple[str, Any]]:
             yield name, values[at : at + size]
 
 
-def _num_entries(message: Listing) -> int:
+def _num_items(message: Listing) -> int:
     return sum(len(getattr(message, name)) for name in _FIELDS[type(message)])

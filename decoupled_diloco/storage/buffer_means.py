@@ -26,16 +26,16 @@ class BufferMean:
 
     def __init__(self, first: BufferSet) -> None:
         self._first = first
-        self._entries = _averaged_entries(first)
+        self._specs = _averaged_specs(first)
         self._means: dict[str, NDArray[Any]] = {}
         self._weights: dict[str, int] = {}
 
     def add(self, buffers: BufferSet, weight: int) -> None:
         """Adds a valid set with a positive weight. Buffers unlike the first set's are skipped."""
         arrays = buffers.float_arrays()
-        for name, entry in _averaged_entries(buffers).items():
-            known = self._entries.get(name, {})
-            if any(known.get(key) != entry[key] for key in ("dtype", "shape")):
+        for name, spec in _averaged_specs(buffers).items():
+            known = self._specs.get(name, {})
+            if any(known.get(key) != spec[key] for key in ("dtype", "shape")):
                 continue
             values = arrays[name].astype(np.promote_types(arrays[name].dtype, np.float32))
             mean = self._means.get(name, values)
@@ -50,20 +50,18 @@ class BufferMean:
         payload = bytearray(self._first.payload)
         start = self._first.data_offset
         for name, mean in self._means.items():
-            entry = self._entries[name]
-            begin, end = entry["data_offsets"]
-            values = _to_bfloat16(mean) if entry["dtype"] == "BF16" else mean
-            payload[start + begin : start + end] = values.astype(
-                _AVERAGED[entry["dtype"]]
-            ).tobytes()
+            spec = self._specs[name]
+            begin, end = spec["data_offsets"]
+            values = _to_bfloat16(mean) if spec["dtype"] == "BF16" else mean
+            payload[start + begin : start + end] = values.astype(_AVERAGED[spec["dtype"]]).tobytes()
         data = bytes(payload)
         return dataclasses.replace(self._first, payload=data, digest=digest_of(data))
 
 
-def _averaged_entries(buffers: BufferSet) -> dict[str, dict[str, Any]]:
-    entries = buffers.entries()
-    found = {name: entries[name] for name in buffers.merged() if name in entries}
-    return {name: entry for name, entry in found.items() if entry["dtype"] in _AVERAGED}
+def _averaged_specs(buffers: BufferSet) -> dict[str, dict[str, Any]]:
+    specs = buffers.specs()
+    found = {name: specs[name] for name in buffers.merged() if name in specs}
+    return {name: spec for name, spec in found.items() if spec["dtype"] in _AVERAGED}
 
 
 def _to_bfloat16(values: NDArray[Any]) -> NDArray[Any]:

@@ -70,10 +70,10 @@ class BufferSet:
         """Position in the payload at which the tensors begin."""
         return 8 + int.from_bytes(self.payload[:8], "little")
 
-    def entries(self) -> dict[str, dict[str, Any]]:
+    def specs(self) -> dict[str, dict[str, Any]]:
         """Returns ``dtype``, ``shape`` and ``data_offsets`` by name. The payload must be valid."""
         header = json.loads(self.payload[8 : self.data_offset])
-        return {name: entry for name, entry in header.items() if name != "__metadata__"}
+        return {name: spec for name, spec in header.items() if name != "__metadata__"}
 
     def omitted(self) -> tuple[str, ...]:
         """Returns the names of the buffers that were left out.

@@ -143,11 +143,11 @@ class FragmentLog:
         except TypeError:
             raise ValueError("an entry of files has an invalid log") from None
         checkpoint = FileId(item["term"], fragment, item["global_step"], False)
-        places = [(file.term, file.global_step) for file in (checkpoint, *entries)]
-        numbers = [item["num_bytes"], *(number for place in places for number in place)]
+        positions = [(file.term, file.global_step) for file in (checkpoint, *entries)]
+        numbers = [item["num_bytes"], *(number for position in positions for number in position)]
         if any(type(number) is not int or number < 0 for number in numbers):
             raise ValueError("an entry of files has an invalid number")
-        if any(before >= after for before, after in pairwise(places)):
+        if any(before >= after for before, after in pairwise(positions)):
             raise ValueError("an entry of files has a log that is out of order")
         checksum = item["checksum"]
         if not isinstance(checksum, str) or not _CHECKSUM.fullmatch(checksum):

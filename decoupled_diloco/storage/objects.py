@@ -229,7 +229,8 @@ class _FileUpload:
         self._temporary = f"{folder}/.{name}.{secrets.token_hex(4)}.tmp"
         filesystem.makedirs(folder, exist_ok=True)
         self._file = filesystem.open(self._temporary, "wb")
-        self.write, self.close = self._file.write, self._file.close
+        self.write = self._file.write
+        self.close = self._file.close
 
     def commit(self) -> None:
         self._filesystem.mv(self._temporary, self._path)
@@ -289,16 +290,16 @@ def _listing(folder: Url) -> list[dict[str, Any]]:
     with _errors(folder, "listing"):
         filesystem, path = _resolve(folder)
         try:
-            entries = filesystem.ls(path, detail=True)
+            items = filesystem.ls(path, detail=True)
         except FileNotFoundError as error:
             if _lacks_bucket(error):
                 raise
             return []
-        return [x for x in entries if x["name"].rstrip("/") != path]
+        return [x for x in items if x["name"].rstrip("/") != path]
 
 
-def _name(entry: dict[str, Any]) -> str:
-    return str(entry["name"]).rstrip("/").rpartition("/")[2]
+def _name(item: dict[str, Any]) -> str:
+    return str(item["name"]).rstrip("/").rpartition("/")[2]
 
 
 @contextlib.contextmanager

@@ -56,7 +56,8 @@ class RangeFile(NamedTuple):
     @property
     def name(self) -> str:
         """Its name in the store."""
-        (shard, num_shards), (term, global_step) = self.share, self.position
+        shard, num_shards = self.share
+        term, global_step = self.position
         return (
             f"shard-{shard}-of-{num_shards}.fragment-{self.fragment:04d}.term-{term:08d}."
             f"step-{global_step:010d}.{'entry' if self.is_entry else 'checkpoint'}"

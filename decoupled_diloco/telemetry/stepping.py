@@ -29,7 +29,7 @@ def stepping_intervals(records: Sequence[Step], previous: Step | None = None) ->
     if not records:
         return []
     median_s = statistics.median(record.step_s for record in records)
-    spans: list[Interval] = []
+    intervals: list[Interval] = []
     for record in records:
         begin = record.time - min(record.step_s, median_s)
         if (
@@ -38,23 +38,25 @@ def stepping_intervals(records: Sequence[Step], previous: Step | None = None) ->
             and 0.0 <= record.time - previous.time <= GAP_FACTOR * median_s
         ):
             begin = previous.time
-        spans.append((begin, record.time))
+        intervals.append((begin, record.time))
         previous = record
-    return union(spans)
+    return union(intervals)
 
 
-def bridge_gaps(spans: Sequence[Interval], num_kept: int) -> list[Interval]:
+def bridge_gaps(intervals: Sequence[Interval], num_kept: int) -> list[Interval]:
     """Joins disjoint sorted intervals across all but the ``num_kept`` longest gaps."""
-    by_gap = sorted(range(1, len(spans)), key=lambda n: spans[n - 1][1] - spans[n][0])
+    by_gap = sorted(range(1, len(intervals)), key=lambda n: intervals[n - 1][1] - intervals[n][0])
     firsts = [0, *sorted(by_gap[:num_kept])]
-    lasts = [n - 1 for n in (*firsts[1:], len(spans))]
-    return [(spans[first][0], spans[last][1]) for first, last in zip(firsts, lasts, strict=True)]
+    lasts = [n - 1 for n in (*firsts[1:], len(intervals))]
+    return [
+        (intervals[first][0], intervals[last][1]) for first, last in zip(firsts, lasts, strict=True)
+    ]
 
 
-def union(spans: Sequence[Interval]) -> list[Interval]:
+def union(intervals: Sequence[Interval]) -> list[Interval]:
     """Returns the union of intervals as disjoint sorted ones."""
     merged: list[Interval] = []
-    for begin, end in sorted(spans):
+    for begin, end in sorted(intervals):
         if merged and begin <= merged[-1][1]:
             merged[-1] = (merged[-1][0], max(merged[-1][1], end))
         elif end > begin:
@@ -62,12 +64,12 @@ def union(spans: Sequence[Interval]) -> list[Interval]:
     return merged
 
 
-def clip(spans: Sequence[Interval], window: Interval) -> list[Interval]:
+def clip(intervals: Sequence[Interval], window: Interval) -> list[Interval]:
     """Returns the parts of intervals that lie in a window."""
-    cut = [(max(begin, window[0]), min(end, window[1])) for begin, end in spans]
+    cut = [(max(begin, window[0]), min(end, window[1])) for begin, end in intervals]
     return [(begin, end) for begin, end in cut if end > begin]
 
 
-def length(spans: Sequence[Interval]) -> float:
+def length(intervals: Sequence[Interval]) -> float:
     """Returns the total length of disjoint intervals, in seconds."""
-    return sum(end - begin for begin, end in spans)
+    return sum(end - begin for begin, end in intervals)

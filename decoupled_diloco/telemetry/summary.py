@@ -112,9 +112,11 @@ class Summary:
     def _add_steps(self, steps: list[Step]) -> None:
         self.steps = condensed([*self.steps, *map(StepBlock.of, steps)])
         self.overheads.update(float(f"{step.overhead_s:.3g}") for step in steps)
-        spans = union([*self.stepping, *stepping_intervals(steps, self.last_step)])
-        self.stepping = bridge_gaps(spans, MAX_GAPS) if len(spans) > 2 * MAX_GAPS else spans
-        self.bridged_s += length(self.stepping) - length(spans)
+        intervals = union([*self.stepping, *stepping_intervals(steps, self.last_step)])
+        self.stepping = (
+            bridge_gaps(intervals, MAX_GAPS) if len(intervals) > 2 * MAX_GAPS else intervals
+        )
+        self.bridged_s += length(self.stepping) - length(intervals)
         self.last_step = replace(steps[-1], applied=())
         for version in (x for step in steps for x in step.applied if x.global_step > 0):
             step = version.global_step
@@ -125,7 +127,8 @@ class Summary:
         self.num_starts += sum(mark.kind == "start" for mark in marks)
         waits = Waits(self.waits)
         waits.add([*self.open_waits, *marks])
-        self.waits, self.open_waits = waits.totals, waits.open_marks()
+        self.waits = waits.totals
+        self.open_waits = waits.open_marks()
         seen: Counter[tuple[str, str]] = Counter()
         kept = []
         for mark in reversed([*self.marks, *(x for x in marks if x.kind != "wait")]):

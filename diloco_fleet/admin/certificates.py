@@ -166,7 +166,8 @@ class CertificateFolder:
             return issue_server(authority, "redis", hosts=hosts, now=self._now, days=days)
 
         folder = self._root / "redis"
-        password, digest = self._root / "synchronizer" / "redis-password", folder / _DIGEST
+        password = self._root / "synchronizer" / "redis-password"
+        digest = folder / _DIGEST
         self._authority()  # raises before any file is created
         with self._locked():
             is_new = self._issue(folder, hosts, new, mode=_GROUP)

@@ -78,13 +78,13 @@ class Seen:
 
 def find_leader(seen: Sequence[Seen]) -> Seen | None:
     """Returns the leader with the highest term, or None if there is no leader."""
-    leading = [entry for entry in seen if entry.role == LEADING]
-    return max(leading, key=lambda entry: entry.term, default=None)
+    leading = [sighting for sighting in seen if sighting.role == LEADING]
+    return max(leading, key=lambda sighting: sighting.term, default=None)
 
 
 def newest(seen: Sequence[Seen]) -> admin_pb2.GetStatusResponse | None:
     """Returns the leader's status, else the one with the highest term, else None."""
-    best = find_leader(seen) or max(seen, key=lambda entry: entry.term, default=None)
+    best = find_leader(seen) or max(seen, key=lambda sighting: sighting.term, default=None)
     return best.status if best is not None else None
 
 
@@ -176,7 +176,7 @@ class StatusClient:
                 why = _code(error)
                 refused = _refusal(link, error) or refused
             seen.append(Seen(address=str(link.address), status=status))
-        if all(entry.status is None for entry in seen):
+        if all(sighting.status is None for sighting in seen):
             raise refused or self._unavailable(why)
         return tuple(seen)
 

@@ -178,7 +178,8 @@ class Conductor:
             self._watch()
         actions: list[Action] = []
         if self.phase is Phase.INJECTING and self._now >= self.scenario.duration_s:
-            self.phase, self._settling_s = Phase.SETTLING, self._now
+            self.phase = Phase.SETTLING
+            self._settling_s = self._now
             actions = self._heal_all()
         elif self.phase is Phase.INJECTING:
             actions = self._abort_if_due()

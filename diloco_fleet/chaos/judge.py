@@ -93,7 +93,7 @@ def compute_figures(
     window = (begin, end)
     stepping = [clip(stepping_intervals(x), window) for x in metrics.steps.values()]
     window_s = max(end - begin, 1e-9)
-    covered_s = length(union([span for spans in stepping for span in spans]))
+    covered_s = length(union([interval for intervals in stepping for interval in intervals]))
     inside = _report(_within(metrics, begin, end), num_learners)
     final = final_rounds(metrics.rounds, leaderships(metrics))
     return Figures(

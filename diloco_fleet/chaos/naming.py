@@ -22,7 +22,7 @@ ROLES: Final = ("learner", "synchronizer", "redis", "evaluator", SHARD, RELAY)
 _OF_SITES: Final = (LEARNER, RELAY)
 
 
-class Place(NamedTuple):
+class Slot(NamedTuple):
     """A process's position in the deployment. It stays the same when the process is recreated.
 
     Attributes:
@@ -40,39 +40,39 @@ class Place(NamedTuple):
     cluster: int = 0
 
 
-def name_places(places: Iterable[Place]) -> dict[str, Place]:
+def name_slots(slots: Iterable[Slot]) -> dict[str, Slot]:
     """Assigns names, ordered by service and number within each role.
 
     Learners and relays are ordered by cluster first. Synchronizers keep their order in any cluster.
     """
-    by_role: dict[str, list[Place]] = {role: [] for role in ROLES}
-    for place in sorted(places, key=_order):
-        if place.role in by_role:
-            by_role[place.role].append(place)
+    by_role: dict[str, list[Slot]] = {role: [] for role in ROLES}
+    for slot in sorted(slots, key=_order):
+        if slot.role in by_role:
+            by_role[slot.role].append(slot)
     named = _name_shards(by_role.pop(SHARD), by_role[SYNCHRONIZER])
     for role, of_role in by_role.items():
         alone = len(of_role) == 1 and role not in _OF_SITES
         named |= {
-            (role if alone else f"{role}-{index}"): place for index, place in enumerate(of_role)
+            (role if alone else f"{role}-{index}"): slot for index, slot in enumerate(of_role)
         }
     return named
 
 
-def _name_shards(shards: Sequence[Place], synchronizers: Sequence[Place]) -> dict[str, Place]:
+def _name_shards(shards: Sequence[Slot], synchronizers: Sequence[Slot]) -> dict[str, Slot]:
     """Names the shards of each synchronizer. A shard of no known synchronizer is ignored."""
-    named: dict[str, Place] = {}
-    for replica, place in enumerate(synchronizers):
-        names = {place.service, f"{place.service}-{place.number}"}
-        own = [x for x in shards if x.shard_of in names and x.cluster == place.cluster]
+    named: dict[str, Slot] = {}
+    for replica, slot in enumerate(synchronizers):
+        names = {slot.service, f"{slot.service}-{slot.number}"}
+        own = [x for x in shards if x.shard_of in names and x.cluster == slot.cluster]
         named |= {shard_name(replica, index): shard for index, shard in enumerate(own)}
     return named
 
 
-def _order(place: Place) -> tuple[int, bool, str, int, int]:
+def _order(slot: Slot) -> tuple[int, bool, str, int, int]:
     # The service that is named after its role sorts first, and shard-10 follows shard-9.
-    service = re.sub(r"\d+", lambda digits: digits[0].zfill(20), place.service)
-    cluster = place.cluster if place.role in _OF_SITES else 0
-    return (cluster, place.service != place.role, service, place.number, place.cluster)
+    service = re.sub(r"\d+", lambda digits: digits[0].zfill(20), slot.service)
+    cluster = slot.cluster if slot.role in _OF_SITES else 0
+    return (cluster, slot.service != slot.role, service, slot.number, slot.cluster)
 
 
 def with_names(sample: Sample, ids: Mapping[str, str]) -> Sample:

@@ -311,7 +311,7 @@ class Hypothesis:
     @property
     def asked(self) -> dict[str, float]:
         """The configured bounds, by query name."""
-        values = {entry.name: getattr(self, entry.name) for entry in fields(self)}
+        values = {declared.name: getattr(self, declared.name) for declared in fields(self)}
         return {name: value for name, value in values.items() if value is not None}
 
 

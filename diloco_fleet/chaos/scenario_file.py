@@ -126,26 +126,26 @@ def parse_scenario(text: str, name: str, *, where: str, short: bool = False) -> 
     values: Table = {key: document[key] for key in _TOP if key in document}
     for key, cls in (("steady", Hypothesis), ("abort", AbortWhen)):
         if key in document or key == "steady":
-            place = f"{where}, [{key}]"
-            values[key] = _build(cls, _table(document.get(key, {}), place), place)
+            location = f"{where}, [{key}]"
+            values[key] = _build(cls, _table(document.get(key, {}), location), location)
     if "fleet" in document:
         values["fleet"] = _fleet(document["fleet"], f"{where}, [fleet]")
     values["faults"] = tuple(
-        _fault(entry, f"{where}, fault {number}", short=short)
-        for number, entry in enumerate(faults, 1)
+        _fault(item, f"{where}, fault {number}", short=short)
+        for number, item in enumerate(faults, 1)
     )
     return _build(Scenario, {"name": name, **values}, where)
 
 
-def _fault(entry: object, where: str, *, short: bool) -> Fault:
-    table = dict(_table(entry, where))
+def _fault(item: object, where: str, *, short: bool) -> Fault:
+    table = dict(_table(item, where))
     changes = _table(table.pop(_SHORT, {}), f"{where}, short")
     refuse_unknown(changes, [field.name for field in fields(Fault)], f"{where}, short", "key")
     return _build(Fault, {**table, **changes} if short else table, where)
 
 
-def _fleet(entry: object, where: str) -> FleetShape:
-    table = _table(entry, where)
+def _fleet(item: object, where: str) -> FleetShape:
+    table = _table(item, where)
     plain = {key: value for key, value in table.items() if key not in SECTIONS}
     refuse_unknown(plain, ["learners", "standby", "shards", "sites", *SECTIONS], where, "key")
     sections = {name: _table(table[name], f"{where}.{name}") for name in SECTIONS if name in table}
@@ -169,13 +169,13 @@ def _merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> Table:
 
 def _build(cls: type[T], table: Mapping[str, Any], where: str) -> T:
     """Builds a dataclass from a table. Errors name their location in the file."""
-    entries = fields(cls)  # type: ignore[arg-type]
-    refuse_unknown(table, [entry.name for entry in entries], where, "key")
+    items = fields(cls)  # type: ignore[arg-type]
+    refuse_unknown(table, [item.name for item in items], where, "key")
     hints = typing.get_type_hints(cls)
     values = {key: _convert(hints[key], value, where, key) for key, value in table.items()}
-    for entry in entries:
-        if entry.name not in table and entry.default is entry.default_factory is MISSING:
-            raise UsageError(Reason.CONFIG_INVALID, f"{where}: {entry.name} is missing")
+    for item in items:
+        if item.name not in table and item.default is item.default_factory is MISSING:
+            raise UsageError(Reason.CONFIG_INVALID, f"{where}: {item.name} is missing")
     try:
         return cls(**values)
     except UsageError as error:

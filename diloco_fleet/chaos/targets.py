@@ -197,9 +197,9 @@ def resolve_groups(
     """
     found: list[dict[int, tuple[str, ...]]] = [{} for _ in groups]
     taken: set[str] = set()
-    places = [(g, i) for g, group in enumerate(groups) for i, x in enumerate(group) if x != REST]
+    positions = [(g, i) for g, group in enumerate(groups) for i, x in enumerate(group) if x != REST]
     # Resolve named targets first, then random ones, then whole roles from the remaining processes.
-    for g, i in sorted(places, key=lambda place: _breadth(groups[place[0]][place[1]])):
+    for g, i in sorted(positions, key=lambda position: _breadth(groups[position[0]][position[1]])):
         target = groups[g][i]
         free = set(names) - taken if _breadth(target) else names
         chosen = tuple(x for x in resolve_target(target, free, leader, pick) if x not in taken)

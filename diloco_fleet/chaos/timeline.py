@@ -75,11 +75,11 @@ def _draw_stepping(
 ) -> None:
     """Draws a bar for each interval in which a learner was in an inner step."""
     for row, name in enumerate(learners):
-        spans = [
+        bars = [
             (begin - result.begin, end - begin)
             for begin, end in stepping_intervals(metrics.steps[name])
         ]
-        axes.broken_barh(spans, (row - 0.35, 0.7), color=_COLORS[row % len(_COLORS)])
+        axes.broken_barh(bars, (row - 0.35, 0.7), color=_COLORS[row % len(_COLORS)])
     _label_rows(axes, "stepping", [plot_text(x) for x in learners])
 
 
@@ -109,8 +109,8 @@ def _draw_leader(axes: Axes, result: Result, metrics: RunMetrics) -> None:
     ends = [*(term.time for term in terms[1:]), result.end]
     for term, end in zip(terms, ends, strict=False):
         row = names.index(term.synchronizer)
-        span = [(term.time - result.begin, max(end - term.time, 0.0))]
-        axes.broken_barh(span, (row - 0.35, 0.7), color=_COLORS[term.term % len(_COLORS)])
+        bar = [(term.time - result.begin, max(end - term.time, 0.0))]
+        axes.broken_barh(bar, (row - 0.35, 0.7), color=_COLORS[term.term % len(_COLORS)])
     _label_rows(axes, "leader", names)
 
 

@@ -213,8 +213,8 @@ def _run_all(
         for scenario in loaded:
             _refuse(begin(scenario, 0))
         verdicts = [
-            _run_one(begin(scenario, loaded[:place].count(scenario)), runtime, of=len(loaded))
-            for place, scenario in enumerate(loaded)
+            _run_one(begin(scenario, loaded[:index].count(scenario)), runtime, of=len(loaded))
+            for index, scenario in enumerate(loaded)
             if not interruption.why
         ]
     for scenario, verdict in zip(loaded, verdicts, strict=False) if len(loaded) > 1 else ():

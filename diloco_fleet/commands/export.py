@@ -88,8 +88,8 @@ def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
         f"{model.layout.num_parameters:,} parameters, {len(model.buffers)} buffers"
     )
     for folder in adapters:
-        place = repr(str(folder)) if isinstance(folder, Path) else f"<a local copy of {folder}>"
-        click.echo(f"load this adapter with peft.PeftModel.from_pretrained(base_model, {place})")
+        location = repr(str(folder)) if isinstance(folder, Path) else f"<a local copy of {folder}>"
+        click.echo(f"load this adapter with peft.PeftModel.from_pretrained(base_model, {location})")
     if isinstance(out, Path) and "config.json" in forms[-1].files:
         click.echo(f"load it with from_pretrained({str(out)!r})")
     if adapters and not forms[-1].adapter_config:

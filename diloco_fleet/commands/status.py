@@ -162,4 +162,4 @@ def _scene(target: _Target, snapshot: Snapshot, eta: Eta) -> Scene:
 
 
 def _processes(fleet: FleetFile) -> dict[str, tuple[str, int]]:
-    return {entry.name: (entry.state, entry.restarts) for entry in fleet.processes}
+    return {info.name: (info.state, info.restarts) for info in fleet.processes}

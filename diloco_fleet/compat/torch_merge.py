@@ -222,7 +222,8 @@ def _by_blocks(parts: Sequence[Tensor]) -> Tensor:
     blocks = []
     tail = None
     for part in parts:
-        (num_rows, num_columns), body = part.shape, part
+        num_rows, num_columns = part.shape
+        body = part
         if rest := num_columns % _NORM_BLOCK:
             body = part[:, :-rest]
             tail = torch.linalg.vector_norm(part[:, -rest:], dim=1)

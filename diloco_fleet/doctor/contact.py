@@ -111,8 +111,8 @@ def check_certificates(security: Security, now: datetime) -> Iterator[Finding]:
     """
     material = security.material
     for subject, valid in material.validities.items() if material else ():
-        span = f"from {valid.not_before:%F %R} to {valid.not_after:%F %R} UTC"
-        found = Finding(Check.TLS, f"{subject} certificate is valid {span}")
+        period = f"from {valid.not_before:%F %R} to {valid.not_after:%F %R} UTC"
+        found = Finding(Check.TLS, f"{subject} certificate is valid {period}")
         if now < valid.not_before:
             yield found.warn("set the clock of this machine, or of the one that issued it")
         elif now >= valid.warn_at:

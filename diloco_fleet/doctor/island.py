@@ -75,9 +75,9 @@ def check_group(meeting: Meeting, device: str) -> Iterator[Finding]:
     values = {"nodes": nodes.count, "ranks": total}
     yield Finding(IslandCheck.NODES, f"all nodes are here, with these ranks: {listed}", values)
     store = meeting.address.host, meeting.address.port
-    places = [rank.Place(first + x, x, total, device, *store, _RANKS_S) for x in range(num_ranks)]
+    slots = [rank.Slot(first + x, x, total, device, *store, _RANKS_S) for x in range(num_ranks)]
     with tempfile.TemporaryDirectory(prefix="diloco-doctor-") as folder:
-        outcome = _run_ranks(meeting, places, Path(folder))
+        outcome = _run_ranks(meeting, slots, Path(folder))
     outcomes = [_Outcome(a, b, c and Transport(*c)) for a, b, c in meeting.share("ranks", outcome)]
     yield _judge_collective(outcomes, total, device)
     if device != "cuda":
@@ -88,19 +88,19 @@ def check_group(meeting: Meeting, device: str) -> Iterator[Finding]:
         yield check_transport(transport, where, nodes.count)
 
 
-def _run_ranks(meeting: Meeting, places: Sequence[rank.Place], folder: Path) -> _Outcome:
+def _run_ranks(meeting: Meeting, slots: Sequence[rank.Slot], folder: Path) -> _Outcome:
     logging = {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "INIT,NET"}
     with ExitStack() as stack:
         processes = {}
-        for place in places:
+        for slot in slots:
             process = subprocess.Popen(
-                [sys.executable, "-P", "-m", rank.__name__, json.dumps(place)],
+                [sys.executable, "-P", "-m", rank.__name__, json.dumps(slot)],
                 stdin=subprocess.DEVNULL,
-                stdout=stack.enter_context((folder / f"out-{place.rank}").open("w")),
+                stdout=stack.enter_context((folder / f"out-{slot.rank}").open("w")),
                 stderr=subprocess.STDOUT,
-                env=os.environ | logging | {"NCCL_DEBUG_FILE": f"{folder}/nccl-{place.rank}"},
+                env=os.environ | logging | {"NCCL_DEBUG_FILE": f"{folder}/nccl-{slot.rank}"},
             )
-            processes[place.rank] = stack.enter_context(process)
+            processes[slot.rank] = stack.enter_context(process)
             stack.callback(process.kill)
         deadline = time.monotonic() + _RANKS_S
         while True:
@@ -115,7 +115,7 @@ def _run_ranks(meeting: Meeting, places: Sequence[rank.Place], folder: Path) -> 
         return _Outcome(max(map(float, lines.values())), "", read_transport(log))
     meeting.give_up()
     failures = [f"rank {x} ended with code {code}: {lines[x]}" for x, code in codes.items() if code]
-    failures += [f"rank {places[0].rank}'s node did not finish within {_RANKS_S:g} s"] * is_late
+    failures += [f"rank {slots[0].rank}'s node did not finish within {_RANKS_S:g} s"] * is_late
     return _Outcome(None, failures[0] if failures else "", read_transport(log))
 
 

@@ -93,7 +93,8 @@ class Meeting:
     def close(self) -> None:
         """Leaves. Node 0 first gives the others a moment to read the last values."""
         with contextlib.suppress(dist.DistError):
-            num_left, deadline = self._store.add("left", 1), time.monotonic() + 2.0
+            num_left = self._store.add("left", 1)
+            deadline = time.monotonic() + 2.0
             while not self.nodes.index and num_left < self.nodes.count:
                 if time.monotonic() > deadline:
                     break

@@ -1,4 +1,4 @@
-"""Reads this node's place in an island from the variables of torchrun and Slurm."""
+"""Reads this node's rank in an island from the variables of torchrun and Slurm."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """One rank of ``diloco doctor --island``. It joins the group and times an all-reduce.
 
-Its only argument is a `Place` as JSON. It prints its seconds per all-reduce, or why it failed.
+Its only argument is a `Slot` as JSON. It prints its seconds per all-reduce, or why it failed.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ _REPEATS: Final = 5
 _PR_SET_PDEATHSIG: Final = 1
 
 
-class Place(NamedTuple):
-    """A rank's place in the group, the store's address, and its patience in seconds."""
+class Slot(NamedTuple):
+    """A rank's slot in the group, the store's address, and its patience in seconds."""
 
     rank: int
     local_rank: int
@@ -38,25 +38,25 @@ class Place(NamedTuple):
     timeout_s: float
 
 
-def time_all_reduce(place: Place) -> float:
+def time_all_reduce(slot: Slot) -> float:
     """Returns the seconds of one all-reduce, and raises ``RuntimeError`` if its sum is wrong."""
-    timeout = timedelta(seconds=place.timeout_s)
-    is_gpu = place.device == "cuda"
+    timeout = timedelta(seconds=slot.timeout_s)
+    is_gpu = slot.device == "cuda"
     if is_gpu:
-        torch.cuda.set_device(place.local_rank)
-    store = PrefixStore("ranks", TCPStore(place.host, place.port, timeout=timeout))
+        torch.cuda.set_device(slot.local_rank)
+    store = PrefixStore("ranks", TCPStore(slot.host, slot.port, timeout=timeout))
     dist.init_process_group(
         "nccl" if is_gpu else "gloo",
         store=store,
-        rank=place.rank,
-        world_size=place.world_size,
+        rank=slot.rank,
+        world_size=slot.world_size,
         timeout=timeout,
     )
     # An island also needs gloo, which chooses its interface differently from NCCL.
     over_gloo = dist.new_group(backend="gloo", timeout=timeout)
-    values = torch.ones(NUM_BYTES[place.device] // 4, dtype=torch.float32, device=place.device)
+    values = torch.ones(NUM_BYTES[slot.device] // 4, dtype=torch.float32, device=slot.device)
     dist.all_reduce(values)
-    if not values.eq(place.world_size).all():
+    if not values.eq(slot.world_size).all():
         raise RuntimeError("an all-reduce gave a wrong sum")
     dist.barrier(over_gloo)
     began = time.perf_counter()
@@ -74,9 +74,11 @@ def main() -> None:
     if sys.platform == "linux":
         prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     try:
-        code, line = 0, repr(time_all_reduce(Place(*json.loads(sys.argv[1]))))
+        line = repr(time_all_reduce(Slot(*json.loads(sys.argv[1]))))
+        code = 0
     except Exception as error:
-        code, line = 1, " ".join(f"{type(error).__name__}: {error}".split())
+        line = " ".join(f"{type(error).__name__}: {error}".split())
+        code = 1
     os.write(sys.stdout.fileno(), f"\n{line}\n".encode())
     os._exit(code)  # The destructor of a broken group may hang, or print after that line.
 

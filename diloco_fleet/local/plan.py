@@ -331,14 +331,16 @@ def make_plan(
     num_served = (2 + num_shards) * num_synchronizers
     num_ports = num_served + fleet.sites + (run.num_learners if resolved.command else 0)
     *ports, redis_port = free_ports(fleet.port, *[0] * num_ports)
-    ports, others = ports[:num_served], ports[num_served:]
+    others = ports[num_served:]
+    ports = ports[:num_served]
     relay_ports = others[: fleet.sites]
     rank_ports = others[fleet.sites :]
     redis = None
     if fleet.standby:
         redis = plan_redis(fleet.redis, files, redis_port, planner.environment)
     local = tuple(f"{_HOST}:{port}" for port in ports)
-    addresses, pages = local[:num_synchronizers], local[num_synchronizers : 2 * num_synchronizers]
+    addresses = local[:num_synchronizers]
+    pages = local[num_synchronizers : 2 * num_synchronizers]
     shards = [local[2 * num_synchronizers + i :: num_synchronizers] for i in range(len(addresses))]
     synchronizers = _synchronizers(planner, addresses, pages, shards, redis)
     address = ",".join(addresses)

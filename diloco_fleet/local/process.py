@@ -28,7 +28,7 @@ from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.telemetry.segments import copy_to_segment
 from diloco_fleet.local.launch import launch_command
 from diloco_fleet.local.process_tree import KILL_TREE, reaper_command
-from diloco_fleet.run_files import ProcessEntry
+from diloco_fleet.run_files import ProcessInfo
 from learner_client.launcher.attempt import Attempt, AttemptProgress
 from learner_client.launcher.output import failure_in
 from learner_client.launcher.verdict import judge
@@ -344,9 +344,9 @@ class Process:
         elif self.state is State.WAITING:
             self.state = State.STOPPED
 
-    def entry(self) -> ProcessEntry:
+    def info(self) -> ProcessInfo:
         """Returns this process as ``fleet.json`` shows it."""
-        return ProcessEntry(
+        return ProcessInfo(
             name=self.name,
             pid=self.pid,
             state=self.state.value,

@@ -21,7 +21,7 @@ from diloco_fleet.run_files import RunFiles
 _NOT_INHERITED: Final = frozenset(
     {"run_id", "snapshots", "checkpoints", "port", "corpus_hash", "num_shards", "branch_schedule"}
 )
-"""The settings that name a run, its places or its origin, or follow from its data and its size."""
+"""The settings that name a run, its folders or its origin, or follow from its data and size."""
 
 
 def resume_from(

@@ -238,7 +238,8 @@ class FleetSettings(LauncherSettings):
         for text in self.slow_learner:
             index_text, _, factor_text = text.partition(":")
             try:
-                index, factor = int(index_text), float(factor_text)
+                index = int(index_text)
+                factor = float(factor_text)
             except ValueError:
                 index = -1
                 factor = math.nan

@@ -477,7 +477,7 @@ class Supervisor:
             pid=os.getpid(),
             state=self.phase.value,
             started=self._started,
-            processes=tuple(process.entry() for process in self.processes),
+            processes=tuple(process.info() for process in self.processes),
             pages=self._pages,
         )
         try:

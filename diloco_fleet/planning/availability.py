@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from diloco_fleet.planning.timeline import Floats, Span, Timeline
+from diloco_fleet.planning.timeline import Floats, Interval, Timeline
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,21 +27,21 @@ class Availability:
 
 
 def measure_availability(
-    timelines: Sequence[Timeline], training: Sequence[Sequence[Span]], until_s: float
+    timelines: Sequence[Timeline], training: Sequence[Sequence[Interval]], until_s: float
 ) -> Availability:
     """Measures goodput and uptime over the first ``until_s`` seconds.
 
     Args:
         timelines: the steps that each learner's chips could complete.
-        training: the spans in which each learner's process had joined and recovered.
+        training: the intervals in which each learner's process had joined and recovered.
         until_s: end of the simulated time.
     """
     useful_s = allocated_s = 0.0
     stepping = []
-    for timeline, spans in zip(timelines, training, strict=True):
+    for timeline, intervals in zip(timelines, training, strict=True):
         allocated_s += sum(min(b, until_s) - min(a, until_s) for a, b in timeline.allocated)
         starts = timeline.stepping[:, 0].copy()
-        for begin, end in spans:
+        for begin, end in intervals:
             low, high = np.searchsorted(starts, (begin, end))
             within = timeline.stepping[max(low - 1, 0) : high]
             times = within[:, :3].clip(begin, min(end, until_s))
@@ -51,7 +51,7 @@ def measure_availability(
 
 
 def summarize(goodput: float, stepping: Floats, until_s: float) -> Availability:
-    """Computes uptime from ``stepping`` ([spans, 2], seconds, in any order)."""
+    """Computes uptime from ``stepping`` ([intervals, 2], seconds, in any order)."""
     begins = np.append(np.sort(stepping[:, 0]), until_s)
     ends = np.append(0.0, np.sort(stepping[:, 1]))
     downtime_s = float(np.sum((begins - ends).clip(min=0.0)))

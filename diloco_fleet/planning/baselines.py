@@ -52,8 +52,8 @@ def data_parallel(model: FleetModel, run: RunSettings, *, elastic: bool) -> Avai
         seconds = [site.draw(now) for site in sites]
         now, share = clock.step(now, whole_step_s(max(seconds)))
         useful_s += share * sum(seconds) / len(sites)
-    spans = np.array([(x.begin_s, x.end_s) for x in stepping])
-    return summarize(useful_s / model.duration, spans, model.duration)
+    intervals = np.array([(x.begin_s, x.end_s) for x in stepping])
+    return summarize(useful_s / model.duration, intervals, model.duration)
 
 
 def diloco(model: FleetModel, run: RunSettings, *, streaming: bool) -> Availability:
@@ -79,9 +79,9 @@ def diloco(model: FleetModel, run: RunSettings, *, streaming: bool) -> Availabil
             done_at = max(*ends, done_at) + all_reduce_s(model, due * bits, count)
         reduced.append(done_at)
         reduced.popleft()
-    spans = np.concatenate([island.stepping for island in islands]).reshape(-1, 2)
+    intervals = np.concatenate([island.stepping for island in islands]).reshape(-1, 2)
     useful_s = sum(island.useful_s for island in islands)
-    return summarize(useful_s / count / model.duration, spans, model.duration)
+    return summarize(useful_s / count / model.duration, intervals, model.duration)
 
 
 class _Island:

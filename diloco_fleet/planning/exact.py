@@ -17,7 +17,7 @@ from diloco_fleet.planning.kernel import Kernel
 from diloco_fleet.planning.link import MESSAGE, STEP, TIMER, Pipe
 from diloco_fleet.planning.model import INNER_STATE_BITS, PARAMETER_BITS, FleetModel
 from diloco_fleet.planning.outages import episodes
-from diloco_fleet.planning.timeline import Span, Timeline, source
+from diloco_fleet.planning.timeline import Interval, Timeline, source
 from learner_client.core.learner_core import AnswerPush, LearnerCore, PullRequest, Stamp
 from learner_client.core.retention import Retention
 from learner_client.core.retry import RECOVERY_ATTEMPTS
@@ -230,7 +230,7 @@ class SimulatedLearner:
 
     Attributes:
         core: the core of the current or most recent process.
-        training: the spans in which the learner had joined and recovered.
+        training: the intervals in which the learner had joined and recovered.
         contributions: flattened rows of `CONTRIBUTION_COLUMNS`.
         schedules: unprocessed schedules: arrival in seconds, global step and due fragments.
         num_steps: inner steps of all incarnations.
@@ -251,7 +251,7 @@ class SimulatedLearner:
         self.core = LearnerCore(num_fragments=hub.run.num_fragments, overlap=hub.run.overlap)
         self.incarnation = Incarnation(0, 0)
         self.recovery = Recovery(hub, self)
-        self.training: list[Span] = []
+        self.training: list[Interval] = []
         self.contributions = array("q")
         self.num_steps = 0
         self._hub = hub
@@ -344,7 +344,9 @@ class SimulatedLearner:
         )
         self.core.joined(term=hub.term, local_step=0, global_step=hub.core.state.committed)
         self._updates.clear()
-        self._is_training, self._copied, self._retained = True, (), Retention()
+        self._is_training = True
+        self._copied = ()
+        self._retained = Retention()
         self.training.append((now, self._ends_at))
         if hub.tape is not None:
             gives = None if donor is None else (donor.learner_id, donor.core.local_step)

@@ -47,7 +47,8 @@ class Kernel:
         while True:  # Python 3.11 never specialises a loop that ends in a condition
             if not instants or (at := instants[0]) > until:
                 break
-            self.now, due = at, self._due[at]
+            self.now = at
+            due = self._due[at]
             _, what, argument = due.pop(0)
             if not due:
                 del self._due[heapq.heappop(instants)]

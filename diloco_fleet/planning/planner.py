@@ -18,7 +18,7 @@ from diloco_fleet.planning.model import CODEC_BITS, MOST_OF_LINK, FleetModel
 from diloco_fleet.planning.ranks import Hosts, RankLoad, size_rank
 from diloco_fleet.planning.simulate import make_timelines, simulate
 from diloco_fleet.planning.sizing import Hub, size_hub, with_scavenged
-from diloco_fleet.planning.timeline import Span, Timeline
+from diloco_fleet.planning.timeline import Interval, Timeline
 from synchronizer_server.capacity import costs
 from synchronizer_server.core.spans import longest_span
 
@@ -299,12 +299,12 @@ def _intervals(limits: _Limits, run: RunSettings) -> list[int]:
 def _availability(
     model: FleetModel, run: RunSettings, timelines: Sequence[Timeline]
 ) -> Availability:
-    training = [_training_spans(model, run, x) for x in timelines]
+    training = [_training_intervals(model, run, x) for x in timelines]
     return measure_availability(timelines, training, model.duration)
 
 
-def _training_spans(model: FleetModel, run: RunSettings, timeline: Timeline) -> list[Span]:
-    """Returns the spans in which a learner's process runs and has recovered."""
+def _training_intervals(model: FleetModel, run: RunSettings, timeline: Timeline) -> list[Interval]:
+    """Returns the intervals in which a learner's process runs and has recovered."""
     late_s = usual_recovery_s(model, run)
     return [(min(a + late_s, b) if a else a, b) for a, b in timeline.alive]
 
@@ -312,9 +312,9 @@ def _training_spans(model: FleetModel, run: RunSettings, timeline: Timeline) -> 
 def tokens_per_second(model: FleetModel, run: RunSettings) -> float:
     """Returns the mean throughput of all learners, with their failures and slowdowns."""
     num_samples = sum(
-        int(x.samples[slice(*x.ends.searchsorted(span, side="right"))].sum())
+        int(x.samples[slice(*x.ends.searchsorted(interval, side="right"))].sum())
         for x in make_timelines(model, run.num_learners)
-        for span in _training_spans(model, run, x)
+        for interval in _training_intervals(model, run, x)
     )
     return num_samples * model.sequence_length / model.duration
 

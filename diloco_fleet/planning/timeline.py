@@ -21,7 +21,7 @@ from diloco_fleet.planning.outages import Stretch, episodes, stretches
 
 Floats = NDArray[np.float64]
 Integers = NDArray[np.signedinteger[Any]]
-Span = tuple[float, float]
+Interval = tuple[float, float]
 """Begin and end, seconds."""
 
 _SecondsT = TypeVar("_SecondsT", float, Floats)
@@ -104,15 +104,15 @@ class Timeline:
         ends: [steps], end of each step, seconds.
         samples: [steps], batch size of each step, reduced in proportion to missing slices.
         stepping: [stretches, 4]: begin, end, end of the work kept (seconds), share of slices.
-        allocated: the spans in which the chips belong to the run.
-        alive: the spans in which a process runs on them.
+        allocated: the intervals in which the chips belong to the run.
+        alive: the intervals in which a process runs on them.
     """
 
     ends: Floats
     samples: Integers
     stepping: Floats
-    allocated: list[Span]
-    alive: list[Span]
+    allocated: list[Interval]
+    alive: list[Interval]
 
 
 def make_timeline(model: FleetModel, index: int, num_learners: int) -> Timeline:
@@ -159,12 +159,12 @@ def _one_by_one(times: StepTimes, clock: StepClock) -> tuple[Floats, Floats]:
     return on_grid(np.array(ends, dtype=np.float64)), np.array(shares)
 
 
-def _nights(model: FleetModel) -> list[Span]:
+def _nights(model: FleetModel) -> list[Interval]:
     dusks = np.arange(model.day, model.duration, model.day + model.night).tolist()
     return [(dusk, dusk + model.night) for dusk in dusks]
 
 
-def _between_crashes(model: FleetModel, index: int, allocated: list[Span]) -> list[Span]:
+def _between_crashes(model: FleetModel, index: int, allocated: list[Interval]) -> list[Interval]:
     rng = source(model, "crashes", index)
     alive = []
     for begin, end in allocated:

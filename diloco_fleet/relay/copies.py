@@ -119,17 +119,19 @@ class RangeCopy:
         self._apply_next()
 
     def _after(self, version: Version) -> Update | None:
-        later = (x for x in self._deltas.values() if _place(x.result) > _place(version))
+        later = (x for x in self._deltas.values() if _position(x.result) > _position(version))
         return next((x for x in later if x.base and x.base.digest == version.digest), None)
 
     def _prune(self) -> None:
-        kept = sorted(self._deltas.values(), key=lambda x: _place(x.result))[-self._num_retained :]
+        kept = sorted(self._deltas.values(), key=lambda x: _position(x.result))[
+            -self._num_retained :
+        ]
         while len(kept) > 1 and not saves_bytes(kept):
             del kept[0]
         self._deltas = {x.result: x for x in kept}
 
 
-def _place(version: Version) -> tuple[int, int]:
+def _position(version: Version) -> tuple[int, int]:
     return version.term, version.global_step
 
 

@@ -119,7 +119,7 @@ class Relay:
             routes,
             self._runner,
             measure=self._measure,
-            on_place=partial(self._on_place, address),
+            on_assignment=partial(self._on_assignment, address),
         )
         try:
             stream = control.stream(lambda link: link.synchronizer.Relay(session.messages()))
@@ -131,18 +131,18 @@ class Relay:
             await leader.aclose()
             await control.aclose()
 
-    def _on_place(self, address: str, session: Session) -> None:
+    def _on_assignment(self, address: str, session: Session) -> None:
         assert session.layout is not None, "described"
-        assert session.place is not None, "assigned"
-        shards = session.place.shards
-        count = len(session.place.shard_addresses)
-        origin = session.place.origin
+        assert session.assignment is not None, "assigned"
+        shards = session.assignment.shards
+        count = len(session.assignment.shard_addresses)
+        origin = session.assignment.origin
         copies_of = origin.run_uid, origin.restored_term, session.layout.fingerprint, count
         if self._copies_of != copies_of:
             self._copies_of = copies_of
             self._copies = {}
         self._copies = {key: x for key, x in self._copies.items() if key[0] in shards}
-        self._learn(session.place.addresses)
+        self._learn(session.assignment.addresses)
         self._is_placed = True
         what = f"the ranges of shards {list(shards)} of {count}" if count else "all fragments"
         what = what if shards else "nothing while the site's other relays serve"
@@ -182,12 +182,13 @@ class Relay:
             yield update
 
     async def _plan(self, session: Session, wanted: pb.RangeRequest) -> list[Update]:
-        (layout, share), fragment = session.share(wanted.shard), wanted.fragment
+        layout, share = session.share(wanted.shard)
+        fragment = wanted.fragment
         if (own := share.range_of(layout, fragment)) is None:
             raise DilocoError(
                 Reason.UNKNOWN_FRAGMENT, f"{share} has no range of fragment {fragment}"
             )
-        fetches.check_span(wanted, own)
+        fetches.check_elements(wanted, own)
         if (key := (share.shard, fragment)) not in self._copies:
             retained = session.settings.retained_updates
             self._copies[key] = RangeCopy(retained, layout.num_fragments, self._runner)

@@ -38,12 +38,12 @@ class Session(Obeying):
         routes: reach the leader and its shards.
         runner: runs tensor work.
         measure: returns what the relay reports about its process.
-        on_place: called when ``place`` has changed.
+        on_assignment: called when ``assignment`` has changed.
 
     Attributes:
         settings: those of the run's settings that a relay needs; the defaults at first.
         layout: the run's layout, once it is described.
-        place: the ranges that the leader has assigned; None before that.
+        assignment: the ranges that the leader has assigned; None before that.
         ended: completes with the error that ended the stream.
     """
 
@@ -54,17 +54,17 @@ class Session(Obeying):
         runner: Runner,
         *,
         measure: Callable[[], shard_pb2.ShardInfo],
-        on_place: Callable[[Session], None],
+        on_assignment: Callable[[Session], None],
     ) -> None:
         super().__init__()
         self._hello = hello
         self._routes = routes
         self._runner = runner
         self._measure = measure
-        self._on_place = on_place
+        self._on_assignment = on_assignment
         self.settings = RunSettings()
         self.layout: Layout | None = None
-        self.place: shard_pb2.RelayPlace | None = None
+        self.assignment: shard_pb2.RelayPlace | None = None
         self.ended: asyncio.Future[Exception] = asyncio.Future()
         self._inboxes: dict[int, Inbox] = {}
         self._sums: dict[int, asyncio.Future[None]] = {}
@@ -120,15 +120,15 @@ class Session(Obeying):
     async def _describe(self, run: shard_pb2.ShardRun, description: str) -> None:
         read = partial(read_run, description, run.settings_json)
         self.layout, self.settings = await self._runner.submit(read)
-        self.place = None
+        self.assignment = None
         self._close_inboxes()
 
     def _obey(self, request: shard_pb2.ControlRequest) -> None:
         number = request.number
         match request.WhichOneof("kind"):
             case "place" if self.layout and len(request.place.shard_addresses) <= MAX_SHARDS:
-                self.place = request.place
-                self._on_place(self)
+                self.assignment = request.place
+                self._on_assignment(self)
                 self._outbox.put_nowait(shard_pb2.ControlResponse(number=number, info=self._info()))
             case "expect":
                 self._answer(
@@ -146,9 +146,9 @@ class Session(Obeying):
 
     def share(self, shard: int) -> tuple[Layout, Share]:
         """Returns the layout and a shard's part of it. Raises DilocoError UNAVAILABLE."""
-        if self.layout is None or self.place is None or self.ended.done():
+        if self.layout is None or self.assignment is None or self.ended.done():
             raise not_connected()
-        share = Share(shard, len(self.place.shard_addresses) or 1)
+        share = Share(shard, len(self.assignment.shard_addresses) or 1)
         if shard >= share.num_shards:
             raise DilocoError(Reason.UNAVAILABLE, f"the hub has no shard {shard}")
         return self.layout, share
@@ -156,7 +156,7 @@ class Session(Obeying):
     def inbox(self, shard: int) -> Inbox:
         """Returns what receives one shard's ranges. Raises as `share`.
 
-        That need not be one of ``place``, because pushes in flight outlast a new assignment.
+        That need not be in ``assignment``, because pushes in flight outlast a change of it.
         """
         layout, share = self.share(shard)
         if shard not in self._inboxes:
@@ -198,9 +198,11 @@ class Session(Obeying):
             global_step=name.global_step,
             fragment=name.fragment,
         )
-        assert self.place is not None, "the leader has sent pushes"
-        address = self.place.shard_addresses[name.shard] if self.place.shard_addresses else ""
-        num_shards = len(self.place.shard_addresses) or 1
+        assert self.assignment is not None, "the leader has sent pushes"
+        address = (
+            self.assignment.shard_addresses[name.shard] if self.assignment.shard_addresses else ""
+        )
+        num_shards = len(self.assignment.shard_addresses) or 1
         async with self._uplinks[name.shard].turn(upload := Upload()):
             part = RangePayload(name.shard, address, encoding, payload, num_shards=num_shards)
             await self._routes.upload(header, part, upload)
@@ -215,10 +217,10 @@ class Session(Obeying):
         Raises:
             DilocoError: STALE_BASE if the hub has moved on; or the answer is invalid.
         """
-        assert self.place is not None, "`share` has given the range"
+        assert self.assignment is not None, "`share` has given the range"
         request = range_request(relay_id(self._hello.site), fragment, part.shard, held, result)
         request.incarnation.number = request.incarnation.term = 1  # An observer would have none.
-        header = pb.UpdateHeader(shard_addresses=self.place.shard_addresses)
+        header = pb.UpdateHeader(shard_addresses=self.assignment.shard_addresses)
         if (fetched := await self._routes.fetch(header, request, [part])) is None:
             raise DilocoError(Reason.STALE_BASE, f"the leader has a later version than {result}")
         self._num_fetched += fetched[0].num_bytes

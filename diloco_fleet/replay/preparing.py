@@ -51,17 +51,17 @@ def setup_for(
         warmup = min(TrainSettings().warmup_steps, total // 10)
         values = {"total_global_steps": total, "warmup_steps": warmup}
     trainer = TrainSettings.from_mapping({**values, **chosen})
-    places = [place for x in map(Path, data) for place in (x, RunFiles(x).data)] or [
+    locations = [location for x in map(Path, data) for location in (x, RunFiles(x).data)] or [
         RunFiles(x).data for x in tape.files[0].resolve().parents[:3] if not script.synthetic
     ]
-    folder = next((x for x in places if (x / INFO_FILE).is_file()), None)
+    folder = next((x for x in locations if (x / INFO_FILE).is_file()), None)
     if folder is None:
         folder = scratch / "data"
         write_corpus_for(trainer, data, folder)
     try:
         return setup_of(dataclasses.replace(run, trainer_json=trainer.to_json()), folder)
     except DilocoError as error:
-        if error.reason is not Reason.DATA_MISMATCH or folder in places:
+        if error.reason is not Reason.DATA_MISMATCH or folder in locations:
             raise
         raise UsageError(
             Reason.DATA_MISMATCH,

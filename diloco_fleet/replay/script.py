@@ -128,7 +128,7 @@ class Script:
 
 
 @dataclass(slots=True)
-class _Place:
+class _Cursor:
     """The progress of one process through its trace.
 
     Attributes:
@@ -200,7 +200,7 @@ class _Writer:
         self._records = records
         self._traces = traces
         self._script = Script(synthetic=records[0].term.synthetic)
-        self._places: dict[ProcessId, _Place] = {}
+        self._cursors: dict[ProcessId, _Cursor] = {}
         self._held_at: dict[Copy, list[Name]] = {}
         self._origins: dict[ProcessId, Copy] = {}
         self._wanted: defaultdict[ProcessId, set[Copy]] = defaultdict(set)
@@ -240,7 +240,8 @@ class _Writer:
         return Copy(process_id, Kind.PUSH, item.local_step, round_.fragment, after)
 
     def _refusal(self, why: str) -> DilocoError:
-        step, advice = self._script.global_step, "give the tapes of all synchronizers of the run"
+        step = self._script.global_step
+        advice = "give the tapes of all synchronizers of the run"
         if self._script.synthetic:
             advice = "simulate it again"
         return DilocoError(
@@ -298,16 +299,16 @@ class _Writer:
         chain = [wanted]
         while (
             process_id := chain[-1].process_id
-        ) not in self._places and process_id in self._origins:
+        ) not in self._cursors and process_id in self._origins:
             if self._origins[process_id] in chain:
                 raise self._refusal(f"{process_id} claims to have recovered from itself")
             chain.append(self._origins[process_id])
         for copy in reversed(chain):
-            place = self._places.get(copy.process_id) or self._begin(copy.process_id)
+            cursor = self._cursors.get(copy.process_id) or self._begin(copy.process_id)
             while copy not in self._held_at:
-                self._reach(place, place.due.pop())
+                self._reach(cursor, cursor.due.pop())
 
-    def _begin(self, process_id: ProcessId) -> _Place:
+    def _begin(self, process_id: ProcessId) -> _Cursor:
         if not process_id.process:
             raise self._refusal(f"{process_id.learner_id} ran an older version that sent no trace")
         entries = self._traces.get(process_id, Known()).entries
@@ -319,11 +320,11 @@ class _Writer:
             held = list(self._held_at[origin])
         due = sorted(self._wanted[process_id], key=lambda x: (_moment(x), x), reverse=True)
         newest = max((x.term, x.global_step) for x in held)
-        self._places[process_id] = _Place(entries[0].local_step, due, held, newest)
+        self._cursors[process_id] = _Cursor(entries[0].local_step, due, held, newest)
         self._script.actions.append(Follow(process_id, entries[0], origin))
-        return self._places[process_id]
+        return self._cursors[process_id]
 
-    def _reach(self, place: _Place, copy: Copy) -> None:
+    def _reach(self, cursor: _Cursor, copy: Copy) -> None:
         process_id = copy.process_id
         known = self._traces[copy.process_id]
         if copy.local_step > known.local_step and not self._script.synthetic:
@@ -331,32 +332,32 @@ class _Writer:
                 f"the trace of {process_id} ends at local step {known.local_step}, and "
                 f"{copy.local_step} is needed"
             )
-        while place.num_entries < len(known.entries):
-            entry = known.entries[place.num_entries]
-            if (entry.local_step, place.num_entries) >= _moment(copy):
+        while cursor.num_entries < len(known.entries):
+            entry = known.entries[cursor.num_entries]
+            if (entry.local_step, cursor.num_entries) >= _moment(copy):
                 break
-            self._train(process_id, place, entry.local_step)
-            self._follow(process_id, place, entry)
-        self._train(process_id, place, copy.local_step)
+            self._train(process_id, cursor, entry.local_step)
+            self._follow(process_id, cursor, entry)
+        self._train(process_id, cursor, copy.local_step)
         self._script.actions.append(copy)
         is_push = copy.kind is Kind.PUSH
         if is_push:
-            place.pushed.setdefault(copy.number, set()).add(copy.local_step)
+            cursor.pushed.setdefault(copy.number, set()).add(copy.local_step)
         self._held_at[copy] = (
-            place.held[copy.number : copy.number + 1] if is_push else place.held[:]
+            cursor.held[copy.number : copy.number + 1] if is_push else cursor.held[:]
         )
 
-    def _train(self, process_id: ProcessId, place: _Place, local_step: int) -> None:
-        if local_step < place.local_step:
+    def _train(self, process_id: ProcessId, cursor: _Cursor, local_step: int) -> None:
+        if local_step < cursor.local_step:
             raise self._refusal(f"{process_id} goes back to local step {local_step}")
-        if local_step > place.local_step:
+        if local_step > cursor.local_step:
             self._script.actions.append(
-                Train(process_id, local_step - place.local_step, place.newest[1])
+                Train(process_id, local_step - cursor.local_step, cursor.newest[1])
             )
-            place.local_step = local_step
+            cursor.local_step = local_step
 
-    def _follow(self, process_id: ProcessId, place: _Place, entry: TraceEntry) -> None:
-        place.num_entries += 1
+    def _follow(self, process_id: ProcessId, cursor: _Cursor, entry: TraceEntry) -> None:
+        cursor.num_entries += 1
         kind = entry.WhichOneof("kind")
         name = None
         if kind == "apply":
@@ -364,15 +365,15 @@ class _Writer:
             name = self._made(
                 name_of(applied.fragment, applied.term, applied.global_step), str(process_id)
             )
-            if applied.pushed_step not in {0, *place.pushed.pop(name.fragment, ())}:
+            if applied.pushed_step not in {0, *cursor.pushed.pop(name.fragment, ())}:
                 raise self._refusal(
                     f"{process_id} builds on its push of local step {applied.pushed_step}, which "
                     "no round has merged"
                 )
-            place.held[name.fragment] = name
-            place.newest = max(place.newest, (name.term, name.global_step))
+            cursor.held[name.fragment] = name
+            cursor.newest = max(cursor.newest, (name.term, name.global_step))
         elif kind == "renumber":
-            place.local_step = entry.renumber
+            cursor.local_step = entry.renumber
             return
         elif kind in {None, "begin"} or (kind == "batch_share" and not 0 < entry.batch_share <= 1):
             raise self._refusal(

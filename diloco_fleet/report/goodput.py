@@ -43,10 +43,10 @@ def measure_stepping(metrics: RunMetrics, num_learners: int) -> Stepping | None:
     window_s = covered_s = 0.0
     stepping_s = -sum(summary.bridged_s for summary in metrics.summaries.values())
     for window in _windows(intervals, metrics):
-        inside = [clip(spans, window) for spans in intervals]
+        inside = [clip(periods, window) for periods in intervals]
         window_s += window[1] - window[0]
-        stepping_s += sum(length(spans) for spans in inside)
-        covered_s += length(union([span for spans in inside for span in spans]))
+        stepping_s += sum(length(periods) for periods in inside)
+        covered_s += length(union([period for periods in inside for period in periods]))
     if window_s <= 0.0:
         return None
     stepping_s = max(stepping_s, 0.0)
@@ -64,7 +64,7 @@ def _intervals(metrics: RunMetrics, learner: str) -> list[Interval]:
 
 
 def _windows(intervals: Sequence[Sequence[Interval]], metrics: RunMetrics) -> list[Interval]:
-    begins = sorted(span[0] for spans in intervals for span in spans)
+    begins = sorted(period[0] for periods in intervals for period in periods)
     commits = sorted(entry.time for entry in metrics.round_blocks)
     sessions = [mark.time for mark in metrics.marks_of(FLEET, "start")]
     bounds = [float("-inf"), *sorted(sessions)[1:], float("inf")]

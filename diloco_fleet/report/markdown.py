@@ -17,7 +17,7 @@ def escaped(text: object) -> str:
     return line.replace("&", "&amp;").replace("<", "&lt;")
 
 
-def code_span(text: object) -> str:
+def inline_code(text: object) -> str:
     """Returns the text as inline code, fenced by more backticks than it has in a row."""
     line = _one_line(text)
     longest = max(map(len, re.findall(r"`+", line)), default=0)

@@ -15,7 +15,7 @@ from decoupled_diloco.text import printable
 from diloco_fleet.report.curves import PLOT, curve_figures, describe_ends
 from diloco_fleet.report.data_ledger import DataLedger, count_samples
 from diloco_fleet.report.figures import Report
-from diloco_fleet.report.markdown import code_span, escaped
+from diloco_fleet.report.markdown import escaped, inline_code
 from diloco_fleet.report.sites import SiteFigures
 from diloco_fleet.report.verdict import judge_run
 from diloco_fleet.run_files import RunFiles
@@ -98,9 +98,9 @@ def _plain(value: object) -> object:
     if isinstance(value, float) and not math.isfinite(value):
         return None
     if isinstance(value, Mapping):
-        return {key: _plain(entry) for key, entry in value.items()}
+        return {key: _plain(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(entry) for entry in value]
+        return [_plain(item) for item in value]
     return value
 
 
@@ -362,7 +362,7 @@ def _waits(report: Report) -> str:
         return ""
     names = ("waited for", "times", "total", "longest", "detail of the longest")
     rows = [
-        (code_span(x.reason), x.times, _number(x.total_s, "s"), _number(x.longest_s, "s"),
+        (inline_code(x.reason), x.times, _number(x.total_s, "s"), _number(x.longest_s, "s"),
          escaped(x.longest_detail))
         for x in report.waits
     ]  # fmt: skip
@@ -416,10 +416,10 @@ def _sample(report: Report) -> str:
 def _settings(report: Report) -> str:
     parts = ["A script's own arguments to its learner are not shown.\n"]
     for section, values in report.settings.items():
-        cells = {name: code_span(value) for name, value in values.items()}
+        cells = {name: inline_code(value) for name, value in values.items()}
         used = report.num_fragments
         if used and values.get("num_fragments", used) != used:
             cells["num_fragments"] = f"`{used}` (the model does not fill {values['num_fragments']})"
-        rows = [(code_span(name), cell) for name, cell in cells.items()]
+        rows = [(inline_code(name), cell) for name, cell in cells.items()]
         parts.append(f"### {section}\n\n" + markdown_table(("setting", "value"), rows))
     return _section("Settings", "\n".join(parts))

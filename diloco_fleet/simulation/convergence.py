@@ -108,7 +108,8 @@ def _check_store_lost(fleet: Fleet) -> None:
     """Checks that a lost store is reported with its remedy, and stops nothing but merging."""
     if not _is_store_lost(fleet):
         return
-    oracle, scheduler = fleet.oracle, fleet.scheduler
+    oracle = fleet.oracle
+    scheduler = fleet.scheduler
     scheduler.run(scheduler.now + _NOTICED_S)
     num_rounds = oracle.num_rounds_published
     num_steps = [x.num_steps for x in fleet.learners]

@@ -304,7 +304,8 @@ class Faults(Process):
         fleet = self.fleet
         rng = self.rng
         leader = self.pick_leader()
-        store, standbys = fleet.lease_store, [x for x in fleet.synchronizers if x is not leader]
+        store = fleet.lease_store
+        standbys = [x for x in fleet.synchronizers if x is not leader]
         fleet.counts["fault_fail_over_lease_store"] += 1
         lag_s = rng.uniform(0.1, 3.0) * fleet.settings.lease_timeout_s
         for replica in rng.sample(store.primary.replicas, rng.choice((1, 2, 2))):

@@ -147,7 +147,8 @@ class Fleet:
 
     def describe(self) -> str:
         """Returns the state of every process, for the message of a failure."""
-        now, data = self.scheduler.now, self.lease_store.data
+        now = self.scheduler.now
+        data = self.lease_store.data
         lines = [f"t={now:.2f}, replication {self.settings.replication}"]
         for synchronizer in self.synchronizers:
             state = synchronizer.why_not_ready if synchronizer.is_alive else "dead"

@@ -18,7 +18,7 @@ from decoupled_diloco.layout import Fragment, Layout, TensorSpec
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from diloco_fleet.simulation.environment import Environment, observe
-from diloco_fleet.simulation.lineages import Span
+from diloco_fleet.simulation.lineages import Stretch
 from diloco_fleet.simulation.loop import Process
 from diloco_fleet.simulation.rpc import stream_of
 from learner_client import Learner, Runtime
@@ -77,7 +77,7 @@ class SimulatedLearner(Process):
         self.held: dict[int, Update] = {}
         self.sent: list[Push] = []
         self.exchange: Exchange | None = None
-        self._pulled: dict[tuple[int, int, int], tuple[Span, Floats]] = {}
+        self._pulled: dict[tuple[int, int, int], tuple[Stretch, Floats]] = {}
         self._accepted_at: dict[int, int] = {}
 
     @property
@@ -139,7 +139,7 @@ class SimulatedLearner(Process):
         """Checks that the watcher dropped no fragment, as it does if an update does not fit."""
         if request.HasField("fetch"):
             return
-        dropped = self.held.keys() - {entry.fragment for entry in request.held}
+        dropped = self.held.keys() - {held.fragment for held in request.held}
         assert not dropped, f"{self.name} got updates that do not fit fragments {dropped}"
 
     def prepare_push(self, push: Push) -> Push:
@@ -150,8 +150,8 @@ class SimulatedLearner(Process):
             merged = [x.version for x in self.held.values() if x.version.global_step]
             assert not merged, f"{self.name} seeds a run of which it holds {merged}"
         elif header.kind == pb.PUSH_KIND_OUTER_GRADIENT:
-            span, local = self._pulled[header.term, header.global_step, header.local_step]
-            environment.oracle.on_push_sent(header, span, local)
+            stretch, local = self._pulled[header.term, header.global_step, header.local_step]
+            environment.oracle.on_push_sent(header, stretch, local)
         if header.global_step:
             if self.is_hostile and environment.is_faulty and (len(push) > 1 or header.ranges):
                 push = _falsify(push, self._rng)
@@ -183,9 +183,9 @@ class SimulatedLearner(Process):
         uncredited = last - max(first, self._accepted_at.get(pull.fragment, 0))
         counted = work.answer.counters.num_steps
         assert counted <= uncredited, f"{self.name} counts {counted} of {uncredited} new steps"
-        span = Span(model.number, pull.fragment, first, last)
+        stretch = Stretch(model.number, pull.fragment, first, last)
         key = (pull.term, pull.global_step, stamp.local_step)
-        self._pulled[key] = (span, work.capture.vector.numpy().copy())
+        self._pulled[key] = (stretch, work.capture.vector.numpy().copy())
 
     def _on_push_answered(self, _: None, stamp: Stamp, *, accepted: bool, **__: object) -> None:
         if accepted:

@@ -108,8 +108,8 @@ class LostHub(Faults):
         fleet = self.fleet
         assert self._is_healed, f"the scenario did not end; refusals: {self._refusals}"
         is_replicated = fleet.settings.replication == "one"
-        entries = fleet.oracle.lineages.entries
-        parents = [entry.parent or (0, 0) for key, entry in entries.items() if key[0] >= TERM_GAP]
+        nodes = fleet.oracle.lineages.nodes
+        parents = [node.parent or (0, 0) for key, node in nodes.items() if key[0] >= TERM_GAP]
         if not parents and not is_replicated:
             return  # no forced term began, and these modes may lose rounds in any failover
         fork = min((key for key in parents if key[0] < TERM_GAP), default=(TERM_GAP, 0))
@@ -153,7 +153,8 @@ class LostHub(Faults):
 
     async def _run_split(self, leaders: list[SimulatedSynchronizer], seconds: float) -> None:
         """Lets all sides merge, while their leaders die and learners change sides."""
-        rng, end = self.rng, self.scheduler.now + seconds
+        rng = self.rng
+        end = self.scheduler.now + seconds
         while self.scheduler.now < end:
             await asyncio.sleep(rng.uniform(0.3, 2.0))
             target = rng.choice((*leaders, leaders[-1], None))

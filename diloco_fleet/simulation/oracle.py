@@ -28,7 +28,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Incarnation, Version
 from diloco_fleet.simulation.lease_store import LeaseStore
-from diloco_fleet.simulation.lineages import Key, Lineages, Span
+from diloco_fleet.simulation.lineages import Key, Lineages, Stretch
 from diloco_fleet.simulation.merge_oracle import check_flattening, check_round, unit_sizes
 from diloco_fleet.simulation.relay_oracle import SiteSum, SumOracle, Weighted
 from diloco_fleet.simulation.shard_oracle import ShardOracle
@@ -64,7 +64,7 @@ class _Accepted:
     learner_id: str
     weight: float
     vector: Floats
-    span: Span | None
+    stretch: Stretch | None
     age: int
     site_sum: SiteSum | None
     answer: asyncio.Future[pb.PushResponse]
@@ -115,7 +115,7 @@ class Oracle:
         self._destroyed_stores: set[str] = set()
         self._copies: dict[tuple[int, bytes], Floats] = {}
         self._updates: dict[tuple[int, Version], tuple[Version, Floats]] = {}
-        self._sent: dict[tuple[object, ...], tuple[Span, Floats]] = {}
+        self._sent: dict[tuple[object, ...], tuple[Stretch, Floats]] = {}
         self._payloads: dict[bytes, bytes] = {}
         self._ranges: dict[bytes, Sequence[types_pb2.Encoding]] = {}
         self._seeds_sent: dict[bytes, types_pb2.Encoding] = {}
@@ -192,7 +192,7 @@ class Oracle:
     def on_states_taken_over(self, store_id: str, updates: UpdateHistory) -> None:
         """Checks that a new leader holds the states of its store's newest record, bit for bit."""
         tip = self.lineages.tips.get(store_id)
-        versions = () if tip is None else self.lineages.entries[tip].record.versions
+        versions = () if tip is None else self.lineages.nodes[tip].record.versions
         assert updates.versions() == versions, f"the leader does not start from {tip}"
         self.lineages.check_states(versions, {p: updates.state(p) for p in range(len(versions))})
 
@@ -234,7 +234,7 @@ class Oracle:
         """Checks that a snapshot holds a persisted record, and discards the rounds after it."""
         lineages = self.lineages
         key = (record.term, record.global_step)
-        assert lineages.entries[key].record == record, f"snapshot {key} holds another record"
+        assert lineages.nodes[key].record == record, f"snapshot {key} holds another record"
         lineages.check_states(record.versions, states)
         self.discarded_versions |= lineages.states.keys() - lineages.versions_up_to(key)
         lineages.tips[store_id] = self._newest_published = key
@@ -287,12 +287,12 @@ class Oracle:
             elif record.rolled_back:
                 copy = FragmentState.seeded(self._copies[fragment, version.digest])
             else:
-                base = lineages.entries[parent].record.versions[fragment]
+                base = lineages.nodes[parent].record.versions[fragment]
                 copy = self._check_step(cut, fragment, base, accepted)
             lineages.states[fragment, version] = copy
             lineages.check_states(record.versions, {fragment: state})
             self._copies[fragment, version.digest] = copy.published
-        lineages.add(store_id, record, tuple(x.span for x in accepted if x.span is not None))
+        lineages.add(store_id, record, tuple(x.stretch for x in accepted if x.stretch is not None))
         self.shards.check_record(store_id)
 
     def _seed_of(self, version: Version, state: FragmentState) -> Floats:
@@ -514,18 +514,18 @@ class Oracle:
         assert all(x.learner_id != key.learner_id for x in accepted), f"{key} is accepted twice"
         staged = engine.pending_pushes.find(key)
         assert staged is not None, f"{key} is accepted and was never opened"
-        vector, span = self._expected_vector(engine, staged, contribution.base)
+        vector, stretch = self._expected_vector(engine, staged, contribution.base)
         steps = contribution.base.global_step, key.global_step
         age = merges_between(*steps, self._layout.num_fragments) if effect.rebase else 0
         site_sum = self.sums.on_accepted(key, Weighted(vector, effect.weight))
         accepted.append(
-            _Accepted(key.learner_id, effect.weight, vector, span, age, site_sum, staged.answer)
+            _Accepted(key.learner_id, effect.weight, vector, stretch, age, site_sum, staged.answer)
         )
         self._ever_accepted.add((term, key.global_step, key.learner_id))
 
     def _expected_vector(
         self, engine: Engine, staged: PendingPush, base: Version
-    ) -> tuple[Floats, Span | None]:
+    ) -> tuple[Floats, Stretch | None]:
         """Returns the newest published copy minus the learner's copy, and the steps behind it."""
         key = staged.key
         if engine.fragments.addresses or self.sums.is_summed(key):
@@ -556,8 +556,8 @@ class Oracle:
         if engine.closed:
             return  # it has no watchers any more
         key = (engine.core.state.term, global_step)
-        assert key in self.lineages.entries, f"{key} is published and was not persisted"
-        self.shards.on_published(store_id, self.lineages.entries[key].record.versions)
+        assert key in self.lineages.nodes, f"{key} is published and was not persisted"
+        self.shards.on_published(store_id, self.lineages.nodes[key].record.versions)
         if global_step == 0:
             self._seeds.add(key)
             assert len(self._seeds) == 1 or not self.is_strict, f"two seeds: {self._seeds}"
@@ -582,8 +582,8 @@ class Oracle:
         if not self.is_strict or data.term > key[0]:
             return
         # The first record of a term adds no tensors, so its parent is as good.
-        entry = lineages.entries[key]
-        needed = entry.parent if entry.record.fragment is None and entry.parent else key
+        node = lineages.nodes[key]
+        needed = node.parent if node.record.fragment is None and node.parent else key
         for other in sorted((data.in_sync or frozenset()) - self._destroyed_stores):
             tip = lineages.tips.get(other)
             assert lineages.leads_to(needed, tip), f"{key} is published; {other} is at {tip}"
@@ -606,11 +606,11 @@ class Oracle:
         assert error.reason is Reason.FENCED, f"{learner_id} stops: {error}"
         assert is_replaced, f"{learner_id} is fenced and was not replaced: {error}"
 
-    def on_push_sent(self, header: pb.PushHeader, span: Span, local: Floats) -> None:
+    def on_push_sent(self, header: pb.PushHeader, stretch: Stretch, local: Floats) -> None:
         """Notes the inner steps and the local copy from which a learner computed a push."""
         sender = (header.learner_id, incarnation_from(header.incarnation))
         content = (version_from(header.base), header.encoding.digest)
-        self._sent[*sender, header.global_step, *content] = (span, local)
+        self._sent[*sender, header.global_step, *content] = (stretch, local)
 
     def on_payload_sent(self, header: pb.PushHeader, payload: bytes) -> None:
         """Notes a push or one of its ranges, whose bytes only shards or relays will see."""

@@ -62,7 +62,7 @@ class SimulatedRelay(Process):
             measure=shard_pb2.ShardInfo,
             opener=environment.rpc.open_channel,
         )
-        observe(loop, relay._on_place, self._on_place)
+        observe(loop, relay._on_assignment, self._on_assignment)
         server: Any = Server(loop)
         synchronizer_pb2_grpc.add_SynchronizerServiceServicer_to_server(
             RangeService(relay, Refusals(loop.time)), server
@@ -70,7 +70,7 @@ class SimulatedRelay(Process):
         environment.rpc.servers[self.name] = server
         await relay.run()
 
-    def _on_place(self, _: None, address: str, session: Session) -> None:
+    def _on_assignment(self, _: None, address: str, session: Session) -> None:
         if session is not self._session:
             self._session = session
             observe(self.loop, session._obey, self._on_command)

@@ -88,5 +88,6 @@ class SumOracle:
         parts = [self._sent[key][x.shard] for x in ranges]
         assert total is not None, f"{key} is added, and no push was accepted for it"
         assert len(total.pushes) == len(total.keys), f"{key} holds a push that was not accepted"
-        total.codec, total.vector = parts[0][0], np.concatenate([x for _, x in parts])
+        total.codec = parts[0][0]
+        total.vector = np.concatenate([x for _, x in parts])
         return True

@@ -244,7 +244,8 @@ class Call:
         if self._is_broken:
             return
         self._is_broken = True
-        network, later = self.network, self.network.scheduler.call_later
+        network = self.network
+        later = self.network.scheduler.call_later
         later(network.detection_s(), self._on_client_frame, _RESET)
         noticed_s = network.detection_s()
         if network.happens(0.5):  # gRPC may end the request stream before it cancels the handler

@@ -155,7 +155,8 @@ def _draw(
         num_relays = rng.choice((1, 1, 2))
         drawn = replace(drawn, num_learners=len(sites), quorum=rng.randint(1, len(sites)))
         if not is_hub_lost and rng.random() < 0.3:
-            profile, drawn = Profile.RELAYS, replace(drawn, quarantine_after=1)
+            profile = Profile.RELAYS
+            drawn = replace(drawn, quarantine_after=1)
         if not (is_hub_lost or has_shards) and rng.random() < 0.3:
             num_synchronizers = 1
     # It has a generator of its own, so that it changes no seed's faults.

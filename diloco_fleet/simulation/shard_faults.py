@@ -15,7 +15,7 @@ from diloco_fleet.simulation.shard import SimulatedShard
 from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
 
 
-class Place(StrEnum):
+class Actor(StrEnum):
     """The kind of process that passes a fault point."""
 
     LEADER = auto()
@@ -24,38 +24,38 @@ class Place(StrEnum):
     STANDBY_SHARD = auto()
 
 
-Point = tuple[Place, str]
+Point = tuple[Actor, str]
 
 
-def _at(place: Place, *names: str) -> tuple[Point, ...]:
-    return tuple((place, name) for name in names)
+def _at(actor: Actor, *names: str) -> tuple[Point, ...]:
+    return tuple((actor, name) for name in names)
 
 
 COMMIT_POINTS: Final = (
     # The sum.
-    *_at(Place.LEADER_SHARD, "ControlRequest.expect:received", "PushRequest.chunk:received"),
-    *_at(Place.LEADER_SHARD, "ControlRequest.add:received", "ControlRequest.squares:received"),
+    *_at(Actor.LEADER_SHARD, "ControlRequest.expect:received", "PushRequest.chunk:received"),
+    *_at(Actor.LEADER_SHARD, "ControlRequest.add:received", "ControlRequest.squares:received"),
     # The first phase.
-    *_at(Place.LEADER_SHARD, "ControlRequest.prepare:received", *around("write_entry", "prepared")),
-    *_at(Place.LEADER, *around("write_record")),
+    *_at(Actor.LEADER_SHARD, "ControlRequest.prepare:received", *around("write_entry", "prepared")),
+    *_at(Actor.LEADER, *around("write_record")),
     # Replication.
-    *_at(Place.LEADER_SHARD, "ReadResponse.file:after"),
-    *_at(Place.STANDBY_SHARD, "ControlRequest.load:received", *around("write_entry", "loaded")),
-    *_at(Place.STANDBY, *around("write_record")),
-    *_at(Place.LEADER, "ReplicateRequest.ack:received"),
+    *_at(Actor.LEADER_SHARD, "ReadResponse.file:after"),
+    *_at(Actor.STANDBY_SHARD, "ControlRequest.load:received", *around("write_entry", "loaded")),
+    *_at(Actor.STANDBY, *around("write_record")),
+    *_at(Actor.LEADER, "ReplicateRequest.ack:received"),
     # The second phase, and what follows it.
-    *_at(Place.LEADER_SHARD, "ControlRequest.load:received", *around("loaded")),
-    *_at(Place.LEADER, "PublishRound"),
-    *_at(Place.LEADER_SHARD, "WatchResponse.header:after"),
-    *_at(Place.LEADER_SHARD, *around("write_checkpoint"), "remove_file:after"),
+    *_at(Actor.LEADER_SHARD, "ControlRequest.load:received", *around("loaded")),
+    *_at(Actor.LEADER, "PublishRound"),
+    *_at(Actor.LEADER_SHARD, "WatchResponse.header:after"),
+    *_at(Actor.LEADER_SHARD, *around("write_checkpoint"), "remove_file:after"),
 )
 """The points of a round, in order."""
 
 SEED_POINTS: Final = (
-    *_at(Place.LEADER_SHARD, "write_file:before", "PushRequest.chunk:received"),
-    *_at(Place.LEADER_SHARD, *around("write_checkpoint"), "prepared:after", "loaded:before"),
-    *_at(Place.LEADER, *around("commit_seed")),
-    *_at(Place.STANDBY_SHARD, *around("write_checkpoint")),
+    *_at(Actor.LEADER_SHARD, "write_file:before", "PushRequest.chunk:received"),
+    *_at(Actor.LEADER_SHARD, *around("write_checkpoint"), "prepared:after", "loaded:before"),
+    *_at(Actor.LEADER, *around("commit_seed")),
+    *_at(Actor.STANDBY_SHARD, *around("write_checkpoint")),
 )
 """The points of the seed."""
 
@@ -111,10 +111,10 @@ def at_point(
     def on_point(owner: SimulatedSynchronizer, shard: SimulatedShard | None, name: str) -> None:
         nonlocal nth
         if owner.is_leader:
-            place = Place.LEADER if shard is None else Place.LEADER_SHARD
+            actor = Actor.LEADER if shard is None else Actor.LEADER_SHARD
         else:
-            place = Place.STANDBY if shard is None else Place.STANDBY_SHARD
-        nth -= (place, name) == point
+            actor = Actor.STANDBY if shard is None else Actor.STANDBY_SHARD
+        nth -= (actor, name) == point
         if nth <= 0:
             for server in (*fleet.synchronizers, *fleet.shards):
                 server.on_point = None
@@ -128,9 +128,9 @@ def at_point(
 def without_standby(points: Sequence[Point]) -> list[Point]:
     """Returns the points that a fleet passes even if it has no standby."""
     return [
-        (place, name)
-        for place, name in points
-        if place in {Place.LEADER, Place.LEADER_SHARD}
+        (actor, name)
+        for actor, name in points
+        if actor in {Actor.LEADER, Actor.LEADER_SHARD}
         and not name.startswith(("Read", "Replicate"))
     ]
 

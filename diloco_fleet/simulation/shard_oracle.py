@@ -142,7 +142,7 @@ class ShardOracle:
     def _newest(self, store_id: str) -> Iterator[tuple[int, Version, FragmentState]]:
         lineages = self._lineages
         if self._shards[store_id] and (tip := lineages.tips.get(store_id)) is not None:
-            for fragment, version in enumerate(lineages.entries[tip].record.versions):
+            for fragment, version in enumerate(lineages.nodes[tip].record.versions):
                 yield fragment, version, lineages.states[fragment, version]
 
     def _ranges(self, store_id: str, fragment: int) -> list[tuple[Range, Volumes]]:

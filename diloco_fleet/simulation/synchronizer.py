@@ -131,7 +131,8 @@ class SimulatedSynchronizer(Machine):
     def start(self) -> None:
         """Starts a new run on the same store, unless the process is alive."""
         if not self.is_alive:
-            self._node, self.stopping = None, asyncio.Event()
+            self._node = None
+            self.stopping = asyncio.Event()
             self.store.reopen()
         super().start()
 

@@ -303,14 +303,14 @@ def _round_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
         f"quorum {status.quorum}   grace {pace.grace_seconds:.3f} s   inner step "
         f"{pace.step_seconds:.3f} s",
     ]
-    for entry in status.rounds:
-        wanted = len(entry.pending) + len(entry.accepted)
-        if entry.state in _ASKING:
+    for round_ in status.rounds:
+        wanted = len(round_.pending) + len(round_.accepted)
+        if round_.state in _ASKING:
             wanted = max(wanted, status.quorum)
-        grace = f", grace {entry.grace_seconds:.3f} s" if entry.grace_seconds else ""
+        grace = f", grace {round_.grace_seconds:.3f} s" if round_.grace_seconds else ""
         lines.append(
-            f"round {entry.global_step} of fragment {entry.fragment}: {entry.state}, "
-            f"{len(entry.accepted)} of {wanted} contributions{grace}"
+            f"round {round_.global_step} of fragment {round_.fragment}: {round_.state}, "
+            f"{len(round_.accepted)} of {wanted} contributions{grace}"
         )
     lines += data_lines(status)
     reasons = [f"{x.learner_id} {x.last_reason}" for x in status.learners if x.last_reason]

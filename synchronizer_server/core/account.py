@@ -238,7 +238,7 @@ class Account:
         )
         for before, mark in pairwise(record.marks):
             if mark.has_reached:
-                own.coverage.add_span(before.local_step, mark.local_step)
+                own.coverage.add_interval(before.local_step, mark.local_step)
         self.num_trained = _countable(self.num_trained + trained)
         # A record gives only the sum of the pending work. A fragment's part grows with its age.
         num_left = max(num_fragments * trained - merged - record.overwritten - record.discarded, 0)

@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from operator import itemgetter
 from typing import Final
 
-_MAX_SPANS: Final = 4096
+_MAX_INTERVALS: Final = 4096
 
 
 class Coverage:
     """The union of a process's committed pushes. Data leases settle its steps in order.
 
-    A span ``(start, stop)`` holds the steps after ``start``, up to and including ``stop``. The
-    pushes of a healthy learner overlap, so it has a single span.
+    An interval ``(start, stop)`` holds the steps after ``start``, up to and including ``stop``. The
+    pushes of a healthy learner overlap, so it has a single interval.
 
     Attributes:
         settled_step: the steps up to this one are settled.
@@ -22,27 +22,28 @@ class Coverage:
 
     def __init__(self, settled_step: int = 0) -> None:
         self.settled_step = settled_step
-        self._spans: list[tuple[int, int]] = []
+        self._intervals: list[tuple[int, int]] = []
         self._closed: dict[int, int] = {}
         """By fragment, the step up to which no further work can reach it."""
         self._missed: dict[int, tuple[int, int]] = {}
         """By fragment, the global and the local step of a round that went without the process."""
 
     def on_merged(self, fragment: int, start: int, stop: int) -> None:
-        """Records the span of a committed push."""
+        """Records the interval of a committed push."""
         self._close(fragment, stop)
-        self.add_span(start, stop)
+        self.add_interval(start, stop)
 
-    def add_span(self, start: int, stop: int) -> None:
+    def add_interval(self, start: int, stop: int) -> None:
         """Records that some steps have reached a fragment."""
-        spans = self._spans
-        first = bisect_left(spans, start, key=itemgetter(1))
-        last = bisect_right(spans, stop, key=itemgetter(0))
+        intervals = self._intervals
+        first = bisect_left(intervals, start, key=itemgetter(1))
+        last = bisect_right(intervals, stop, key=itemgetter(0))
         if first < last:
-            start = min(start, spans[first][0])
-            stop = max(stop, spans[last - 1][1])
-        spans[first:last] = [(start, stop)]
-        del spans[:-_MAX_SPANS]  # The samples of a forgotten span are only trained again.
+            start = min(start, intervals[first][0])
+            stop = max(stop, intervals[last - 1][1])
+        intervals[first:last] = [(start, stop)]
+        # The samples of a forgotten interval are only trained again.
+        del intervals[:-_MAX_INTERVALS]
 
     def on_missed(
         self, fragment: int, global_step: int, local_step: int, applied: Sequence[int]
@@ -80,12 +81,12 @@ class Coverage:
     def reached_from(self, step: int) -> int:
         """Returns the step up to which every unsettled one after ``step`` is in a fragment."""
         step = max(step, self.settled_step)
-        count = bisect_right(self._spans, step, key=itemgetter(0))
-        return max(step, self._spans[count - 1][1]) if count else step
+        count = bisect_right(self._intervals, step, key=itemgetter(0))
+        return max(step, self._intervals[count - 1][1]) if count else step
 
     def settle(self, step: int) -> bool:
         """Settles the steps up to a closed one. Returns whether each of them reached a fragment."""
         has_reached = step <= self.reached_step
         self.settled_step = max(self.settled_step, step)
-        del self._spans[: bisect_right(self._spans, step, key=itemgetter(1))]
+        del self._intervals[: bisect_right(self._intervals, step, key=itemgetter(1))]
         return has_reached

@@ -40,7 +40,8 @@ class _PushLengths:
     _count: int = 0
 
     def add(self, num_steps: float, pushes_per_sync: int) -> None:
-        self._peak, self._count = max(self._peak, num_steps), self._count + 1
+        self._peak = max(self._peak, num_steps)
+        self._count = self._count + 1
         if self._count >= pushes_per_sync:
             self.end_sync(self._peak)
 
@@ -49,7 +50,9 @@ class _PushLengths:
             # A lasting change becomes usual in stages, so a series of outages stays damped.
             peak = min(peak, _TOLERANCE * self.usual)
         self._peaks = [*self._peaks, peak][-_REMEMBERED_SYNCS:]
-        self.usual, self._peak, self._count = statistics.median_low(self._peaks), 0.0, 0
+        self.usual = statistics.median_low(self._peaks)
+        self._peak = 0.0
+        self._count = 0
 
 
 class Damper:

@@ -264,7 +264,8 @@ class ForcedPromotion:
             self.term = 0
         if not term or term != self.wanted:
             return False  # voided meanwhile; clearing it has been requested
-        self.term, self.wanted = term, 0
+        self.term = term
+        self.wanted = 0
         return True
 
     def void(self) -> list[Effect]:
@@ -501,7 +502,9 @@ class LeaseCore:
         """Starts leading the persisted term; 0 confirms that the promotion was cleared."""
         if not self.promotion.on_persisted(term):
             return []
-        self.role, self.term, self.is_alone = Role.LEADING, term, False
+        self.role = Role.LEADING
+        self.term = term
+        self.is_alone = False
         self._empty_since = self._peers = None
         self.why_waiting = f"starting term {term} by forced promotion"
         return [Lead(term)]

@@ -148,7 +148,8 @@ class SlowLinks:
                 round_.on_time_s = max(round_.on_time_s, took_s)
             self._on_time(learner_id, now)
             return
-        link.num_on_time, link.num_behind = 0, link.num_behind + 1
+        link.num_on_time = 0
+        link.num_behind = link.num_behind + 1
         wanted_s = self._rest_for(_MARGIN * took_s - on_time_s)
         if learner_id in self.slow or self._has_kept_up(link, now):
             self._on_behind(learner_id, pending, now, wanted_s)

@@ -20,7 +20,7 @@ def contribution_weight(num_tokens: int, num_steps: int, weighting: str = "paper
 
     Args:
         num_tokens: tokens trained on since the later of last apply and last accepted contribution.
-        num_steps: inner steps in the same span.
+        num_steps: inner steps in the same interval.
         weighting: ``paper`` is quantity times quality, ``tokens * (tokens / steps)``, as in its
             section 3.2. ``tokens`` is the quantity alone.
 

@@ -348,7 +348,8 @@ class Leadership:
     def _set_live_term(self, term: int) -> None:
         """Records the term whose leader is known to be alive; 0 for none."""
         if term != self._live_term:
-            self._live_term, self._waiting_since = term, self._clock()
+            self._live_term = term
+            self._waiting_since = self._clock()
 
     def _on_holder_seen(self, holder: Holder | None) -> None:
         if self.core.role is Role.FOLLOWING or self._live_term != self.core.term:

@@ -42,7 +42,7 @@ async def updates_for(
     """
     fragment = wanted.fragment
     result = version_from(wanted.result)
-    check_span(wanted, own)
+    check_elements(wanted, own)
     if kept is not None and (whole := kept.update_for(wanted)) is not None:
         return await cut_to(wanted, own, [whole], runner)
     held = version_from(wanted.held) if wanted.HasField("held") else None
@@ -57,7 +57,7 @@ async def updates_for(
     return await cut_to(wanted, own, plan[: results.index(result) + 1], runner)
 
 
-def check_span(wanted: pb.RangeRequest, own: Range) -> tuple[int, int]:
+def check_elements(wanted: pb.RangeRequest, own: Range) -> tuple[int, int]:
     """Returns the requested elements. Raises MALFORMED unless they are whole slabs of ``own``."""
     start, stop = (wanted.start, wanted.stop) if wanted.stop else (own.start, own.stop)
     if (
@@ -73,7 +73,7 @@ async def cut_to(
     wanted: pb.RangeRequest, own: Range, plan: list[Update], runner: Runner
 ) -> list[Update]:
     """Returns the requested elements of updates of ``own``, with the digests of their payloads."""
-    start, stop = check_span(wanted, own)
+    start, stop = check_elements(wanted, own)
     if stop - start < own.num_elements or not all(update.digests for update in plan):
         return await runner.submit(partial(_parts_of, plan, start - own.start, stop - own.start))
     return plan

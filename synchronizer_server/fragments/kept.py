@@ -37,7 +37,7 @@ class KeptCopies:
 
     Args:
         history: the current versions.
-        folder: the place of the files; None keeps all copies in memory.
+        folder: the location of the files; None keeps all copies in memory.
         runner: writes the files, and runs nothing that a round waits for.
     """
 

@@ -97,11 +97,11 @@ def merges_between(earlier_step: int, global_step: int, num_fragments: int) -> i
     return max(global_step - earlier_step - 1, 0) // num_fragments
 
 
-def _cleared(gradient: Floats | Sum, spans: list[slice]) -> Floats:
+def _cleared(gradient: Floats | Sum, regions: list[slice]) -> Floats:
     """Zeroes frozen pieces, in which error feedback and rebasing may have left values."""
     cleared = gradient.dense() if isinstance(gradient, Sum) else gradient.copy()
-    for span in spans:
-        cleared[span] = 0
+    for region in regions:
+        cleared[region] = 0
     return cleared
 
 
@@ -356,8 +356,8 @@ class Merger:
         logged = log_codec(self._settings.codec_up)
         down = get_codec(codec_in_force(self._settings.codec_down, chosen))
         gradient = self.take_sum(global_step) if gradient is None else gradient
-        if spans := self._spans(fragment, frozen):
-            gradient = _cleared(gradient, spans)
+        if regions := self._regions(fragment, frozen):
+            gradient = _cleared(gradient, regions)
         step = OuterStep(
             gradient=logged.encode(gradient),
             gradient_codec=logged,
@@ -371,7 +371,7 @@ class Merger:
         after, change, is_taken = step.apply(state)
         if not is_taken:
             logger.error(_DIVERGED, global_step)
-        elif (stopped := after.stopped(state, spans)) is not after:
+        elif (stopped := after.stopped(state, regions)) is not after:
             return self._whole(global_step, fragment, stopped)
         result = Version(self._term, global_step, after.digest())
         size = len(after.published)
@@ -395,7 +395,7 @@ class Merger:
         version = Version(self._term, global_step, state.digest())
         return Merged(state=state, update=Update.full(fragment, version, state.published))
 
-    def _spans(self, fragment: int, indices: Collection[int]) -> list[slice]:
+    def _regions(self, fragment: int, indices: Collection[int]) -> list[slice]:
         """Returns where some pieces of a fragment lie in its vectors."""
         if not indices:
             return []

@@ -187,7 +187,7 @@ async def receive(
             data = chunk.data  # every access copies
             if crosses_half(stager.num_received, len(data), transfer.encoding.payload_bytes):
                 reach(FaultPoint.MID_PUSH)
-            (stager.place if in_any_order else stager.add)(chunk.offset_bytes, data)
+            (stager.insert if in_any_order else stager.add)(chunk.offset_bytes, data)
             progressed(stager.num_received)
 
     if not transfer.answer.done():

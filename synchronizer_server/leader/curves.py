@@ -142,7 +142,8 @@ class RunCurves:
     async def _save(self) -> None:
         while (due := self._due) is not None:
             curves = self._saved = self.current
-            self._due, self._saved_at = None, self._deps.clock()
+            self._due = None
+            self._saved_at = self._deps.clock()
             if self._deps.replicas is not None:
                 self._deps.replicas.leader.send_curves(curves)
             if not await self._writer.write(curves):

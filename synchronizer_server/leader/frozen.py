@@ -15,7 +15,7 @@ _MAX_DIGESTS: Final = 4096
 """So many fit into a message beside the longest list of tensors."""
 
 
-class _Entry(NamedTuple):
+class _Weight(NamedTuple):
     digest: str
     shared: bool
 
@@ -60,7 +60,7 @@ class FrozenWeights:
     def __init__(self, description: RunDescription | None) -> None:
         rows: Any = (description or {}).get("frozen", [])
         try:
-            self._entries = {row["name"]: _Entry(row["digest"], row["shared"]) for row in rows}
+            self._weights = {row["name"]: _Weight(row["digest"], row["shared"]) for row in rows}
         except (KeyError, TypeError) as error:
             raise DilocoError(
                 Reason.STORE_CORRUPT,
@@ -91,31 +91,31 @@ class FrozenWeights:
         """
         digests = {tensor.name: tensor.digest.hex() for tensor in frozen}
         trained = {spec.name for spec in trainable}
-        for name, entry in self._entries.items():
+        for name, weight in self._weights.items():
             if name in digests:
-                if digests[name] != entry.digest and not (entry.shared and has_merged):
+                if digests[name] != weight.digest and not (weight.shared and has_merged):
                     raise _mismatch(
                         name,
                         f"differs between {learner_id} and the run's first learner; load "
                         "the same frozen weights, or seed their initialization alike. If they "
                         'are meant to differ, begin the run with frozen_weights="local"',
                     )
-            elif not entry.shared and name in trained:
+            elif not weight.shared and name in trained:
                 raise _mismatch(
                     name,
                     f"is trainable at {learner_id} but not part of this run; to unfreeze it, "
                     'begin the run with frozen_weights="shared"',
                 )
-            elif entry.shared and name not in trained:
+            elif weight.shared and name not in trained:
                 raise _mismatch(
                     name,
                     f"is part of this run, but {learner_id} does not share it; upgrade that "
                     "learner, and give all learners the same model and frozen_weights",
                 )
-            elif not entry.shared and digests:
+            elif not weight.shared and digests:
                 raise _mismatch(name, f"is missing at {learner_id}; train the same model")
-        known = self._entries.keys() | {spec.name for spec in layout.tensors}
-        if self._entries and (extra := digests.keys() - known):
+        known = self._weights.keys() | {spec.name for spec in layout.tensors}
+        if self._weights and (extra := digests.keys() - known):
             raise _mismatch(min(extra), f"exists only at {learner_id}; train the same model")
 
 

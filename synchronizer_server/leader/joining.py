@@ -331,7 +331,8 @@ class JoinHandler:
             return shared
         if self._frozen is None:
             description = await runner.submit(self._store.read_run)
-            self._frozen, self._fingerprints = FrozenWeights(description), Fingerprints(description)
+            self._frozen = FrozenWeights(description)
+            self._fingerprints = Fingerprints(description)
         self._fingerprints.check(request)
         has_merged = engine.clock_message().own_step > 0
         self._frozen.check(

@@ -254,7 +254,7 @@ async def _seed_payload(
         limit_s = engine.deps.settings.push_timeout_s
         while (request := await read_within(iterator, limit_s)) is not None:
             chunk = chunk_of(request)
-            (stager.place if is_striped else stager.add)(chunk.offset_bytes, chunk.data)
+            (stager.insert if is_striped else stager.add)(chunk.offset_bytes, chunk.data)
             engine.handle(seed_progressed(key, stager.num_received))
     return stager.finish()
 

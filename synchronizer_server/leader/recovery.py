@@ -155,7 +155,8 @@ class RecoveryBuffer:
         """Switches to another donor, and discards the previous donor's messages."""
         self._waiting.clear()
         self._room.set()
-        self.num_bytes, self.lanes = 0, self.lanes_for(donation.learner_id)
+        self.num_bytes = 0
+        self.lanes = self.lanes_for(donation.learner_id)
         self.donation = donation
 
     def end(self, error: DilocoError) -> None:

@@ -238,7 +238,8 @@ class ShardedFragments:
         if group.lost.done():
             return
         self._describe(group)
-        self.group, group.on_lost = group, self._pause
+        self.group = group
+        group.on_lost = self._pause
         self._serving.set()
         self._log_change("", f"all {len(self._shards)} shards serve", logging.INFO)
         self._handle(ev.ShardsChanged(problem=""))
@@ -253,7 +254,8 @@ class ShardedFragments:
         settings = self._deps.settings
         is_needed = may_skip_flattening(settings) and group.can_flatten(settings)
         if is_needed and group is not self._checked:
-            self._checked, self._apart = group, await group.reach_peers()
+            self._apart = await group.reach_peers()
+            self._checked = group
             if self._apart:
                 self._spawn(self._check_peers_again(group))
 

@@ -281,7 +281,8 @@ class SnapshotCoordinator:
             self._warn(f"snapshot {name} failed: {effect.failure}")
             self._spawn(self._drop(name, self._deps.uploads))
         else:
-            self.complete, self.complete_since = name, self._deps.clock()
+            self.complete = name
+            self.complete_since = self._deps.clock()
             self.num_complete += 1
             self._deps.warnings.resolve(Reason.SNAPSHOT_FAILED, _SUBJECT)
             self._warn_of_missing(name, effect)

@@ -79,7 +79,8 @@ def _take(server: MemoryLeaseServer, claim: Claim, address: str, timeout_s: floa
 def _write(
     server: MemoryLeaseServer, claim: Claim, in_sync: Collection[str], revision: int
 ) -> None:
-    server.term, server.in_sync = claim.term, frozenset(in_sync)
+    server.term = claim.term
+    server.in_sync = frozenset(in_sync)
     server.in_sync_revision = revision
 
 

@@ -22,8 +22,8 @@ _MAX_RUNS: Final = 8
 @functools.lru_cache(maxsize=4096)
 def _starts(num_elements: int) -> tuple[int, ...]:
     count = -(-num_elements // _RUN)
-    places = {(2 * i + 1) * count // (2 * _MAX_RUNS) for i in range(_MAX_RUNS)}
-    return tuple(_RUN * x for x in sorted(places))
+    positions = {(2 * i + 1) * count // (2 * _MAX_RUNS) for i in range(_MAX_RUNS)}
+    return tuple(_RUN * x for x in sorted(positions))
 
 
 def sample_of(vector: Coded, start: int, num_elements: int) -> bytes:

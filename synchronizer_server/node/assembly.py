@@ -152,7 +152,9 @@ async def assemble(
         DilocoError: STORE_CORRUPT, STORE_LOST, RUN_MISMATCH, CONFIG_CONFLICT.
     """
     check_codecs(settings)
-    store, membership, runner = resources.store, resources.membership, resources.store_runner
+    store = resources.store
+    membership = resources.membership
+    runner = resources.store_runner
     loaded = await _load(resources, settings.run_id, load or store.load)
     layout = restored = None
     if loaded is not None:

@@ -151,7 +151,8 @@ class PromotionHandler:
         """Describes the cut to resume from: the engine's if given, else the standby's."""
         copy = self._copy
         if engine is None:
-            (term, global_step), tokens = copy.position, copy.tokens_merged()
+            term, global_step = copy.position
+            tokens = copy.tokens_merged()
         else:
             state = engine.core.state
             term = state.term

@@ -45,14 +45,14 @@ class DenyList:
 def _read(content: bytes, path: Path) -> frozenset[tuple[Role, str]]:
     denied = set()
     for number, line in enumerate(content.decode(errors="replace").splitlines(), start=1):
-        entry = line.partition(_COMMENT)[0].strip()
-        if not entry:
+        principal = line.partition(_COMMENT)[0].strip()
+        if not principal:
             continue
-        named = parse_typed_principal(entry)
+        named = parse_typed_principal(principal)
         if named is None:
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"denied_file {path}, line {number} is {entry[:80]!r}: give role/name, as "
+                f"denied_file {path}, line {number} is {principal[:80]!r}: give role/name, as "
                 "learner/learner-3",
             )
         denied.add(named)

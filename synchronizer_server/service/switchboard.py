@@ -54,7 +54,9 @@ class Switchboard:
         replication: ReplicationLeader | None,
     ) -> None:
         """Routes calls to the leader's services."""
-        self.synchronizer, self.admin, self.replication = synchronizer, admin, replication
+        self.synchronizer = synchronizer
+        self.admin = admin
+        self.replication = replication
 
     def no_replication(self) -> DilocoError:
         """Returns the error for a standby that connects while replication is not served."""

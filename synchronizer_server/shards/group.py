@@ -249,7 +249,8 @@ class Group:
         error = await link.run(partial(self._on_message, link.view.number))
         if self.lost.done():
             return
-        link.view.is_connected, blamed = False, link.view.blame(error)
+        link.view.is_connected = False
+        blamed = link.view.blame(error)
         if self._has_begun:
             self.fail(self._with_remedy(blamed))
         link.close(blamed.message)
@@ -379,10 +380,8 @@ class Group:
 
     def add(self, push: RangedPush, order: pb.AddRange) -> None:
         """Adds a validated push to the sum of its round; ``order`` has its weight and base."""
-        self._fragments[push.key.global_step], order.squares.values = (
-            push.key.fragment,
-            push.squares,
-        )
+        self._fragments[push.key.global_step] = push.key.fragment
+        order.squares.values = push.squares
         for shard, number in push.release().items():
             order.push = number
             self.links[shard].send(pb.ControlRequest(add=order))
@@ -391,7 +390,8 @@ class Group:
         """Once every shard of a round has sent its part of a norm, sends all parts to each."""
         global_step = squares.global_step
         parts = self._squares.setdefault(global_step, {})
-        parts[shard], ranges = squares.values, self.ranges(self._fragments[global_step])
+        parts[shard] = squares.values
+        ranges = self.ranges(self._fragments[global_step])
         if len(parts) == len(ranges):
             del self._squares[global_step]
             values = b"".join(parts[x.shard] for x in ranges)

@@ -126,7 +126,8 @@ class Commands:
 
     def ask(self, request: pb.ControlRequest) -> Result:
         """Numbers and queues a command."""
-        request.number, result = next(self._numbers), Result()
+        request.number = next(self._numbers)
+        result = Result()
         if self._closed is None:
             self._results[request.number] = result
             self.send(request)

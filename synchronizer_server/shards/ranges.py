@@ -78,7 +78,7 @@ class Ranges:
 
     Args:
         layout: the run's layout.
-        share: the shard's place.
+        share: the shard's number among all.
         store: its files.
         workers: run blocking work.
         num_retained: earlier versions and updates that are kept per fragment.

@@ -172,7 +172,8 @@ class Shard:
         if held and (self.run_id, held.layout.fingerprint, held.share, held.num_retained) == wanted:
             return held
         logger.info("this is %s, with %d parameters", share, share.num_parameters(layout))
-        self.run_id, every = settings.run_id, self._checkpoint_every
+        self.run_id = settings.run_id
+        every = self._checkpoint_every
         self.ranges = Ranges(
             layout, share, self.store, self.workers, num_retained=retained, checkpoint_every=every
         )

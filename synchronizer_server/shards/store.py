@@ -90,7 +90,8 @@ class RangeStore:
         """Records that its files belong to the run in a synchronizer's store."""
         if store_id != self.store_id:
             self._volume.write(_STORE_ID, [store_id.encode()])
-            self.store_id, self._originals[_STORE_ID] = store_id, store_id.encode()
+            self.store_id = store_id
+            self._originals[_STORE_ID] = store_id.encode()
 
     def checks(self) -> list[Check]:
         """Returns the checks of the files that hold no range, for a `Scrubber`."""

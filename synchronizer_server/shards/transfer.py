@@ -97,7 +97,8 @@ async def receive_files(
             continue
         if message.WhichOneof("kind") != "chunk" or current is None:
             raise malformed("the files of a range came out of order")
-        (file, stager), data = current, message.chunk.data
+        file, stager = current
+        data = message.chunk.data
         stager.add(message.chunk.offset_bytes, data)
         on_bytes(len(data))
         if stager.is_whole:

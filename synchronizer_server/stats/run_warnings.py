@@ -27,7 +27,7 @@ _REPEAT_AFTER_S: Final = 60.0
 
 
 @dataclass(slots=True)
-class _Entry:
+class _Warning:
     message: str = ""
     global_step: int = 0
     raised_at: float = 0.0
@@ -55,7 +55,7 @@ class RunWarnings:
         self._journal = journal
         self._clock = clock
         self._global_step = global_step
-        self._entries: dict[tuple[Reason, str], _Entry] = {}
+        self._warnings: dict[tuple[Reason, str], _Warning] = {}
 
     def warn(self, reason: Reason, subject: str, message: str) -> None:
         """Lists, logs and journals a warning. One that keeps repeating is written once a minute.
@@ -66,28 +66,28 @@ class RunWarnings:
             message: the cause and the remedy.
         """
         now = self._clock()
-        entry = self._entries.pop((reason, subject), None) or _Entry()
-        self._entries[reason, subject] = entry
-        if len(self._entries) > MAX_WARNINGS:
-            del self._entries[next(iter(self._entries))]
-        is_news = entry.is_resolved or entry.count < _ALWAYS_WRITTEN
+        warning = self._warnings.pop((reason, subject), None) or _Warning()
+        self._warnings[reason, subject] = warning
+        if len(self._warnings) > MAX_WARNINGS:
+            del self._warnings[next(iter(self._warnings))]
+        is_news = warning.is_resolved or warning.count < _ALWAYS_WRITTEN
         one_line = " ".join(message[:MAX_MESSAGE_CHARS].split())
-        entry.message = printable(one_line)[:MAX_MESSAGE_CHARS]
-        entry.global_step = self._global_step()
-        entry.raised_at = now
-        entry.is_resolved = False
-        entry.count += 1
+        warning.message = printable(one_line)[:MAX_MESSAGE_CHARS]
+        warning.global_step = self._global_step()
+        warning.raised_at = now
+        warning.is_resolved = False
+        warning.count += 1
         self.counts[reason] += 1
-        if is_news or now >= entry.written_at + _REPEAT_AFTER_S:
-            entry.written_at = now
-            logger.warning("%s: %s: %s", subject, reason, entry.message)
-            self._write("warning", reason, subject, message=entry.message)
+        if is_news or now >= warning.written_at + _REPEAT_AFTER_S:
+            warning.written_at = now
+            logger.warning("%s: %s: %s", subject, reason, warning.message)
+            self._write("warning", reason, subject, message=warning.message)
 
     def resolve(self, reason: Reason, subject: str) -> None:
         """Marks a warning as resolved, if there is one. It stays in the list."""
-        entry = self._entries.get((reason, subject))
-        if entry is not None and not entry.is_resolved:
-            entry.is_resolved = True
+        warning = self._warnings.get((reason, subject))
+        if warning is not None and not warning.is_resolved:
+            warning.is_resolved = True
             logger.info("%s: %s is resolved", subject, reason)
             self._write("warning_resolved", reason, subject)
 
@@ -111,7 +111,7 @@ class RunWarnings:
                 count=x.count,
                 resolved=x.is_resolved,
             )
-            for (reason, subject), x in self._entries.items()
+            for (reason, subject), x in self._warnings.items()
         ]
 
     def _write(self, kind: str, reason: Reason, subject: str, **more: str) -> None:

@@ -444,7 +444,8 @@ class DiskStore(RoundStore):
     def _replace_tip(self, envelope: Envelope) -> None:
         path = self._record_path(envelope.record)
         write_durably(path, encode_record(envelope))
-        self._kept, self._unsynced = [envelope], set()
+        self._kept = [envelope]
+        self._unsynced = set()
         self._logs.start(envelope.record, envelope.logs, envelope.num_shards)
         self._sweep({path, *self._fragment_paths(envelope)}, keeps_terms=True)
         self._discard([directory / RESTORING_FILE for _, directory in self._paths.terms()])
@@ -748,7 +749,8 @@ class DiskStore(RoundStore):
         else:
             # The last go first, so that no record outlives its files.
             self._discard_soon([*map(self._paths.file, unneeded), *map(self._record_path, dropped)])
-        self._stored, self._logs.created = needed, set()
+        self._stored = needed
+        self._logs.created = set()
 
     def _discard_soon(self, paths: list[Path]) -> None:
         """Removes files. Freeing blocks can wait for the disk, so a large run defers it."""

@@ -61,7 +61,7 @@ def read_file(path: Path, on_torn: Callable[[int], None]) -> Iterator[TapeRecord
         on_torn: called with the byte offset of an incomplete last frame, which is skipped.
 
     Raises:
-        DilocoError: TAPE_CORRUPT with the place, TAPE_TOO_NEW, STORAGE_FAILED.
+        DilocoError: TAPE_CORRUPT with the location, TAPE_TOO_NEW, STORAGE_FAILED.
     """
     try:
         with path.open("rb") as file:
@@ -93,14 +93,14 @@ def read_file(path: Path, on_torn: Callable[[int], None]) -> Iterator[TapeRecord
 def _records(path: Path, file: BinaryIO, on_torn: Callable[[int], None]) -> Iterator[TapeRecord]:
     size = os.fstat(file.fileno()).st_size
     chain = 0
-    place = "before its first round"
+    location = "before its first round"
     while (offset := file.tell()) < size:
         head = file.read(_HEAD_BYTES)
         if len(head) < _HEAD_BYTES or _is_blank(head, file):
             on_torn(offset)
             return
         if not _is_sealed(head):
-            raise _corrupt(path, offset, f"the head of a frame {place} fails its checksum")
+            raise _corrupt(path, offset, f"the head of a frame {location} fails its checksum")
         length, expected = _HEAD.unpack_from(head)
         if offset + _HEAD_BYTES + length > size:
             on_torn(offset)
@@ -108,14 +108,14 @@ def _records(path: Path, file: BinaryIO, on_torn: Callable[[int], None]) -> Iter
         payload = file.read(length)
         chain = zlib.crc32(payload, chain)
         if chain != expected:
-            raise _corrupt(path, offset, f"a frame {place} fails its checksum")
+            raise _corrupt(path, offset, f"a frame {location} fails its checksum")
         try:
             records = TapeFrame.FromString(payload).records
         except DecodeError:
-            raise _corrupt(path, offset, f"a frame {place} holds no records") from None
+            raise _corrupt(path, offset, f"a frame {location} holds no records") from None
         for record in records:
             if record.HasField("round"):
-                place = f"after round {record.round.global_step}"
+                location = f"after round {record.round.global_step}"
             yield record
 
 

@@ -159,7 +159,8 @@ class Recorder:
         """Records a decision that a replay does not need."""
         note = TapeNote(kind=kind, detail=detail[:_MAX_DETAIL], numbers=numbers)
         if about is not None:
-            note.learner_id, note.incarnation = about[0], str(about[1])
+            note.learner_id = about[0]
+            note.incarnation = str(about[1])
         if about is None or self._admits(note.learner_id, note.ByteSize()):
             self.frame.records.add(at=self._state.now, note=note)
 
@@ -174,7 +175,8 @@ class Recorder:
         record = self.frame.records.add(at=self._state.now).round
         record.global_step = summary.global_step
         record.fragment = summary.fragment
-        record.digest, record.num_live = version.digest, len(summary.live)
+        record.digest = version.digest
+        record.num_live = len(summary.live)
         if summary.contributions and (damping := self._state.rounds[0].damping) < 1:
             record.damping = damping
         if summary.measured_h is not None:

@@ -204,7 +204,8 @@ class TapeSession:
                 trace.first = known[1]
         if self._traces.admits(learner_id, trace.ByteSize() + len(learner_id)):
             record = self._recorder.frame.records.add()
-            record.at, stretch = self._state.now, record.trace
+            record.at = self._state.now
+            stretch = record.trace
             stretch.learner_id = learner_id
             stretch.trace.CopyFrom(trace)
             self._known[learner_id] = now

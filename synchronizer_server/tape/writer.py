@@ -140,7 +140,9 @@ class TapeWriter:
         ):
             self._number += 1
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o644)
-        self._framer, self._size, self._number = Framer(), 0, self._number + 1
+        self._framer = Framer()
+        self._size = 0
+        self._number = self._number + 1
         self._rest = PREAMBLE + self._framer.frame(self._header)
         return file
 

@@ -170,6 +170,6 @@ def test_only_a_read_only_whole_chunk_is_adopted(adopts, kind, is_kept):
 
 def test_an_adopted_chunk_is_checked_and_cannot_be_replaced():
     stager = Stager(4, payload_digest(b"abcd"), 4, adopts=True)
-    stager.place(0, b"abcx")
-    stager.place(0, b"abcd")
+    stager.insert(0, b"abcx")
+    stager.insert(0, b"abcd")
     assert reason_of_call(stager.finish) is Reason.CORRUPT

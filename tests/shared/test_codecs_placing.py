@@ -22,7 +22,7 @@ def test_overlapping_chunks_in_any_order_are_counted_once(seed):
         assert not staged.is_whole
         start = rng.randrange(16)
         end = min(start + rng.randrange(4), 16)
-        staged.place(start * UNIT, PAYLOAD[start * UNIT : end * UNIT])
+        staged.insert(start * UNIT, PAYLOAD[start * UNIT : end * UNIT])
         missing -= set(range(start, end))
         assert staged.num_received == (16 - len(missing)) * UNIT
         assert staged.num_bytes == min(missing, default=16) * UNIT
@@ -32,16 +32,16 @@ def test_overlapping_chunks_in_any_order_are_counted_once(seed):
 
 def test_hashed_bytes_cannot_be_changed():
     staged = stager()
-    staged.place(0, PAYLOAD[:UNIT])
-    staged.place(0, bytes(UNIT) + PAYLOAD[UNIT:])
+    staged.insert(0, PAYLOAD[:UNIT])
+    staged.insert(0, bytes(UNIT) + PAYLOAD[UNIT:])
     assert staged.finish() == PAYLOAD
 
 
 def test_a_wrong_byte_beyond_a_gap_fails_the_digest():
     staged = stager()
-    staged.place(UNIT, PAYLOAD[UNIT:])
-    staged.place(2 * UNIT, bytes([PAYLOAD[2 * UNIT] ^ 1]))
-    staged.place(0, PAYLOAD[:UNIT])
+    staged.insert(UNIT, PAYLOAD[UNIT:])
+    staged.insert(2 * UNIT, bytes([PAYLOAD[2 * UNIT] ^ 1]))
+    staged.insert(0, PAYLOAD[:UNIT])
     with pytest.raises(DilocoError) as caught:
         staged.finish()
     assert caught.value.reason is Reason.CORRUPT
@@ -53,7 +53,7 @@ def test_a_wrong_byte_beyond_a_gap_fails_the_digest():
 def test_too_many_gaps_and_bytes_past_the_end_are_refused(offset, reason):
     staged = stager()
     for at in range(2, 36, 2):
-        staged.place(at, b"x")
+        staged.insert(at, b"x")
     with pytest.raises(DilocoError) as caught:
-        staged.place(offset, b"x")
+        staged.insert(offset, b"x")
     assert (caught.value.reason, staged.num_received) == (reason, 17)

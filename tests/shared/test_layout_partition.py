@@ -7,7 +7,7 @@ from fractions import Fraction
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decoupled_diloco.layout.partition import Span, cut_evenly, fill_smallest, share_bins
+from decoupled_diloco.layout.partition import Segment, cut_evenly, fill_smallest, share_bins
 
 items = st.lists(st.tuples(st.integers(1, 6), st.integers(1, 50)), min_size=1, max_size=8)
 
@@ -40,9 +40,9 @@ def test_cuts_lie_at_the_border_nearest_to_the_even_place(pairs, data):
 
 def test_a_giant_granule_leaves_no_run_empty():
     assert cut_evenly([1000, 1, 1, 1], [1, 1, 1, 1], 3) == [
-        [Span(0, 0, 1)],
-        [Span(1, 0, 1)],
-        [Span(2, 0, 1), Span(3, 0, 1)],
+        [Segment(0, 0, 1)],
+        [Segment(1, 0, 1)],
+        [Segment(2, 0, 1), Segment(3, 0, 1)],
     ]
 
 

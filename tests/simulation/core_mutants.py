@@ -196,9 +196,8 @@ MUTANTS = (
     Mutant("forced_term_is_announced_early", "election",
            "not self.is_forced or self.promotion.begun == self.term", "True"),
     Mutant("a_term_that_never_began_is_remembered", "election",
-           "        self.role, self.term, self.is_alone = Role.LEADING, term, False\n",
-           "        self.role, self.term, self.is_alone = Role.LEADING, term, False\n"
-           "        self._led_term = term\n"),
+           "        return [Lead(term)]\n",
+           "        self._led_term = term\n        return [Lead(term)]\n"),
     Mutant("rival_of_equal_term_is_ignored", "election",
            "if self.role is Role.LEADING and holder.term == self.term and", "if False and"),
     Mutant("anonymous_claim_of_our_term_deposes", "election",

@@ -18,11 +18,11 @@ from decoupled_diloco.storage.range_files import Position, RangeFile, encode_che
 from decoupled_diloco.v1.admin_pb2 import RollBackFragmentRequest
 from diloco_fleet.simulation.convergence import StoreLostError
 from diloco_fleet.simulation.learner import FlatModel
-from diloco_fleet.simulation.shard_faults import Place, ShardFault, at_point, hit
+from diloco_fleet.simulation.shard_faults import Actor, ShardFault, at_point, hit
 from tests.simulation.simulation_scenarios import FOREVER_S, directed_fleet
 
-FIRST_PHASE_ENDS = (Place.LEADER_SHARD, "write_entry:after")
-PUBLISHED = (Place.LEADER, "PublishRound")
+FIRST_PHASE_ENDS = (Actor.LEADER_SHARD, "write_entry:after")
+PUBLISHED = (Actor.LEADER, "PublishRound")
 
 
 def sharded_fleet(seed, num_synchronizers=2, **settings):
@@ -77,7 +77,7 @@ def a_shard_dies_before_it_logs_a_round(seed):
     """The round pulls again, in the same term, and merges no inner step twice."""
     with sharded_fleet(seed, 1) as fleet:
         (leader,) = fleet.until_healthy()
-        hit_at(fleet, (Place.LEADER_SHARD, "write_entry:before"), ShardFault.KILL, 0.5)
+        hit_at(fleet, (Actor.LEADER_SHARD, "write_entry:before"), ShardFault.KILL, 0.5)
         fleet.publish_rounds()
         assert fleet.counts["sums_lost"] > 0
         assert leader.num_starts == 1
@@ -89,7 +89,7 @@ def a_shard_dies_in_the_second_phase(seed):
     with sharded_fleet(seed, 1, retained_updates=1) as fleet:
         fleet.until_healthy()
         fleet.publish_rounds(2 * fleet.settings.num_fragments)
-        hit_at(fleet, (Place.LEADER_SHARD, "ControlRequest.load:received"), ShardFault.KILL, 0.5)
+        hit_at(fleet, (Actor.LEADER_SHARD, "ControlRequest.load:received"), ShardFault.KILL, 0.5)
         assert not fleet.converge()
 
 
@@ -98,7 +98,7 @@ def a_shard_dies_while_the_leader_cannot_write_a_record(seed):
     with sharded_fleet(seed, 1) as fleet:
         (leader,) = fleet.until_healthy()
         leader.disk_full_until = FOREVER_S
-        hit_at(fleet, (Place.LEADER, "write_record:before"), ShardFault.KILL, 0.2)
+        hit_at(fleet, (Actor.LEADER, "write_record:before"), ShardFault.KILL, 0.2)
         fleet.wait(2.0)
         assert fleet.is_healthy()
         assert not fleet.converge()
@@ -129,7 +129,7 @@ def a_shard_freezes_for_good(seed):
     """No connection breaks, so only the missing heartbeats hand the run to the standby."""
     with sharded_fleet(seed) as fleet:
         leader, standby = fleet.until_healthy()
-        shard = hit_at(fleet, (Place.LEADER, "write_record:after"), ShardFault.FREEZE, FOREVER_S)
+        shard = hit_at(fleet, (Actor.LEADER, "write_record:after"), ShardFault.FREEZE, FOREVER_S)
         fleet.until(lambda: standby.engine is not None)
         fleet.publish_rounds()
         assert shard.name in leader.why_not_ready
@@ -251,7 +251,7 @@ def delay_a_prepare_and_lose_its_sum(fleet, leader, seconds):
         call.delay_requests(seconds)
         hit(fleet, other, ShardFault.KILL, 0.05)
 
-    at_point(fleet, (Place.LEADER, "MergeRound"), delay_prepare)
+    at_point(fleet, (Actor.LEADER, "MergeRound"), delay_prepare)
     fleet.until(lambda: fleet.counts["sums_lost"] > 0)
 
 
@@ -264,7 +264,7 @@ def a_late_command_arrives_between_the_two_phases(seed):
         def delay_commit(*_):
             control_streams(fleet, leader.shards[0])[-1].delay_requests(4.0)
 
-        at_point(fleet, (Place.LEADER, "PersistRound"), delay_commit)
+        at_point(fleet, (Actor.LEADER, "PersistRound"), delay_commit)
         fleet.publish_rounds(1)
         assert not fleet.converge()
 
@@ -292,7 +292,7 @@ def a_round_that_one_shard_has_logged_becomes_a_rollback(seed):
 
         def roll_back_a_lost_round():
             merging = []
-            at_point(fleet, (Place.LEADER, "MergeRound"), lambda *_: merging.append(True))
+            at_point(fleet, (Actor.LEADER, "MergeRound"), lambda *_: merging.append(True))
             fleet.until(lambda: bool(merging))
             (round_,) = leader.engine.core.state.rounds
             leader.shards[1].disk_full_until = fleet.scheduler.now + 0.3
@@ -372,7 +372,7 @@ def a_shard_is_lost_for_good_while_the_lease_store_is_down(seed):
         _, standby = fleet.until_healthy()
         fleet.lease_store.kill()
         fleet.wait(2 * fleet.settings.lease_timeout_s)
-        shard = hit_at(fleet, (Place.LEADER, "write_record:after"), ShardFault.FREEZE, FOREVER_S)
+        shard = hit_at(fleet, (Actor.LEADER, "write_record:after"), ShardFault.FREEZE, FOREVER_S)
         fleet.wait(2 * fleet.settings.lease_timeout_s)
         fleet.lease_store.start()
         fleet.until(lambda: standby.engine is not None)

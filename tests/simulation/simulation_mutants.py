@@ -418,7 +418,7 @@ RELAY_MUTANTS = (
     Mutant("a_hung_relay_gets_every_push", RELAYED, "and num_arrived == size:", "and False:"),
     Mutant("an_update_waits_for_the_copy", COPIES, " and result in self._ahead()", ""),
     Mutant("a_silent_relay_is_doubted_for_ever", f"{SERVER}.leader.sites.relay_links",
-           "get_running_loop().time(), False", "get_running_loop().time(), self.is_doubted"),
+           "        self.is_doubted = False\n", ""),
     Mutant("a_relay_keeps_its_pushes", f"{SERVER}.leader.sites.routing",
            "            push.ranges.forget()\n", ""),
 )  # fmt: skip

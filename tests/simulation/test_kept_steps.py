@@ -22,7 +22,7 @@ def assert_no_step_is_merged_twice(fleet: MarkedFleet) -> None:
     for _, entry in reversed(list(lineages.ancestry(fleet.tip_of(fleet.leader())))):
         if (p := entry.record.fragment) is None or entry.record.rolled_back:
             continue
-        records = entry.record, lineages.entries[entry.parent].record
+        records = entry.record, lineages.nodes[entry.parent].record
         after, before = (lineages.states[p, x.versions[p]].published for x in records)
         is_moved = (after - before)[: len(fleet.steps)] > 1e-5
         assert not (is_moved & in_model[p]).any()

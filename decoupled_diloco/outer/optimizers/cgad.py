@@ -88,7 +88,9 @@ class Cgad(OuterOptimizer):
 
         def work(start: int, stop: int) -> None:
             for part in (slice(x, x + SLAB) for x in range(start, stop, SLAB)):
-                d, b, v = gradient[part], momentum[part], second[part]
+                d = gradient[part]
+                b = momentum[part]
+                v = second[part]
                 with np.errstate(all="ignore"):
                     d *= np.float32(gate)
                     if old is None:

@@ -72,7 +72,7 @@ class Tiling:
         stop: the end of the range, a multiple of `SLAB` or the end of the fragment.
 
     Attributes:
-        slabs: the tiles by the start of their slab. All places count from ``start``.
+        slabs: the tiles by the start of their slab. All offsets count from ``start``.
     """
 
     def __init__(self, pieces: Sequence[Piece], side: int, start: int, stop: int) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.telemetry.segments import split_name
-from diloco_fleet.chaos.naming import Place, name_places, parse_named
+from diloco_fleet.chaos.naming import Slot, name_slots, parse_named
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.run_files import is_synchronizer
 
@@ -48,14 +48,14 @@ class ComposedFleet:
         self._client = client
         self.project = project
         found = call_engine(self._list, project)
-        self._places = name_places(found)
+        self._slots = name_slots(found)
         self._containers: dict[str, Container] = {}
         self._there: set[str] = set()
         self._ids: dict[str, str] = {}
         self._id_of: dict[str, str] = {}
         self._restarts: Counter[str] = Counter()
         self._take(found)
-        if not any(name.startswith("learner") for name in self._places):
+        if not any(name.startswith("learner") for name in self._slots):
             raise UsageError(
                 Reason.TARGET_NOT_FOUND,
                 f"the engine has no learner of project {project}; start the fleet with `docker "
@@ -70,17 +70,17 @@ class ComposedFleet:
         """
         self._take(call_engine(self._list, self.project))
 
-    def _list(self) -> dict[Place, Container]:
+    def _list(self) -> dict[Slot, Container]:
         found = self._client.containers.list(
             all=True, filters={"label": f"{_PROJECT}={self.project}"}, ignore_removed=True
         )
         lasting = [x for x in found if x.labels.get(_ONE_OFF) != "True"]
         # Two containers exist briefly while one is recreated. Use the newer one.
         lasting.sort(key=lambda container: str(container.attrs.get("Created", "")))
-        return {_place(container): container for container in lasting}
+        return {_slot(container): container for container in lasting}
 
-    def _take(self, found: Mapping[Place, Container]) -> None:
-        here = {name: found[place] for name, place in self._places.items() if place in found}
+    def _take(self, found: Mapping[Slot, Container]) -> None:
+        here = {name: found[slot] for name, slot in self._slots.items() if slot in found}
         self._there = set(here)
         for name, container in here.items():
             before = self._containers.get(name)
@@ -92,7 +92,7 @@ class ComposedFleet:
 
     def names(self) -> frozenset[str]:
         """Returns the names of all processes."""
-        return frozenset(self._places)
+        return frozenset(self._slots)
 
     def container(self, name: str) -> Container:
         """Returns the current container for a name.
@@ -140,20 +140,22 @@ class ComposedFleet:
             UsageError: TARGET_NOT_FOUND if a port is not published.
         """
         addresses = {}
-        for name in filter(is_synchronizer, self._places):
+        for name in filter(is_synchronizer, self._slots):
             container = self.container(name)
             ports = container.attrs["NetworkSettings"].get("Ports") or {}
             # It may publish its status page, too.
             port = setting(container, "address").rpartition(":")[2]
-            entries = ports.get(f"{port}/tcp") or [x for each in ports.values() for x in each or ()]
-            if not entries:
+            bindings = ports.get(f"{port}/tcp") or [
+                x for each in ports.values() for x in each or ()
+            ]
+            if not bindings:
                 raise UsageError(
                     Reason.TARGET_NOT_FOUND,
                     f"{name} publishes no port, so it cannot be watched; publish its port "
                     "on 127.0.0.1, and check that it is running",
                 )
-            host = _EVERYWHERE.get(entries[0]["HostIp"], entries[0]["HostIp"])
-            addresses[name] = f"{f'[{host}]' if ':' in host else host}:{entries[0]['HostPort']}"
+            host = _EVERYWHERE.get(bindings[0]["HostIp"], bindings[0]["HostIp"])
+            addresses[name] = f"{f'[{host}]' if ':' in host else host}:{bindings[0]['HostPort']}"
         return addresses
 
     def learner_ids(self) -> dict[str, str]:
@@ -166,7 +168,8 @@ class ComposedFleet:
             if not learner_id and path:
                 learner_id = self._read(container, path).get(path.rpartition("/")[2], "").strip()
             if learner_id:
-                self._ids[learner_id], self._id_of[name] = name, learner_id
+                self._ids[learner_id] = name
+                self._id_of[name] = learner_id
         return self._ids
 
     def metrics(self) -> RunMetrics:
@@ -263,10 +266,10 @@ def call_engine(work: Any, what: str) -> Any:  # noqa: ANN401 - whatever the eng
         ) from error
 
 
-def _place(container: Container) -> Place:
+def _slot(container: Container) -> Slot:
     labels: Mapping[str, str] = container.labels
     number = labels.get(_NUMBER, "0")
-    return Place(
+    return Slot(
         role=labels.get(_ROLE, ""),
         service=labels.get(_SERVICE, ""),
         number=int(number) if number.isdigit() else 0,

@@ -170,7 +170,7 @@ class DockerInjector(Injector):
     def _has_small_store(self, name: str) -> bool:
         container = self._fleet.container(name)
         attrs = container.attrs
-        mounts = {entry["Destination"] for entry in attrs["Mounts"] if entry["Type"] == "tmpfs"}
+        mounts = {mount["Destination"] for mount in attrs["Mounts"] if mount["Type"] == "tmpfs"}
         return setting(container, "store") in {*mounts, *(attrs["HostConfig"].get("Tmpfs") or {})}
 
     def names(self) -> frozenset[str]:
@@ -194,7 +194,8 @@ class DockerInjector(Injector):
         now = time.monotonic()
         if now - self._looked_at_s > _LOOK_S:
             self._fleet.refresh()
-            self._running, self._restarts = self._fleet.running(), self._fleet.restarts()
+            self._running = self._fleet.running()
+            self._restarts = self._fleet.restarts()
             self._ids = self._fleet.learner_ids()
             self._looked_at_s = now
         sample = Sample(

@@ -11,7 +11,7 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.telemetry.segments import split_name
 from diloco_fleet.chaos.kubernetes.cluster import FLEET, Cluster, Object, labels_of_pods
-from diloco_fleet.chaos.naming import Place, name_places
+from diloco_fleet.chaos.naming import Slot, name_slots
 from diloco_fleet.chaos.targets import LEARNER, is_learner
 from diloco_fleet.run_files import is_synchronizer
 
@@ -40,7 +40,7 @@ class KubernetesFleet:
 
     def __init__(self, clusters: Sequence[Cluster]) -> None:
         self.clusters = tuple(clusters)
-        self._places = self._find_places()
+        self._slots = self._find_slots()
         self._pods: dict[str, Object] = {}
         self._members: dict[str, list[Object]] = {}
         self._there: set[str] = set()
@@ -52,24 +52,24 @@ class KubernetesFleet:
         self._check_complete()
         self.refresh()
 
-    def _find_places(self) -> dict[str, Place]:
-        return name_places(
-            place
+    def _find_slots(self) -> dict[str, Slot]:
+        return name_slots(
+            slot
             for index, cluster in enumerate(self.clusters)
-            for place in _places(cluster.workloads(), index)
+            for slot in _slots(cluster.workloads(), index)
         )
 
     def _check_complete(self) -> None:
         everywhere = " and ".join(cluster.where for cluster in self.clusters)
         has = "has" if len(self.clusters) == 1 else "have"
         empty = [cluster.where for cluster in self.clusters if not self.names_in(cluster)]
-        if not any(map(is_learner, self._places)):
+        if not any(map(is_learner, self._slots)):
             problem = (
                 f"{everywhere} {has} no active Job of learners labelled {FLEET} and "
                 f"{_ROLE}=learner; start the fleet, name its --namespace, or add a --context for "
                 "each cluster with learners"
             )
-        elif not any(map(is_synchronizer, self._places)):
+        elif not any(map(is_synchronizer, self._slots)):
             problem = f"{everywhere} {has} no synchronizer; add the hub's cluster with --context"
         elif empty:
             problem = f"{empty[0]} has no part of the fleet; leave out that --context"
@@ -88,12 +88,12 @@ class KubernetesFleet:
         found = [(pod, index) for index, x in enumerate(self.clusters) for pod in x.pods()]
         # Of two pods with one index, prefer a running one, then the newer one.
         found.sort(key=lambda x: (not is_over(x[0]), _meta(x[0], "creationTimestamp")))
-        by_place = {_place(pod, index): pod for pod, index in found}
-        here = {name: by_place[place] for name, place in self._places.items() if place in by_place}
-        members: dict[Place, list[Object]] = defaultdict(list)
-        for place, pod in sorted(by_place.items()):
-            members[place._replace(number=0) if _is_island(pod) else place].append(pod)
-        self._members = {name: members[place] for name, place in self._places.items()}
+        by_slot = {_slot(pod, index): pod for pod, index in found}
+        here = {name: by_slot[slot] for name, slot in self._slots.items() if slot in by_slot}
+        members: dict[Slot, list[Object]] = defaultdict(list)
+        for slot, pod in sorted(by_slot.items()):
+            members[slot._replace(number=0) if _is_island(pod) else slot].append(pod)
+        self._members = {name: members[slot] for name, slot in self._slots.items()}
         for name, pod in here.items():
             before = self._pods.get(name)
             if before is not None and _meta(before, "uid") != _meta(pod, "uid"):
@@ -107,15 +107,15 @@ class KubernetesFleet:
 
     def names(self) -> frozenset[str]:
         """Returns the names of all processes, including those without a pod."""
-        return frozenset(self._places)
+        return frozenset(self._slots)
 
     def names_in(self, cluster: Cluster) -> list[str]:
         """Returns the names of one cluster's processes."""
-        return [name for name in self._places if self.cluster(name) is cluster]
+        return [name for name in self._slots if self.cluster(name) is cluster]
 
     def cluster(self, name: str) -> Cluster:
         """Returns the cluster of a process."""
-        return self.clusters[self._places[name].cluster]
+        return self.clusters[self._slots[name].cluster]
 
     def members(self, name: str) -> list[Object]:
         """Returns all pods of a process at the last `refresh`, by index. An island has several."""
@@ -149,7 +149,7 @@ class KubernetesFleet:
         """
         if any(map(is_learner, self.running())):
             return False
-        return not any(map(is_learner, self._find_places()))
+        return not any(map(is_learner, self._find_slots()))
 
     def restarts(self) -> dict[str, int]:
         """Returns the restarts per process at the last `refresh`, including new pods."""
@@ -175,12 +175,12 @@ class KubernetesFleet:
 
     def workload(self, name: str) -> str:
         """Returns the name of the workload that starts a process."""
-        return self._places[name].service
+        return self._slots[name].service
 
     def stable_pod(self, name: str) -> str:
         """Returns the stable pod name of a process in a StatefulSet."""
-        place = self._places[name]
-        return f"{place.service}-{place.number}"
+        slot = self._slots[name]
+        return f"{slot.service}-{slot.number}"
 
     def identify(self, hosts: Mapping[str, str]) -> dict[str, str]:
         """Returns scenario names by learner id, omitting learners that have no pod here.
@@ -327,8 +327,8 @@ def _is_island(pod: Object) -> bool:
     return role_of(pod) == LEARNER and _setting(pod, "LEARNER_INDEX").isdigit()
 
 
-def _places(workloads: Iterable[Object], cluster: int) -> list[Place]:
-    places = []
+def _slots(workloads: Iterable[Object], cluster: int) -> list[Slot]:
+    slots = []
     for found in workloads:
         spec = found["spec"]
         if found["kind"] == "Job":
@@ -345,11 +345,11 @@ def _places(workloads: Iterable[Object], cluster: int) -> list[Place]:
         name = _meta(found, "name")
         role = labels.get(_ROLE, "")
         shard_of = labels.get(_SHARD_OF, "")
-        places += [Place(role, name, x, shard_of, cluster) for x in range(first, first + number)]
-    return places
+        slots += [Slot(role, name, x, shard_of, cluster) for x in range(first, first + number)]
+    return slots
 
 
-def _place(pod: Object, cluster: int) -> Place:
+def _slot(pod: Object, cluster: int) -> Slot:
     labels = pod["metadata"].get("labels") or {}
     owners = pod["metadata"].get("ownerReferences") or []
     owner: Object = next((x for x in owners if x.get("controller")), {})
@@ -357,7 +357,7 @@ def _place(pod: Object, cluster: int) -> Place:
     if owner.get("kind") == "StatefulSet":
         index = _meta(pod, "name").rpartition("-")[2]
     number = int(index) if index.isdigit() else 0
-    return Place(role_of(pod), owner.get("name", ""), number, labels.get(_SHARD_OF, ""), cluster)
+    return Slot(role_of(pod), owner.get("name", ""), number, labels.get(_SHARD_OF, ""), cluster)
 
 
 def _written(name: str, pod: Object) -> str:

@@ -30,7 +30,11 @@ _NFTABLES: Final = 10
 _ERROR = 2
 _BATCH_BEGIN = 16
 _BATCH_END = 17
-_NEW_TABLE, _GET_TABLE, _DELETE_TABLE, _NEW_CHAIN, _NEW_RULE = 0, 1, 2, 3, 6
+_NEW_TABLE = 0
+_GET_TABLE = 1
+_DELETE_TABLE = 2
+_NEW_CHAIN = 3
+_NEW_RULE = 6
 _REQUEST = 0x1
 _CREATE = 0x400
 _APPEND = 0x800
@@ -114,7 +118,7 @@ def _resolve(hosts: Iterable[str]) -> Iterator[bytes]:
     for host in hosts:
         with suppress(socket.gaierror):
             found = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
-            yield from {socket.inet_aton(str(entry[4][0])) for entry in found}
+            yield from {socket.inet_aton(str(info[4][0])) for info in found}
 
 
 def _exists(table: str) -> bool:

@@ -84,10 +84,10 @@ class ProxiedLink:
     Made by `Proxies.link`.
     """
 
-    def __init__(self, name: str, address: str, core: _LinkCore, call: _Caller) -> None:
+    def __init__(self, name: str, address: str, forwarder: _Forwarder, call: _Caller) -> None:
         self.name = name
         self.address = address
-        self._core = core
+        self._forwarder = forwarder
         self._call = call
 
     def cut(self, how: CutKind, way: Way | None = None) -> None:
@@ -105,13 +105,13 @@ class ProxiedLink:
                 raise UsageError(
                     Reason.CONFIG_INVALID, "a reset breaks both directions; leave the way out"
                 )
-            self._call(self._core.break_all)
+            self._call(self._forwarder.break_all)
         else:
-            self._call(lambda: self._core.change(way, held=True))
+            self._call(lambda: self._forwarder.change(way, held=True))
 
     def heal(self) -> None:
         """Removes the cut, delay and rate limit. Held bytes are delivered."""
-        self._call(self._core.heal)
+        self._call(self._forwarder.heal)
 
     def delay(self, seconds: float, way: Way | None = None) -> None:
         """Delays every byte, including those in flight.
@@ -121,7 +121,7 @@ class ProxiedLink:
         """
         if not 0.0 <= seconds < math.inf:
             raise UsageError(Reason.CONFIG_INVALID, f"delay is {seconds}; seconds, at least 0")
-        self._call(lambda: self._core.change(way, delay_s=seconds))
+        self._call(lambda: self._forwarder.change(way, delay_s=seconds))
 
     def limit(self, bytes_per_s: float | None, way: Way | None = None) -> None:
         """Limits the total rate of the link's connections; None removes the limit.
@@ -131,18 +131,18 @@ class ProxiedLink:
         """
         if bytes_per_s is not None and not 0.0 < bytes_per_s < math.inf:
             raise UsageError(Reason.CONFIG_INVALID, f"rate is {bytes_per_s}; bytes/s, above 0")
-        self._call(lambda: self._core.change(way, bytes_per_s=bytes_per_s))
+        self._call(lambda: self._forwarder.change(way, bytes_per_s=bytes_per_s))
 
     def reserve(self, pid: Callable[[], int | None]) -> None:
         """Resets new connections unless they come from the process that ``pid`` then returns."""
-        self._core.client_pid = pid
+        self._forwarder.client_pid = pid
 
     def state(self) -> LinkState:
         """Returns the link's current counters."""
-        return self._call(self._core.state)
+        return self._call(self._forwarder.state)
 
 
-class _LinkCore:
+class _Forwarder:
     """A link inside the thread of its loop."""
 
     def __init__(self, listener: socket.socket, target: Address) -> None:
@@ -276,7 +276,7 @@ class Proxies:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="proxy", daemon=True)
         self._call = _Caller(self._loop)
-        self._cores: list[tuple[_LinkCore, asyncio.Task[None]]] = []
+        self._forwarders: list[tuple[_Forwarder, asyncio.Task[None]]] = []
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -311,16 +311,16 @@ class Proxies:
             raise UsageError(
                 Reason.PORT_IN_USE, f"port {port} of {_HOST} cannot be used ({error.strerror})"
             ) from error
-        core = _LinkCore(listener, where)
+        forwarder = _Forwarder(listener, where)
 
         def begin() -> None:
-            self._cores.append((core, self._loop.create_task(core.serve())))
+            self._forwarders.append((forwarder, self._loop.create_task(forwarder.serve())))
 
         self._call(begin)
-        return ProxiedLink(name, f"{_HOST}:{listener.getsockname()[1]}", core, self._call)
+        return ProxiedLink(name, f"{_HOST}:{listener.getsockname()[1]}", forwarder, self._call)
 
     async def _close(self) -> None:
-        for core, task in self._cores:
+        for forwarder, task in self._forwarders:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-            await core.close()
+            await forwarder.close()

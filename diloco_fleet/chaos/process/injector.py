@@ -41,7 +41,7 @@ from diloco_fleet.report.records import RunMetrics, read_metrics
 from diloco_fleet.run_files import (
     EVALUATOR,
     SYNCHRONIZER,
-    ProcessEntry,
+    ProcessInfo,
     RunFiles,
     is_running,
     is_synchronizer,
@@ -273,13 +273,13 @@ class RunningFleet:
 
     def pids(self) -> dict[str, int | None]:
         """Returns each process's pid by name; None if it is not running."""
-        return {entry.name: entry.pid for entry in self._processes()}
+        return {info.name: info.pid for info in self._processes()}
 
     def restarts(self) -> dict[str, int]:
         """Returns the number of restarts per process."""
-        return {entry.name: entry.restarts for entry in self._processes()}
+        return {info.name: info.restarts for info in self._processes()}
 
-    def _processes(self) -> tuple[ProcessEntry, ...]:
+    def _processes(self) -> tuple[ProcessInfo, ...]:
         try:
             return read_fleet(self.files.fleet).processes
         except UsageError:

@@ -55,12 +55,12 @@ class Wiring:
         if is_relay(spec.name):
             flag = "--synchronizer"
         if flag in command:
-            place = command.index(flag) + 1
-            command[place] = self._replaced(spec.name, command[place])
+            index = command.index(flag) + 1
+            command[index] = self._replaced(spec.name, command[index])
         if "--advertise" in command:
             # Advertise a proxy, so that peers cannot bypass their links.
-            place = command.index("--advertise") + 1
-            command[place] = self._advertised(spec.name, command[place])
+            index = command.index("--advertise") + 1
+            command[index] = self._advertised(spec.name, command[index])
         return dataclasses.replace(spec, command=tuple(command), environment=environment)
 
     def _advertised(self, name: str, address: str) -> str:
@@ -107,12 +107,12 @@ class Wiring:
     def heal(self, number: int) -> None:
         """Ends one disturbance and keeps the others on the same links."""
         remaining = [
-            entry for x, entries in self._disturbances.items() if x != number for entry in entries
+            item for x, items in self._disturbances.items() if x != number for item in items
         ]
         for link, _ in self._disturbances.get(number, []):
             link.heal()
             for other, how in remaining:
                 if other is link:
                     how(link)
-        # Remove the entry last, so that a failure above can be retried.
+        # Remove the item last, so that a failure above can be retried.
         self._disturbances.pop(number, None)

@@ -73,6 +73,6 @@ class BatchJudge:
         return num_steps
 
 
-def _trim(entries: dict[Any, Any]) -> None:
-    if len(entries) > _MAX_REMEMBERED:
-        del entries[next(iter(entries))]
+def _trim(items: dict[Any, Any]) -> None:
+    if len(items) > _MAX_REMEMBERED:
+        del items[next(iter(items))]

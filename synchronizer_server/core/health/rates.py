@@ -36,7 +36,7 @@ class Comparison(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Span:
+class _Window:
     global_step: int
     lowest: float
     highest: float
@@ -53,7 +53,7 @@ class RateJudge:
     """
 
     def __init__(self) -> None:
-        self._spans: dict[str, _Span] = {}
+        self._windows: dict[str, _Window] = {}
         self._steps: dict[int, Comparison] = {}
         self._peak = 0.0
 
@@ -65,29 +65,34 @@ class RateJudge:
         With ``may_warm_up``, the learner is left out while its rate rises.
         """
         self._peak = max(self._peak, rate)
-        span = self._spans.get(learner_id)
-        if span is None:
-            self._spans[learner_id] = _Span(global_step, rate, rate, rate, 1)
+        window = self._windows.get(learner_id)
+        if window is None:
+            self._windows[learner_id] = _Window(global_step, rate, rate, rate, 1)
             return None
-        span.lowest, span.highest = min(span.lowest, rate), max(span.highest, rate)
-        span.num_reports += 1
-        before = span.last
-        span.last = rate
-        if global_step == span.global_step:
+        window.lowest = min(window.lowest, rate)
+        window.highest = max(window.highest, rate)
+        window.num_reports += 1
+        before = window.last
+        window.last = rate
+        if global_step == window.global_step:
             return None
-        self._spans[learner_id] = _Span(global_step, min(before, rate), max(before, rate), rate, 2)
-        if span.num_reports < _MIN_REPORTS or (may_warm_up and span.lowest < rate == span.highest):
+        self._windows[learner_id] = _Window(
+            global_step, min(before, rate), max(before, rate), rate, 2
+        )
+        if window.num_reports < _MIN_REPORTS or (
+            may_warm_up and window.lowest < rate == window.highest
+        ):
             return None
-        return self._compare(learner_id, span)
+        return self._compare(learner_id, window)
 
     def forget(self, learner_id: str) -> None:
         """Drops a learner whose report stream has ended."""
-        self._spans.pop(learner_id, None)
+        self._windows.pop(learner_id, None)
 
-    def _compare(self, learner_id: str, span: _Span) -> Comparison | None:
-        step = span.global_step
-        low = Rate(span.highest, learner_id)
-        high = Rate(span.lowest, learner_id)
+    def _compare(self, learner_id: str, window: _Window) -> Comparison | None:
+        step = window.global_step
+        low = Rate(window.highest, learner_id)
+        high = Rate(window.lowest, learner_id)
         if (peers := self._steps.get(step)) is None:
             self._steps[step] = Comparison(step, low, high)
             if len(self._steps) > _KEPT_STEPS:

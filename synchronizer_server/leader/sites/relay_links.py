@@ -20,7 +20,7 @@ class RelayLink(Commands):
         address: where the site's learners reach it.
         info: its latest report.
         run: the fingerprint of the layout that it was given; empty before that.
-        place: the ranges that it was last assigned.
+        assignment: the ranges that it was last assigned.
         is_ready: whether it has acknowledged them.
         heard_at: when its last message came, in the loop's time.
         is_doubted: whether a push has waited for it in vain since then.
@@ -32,21 +32,21 @@ class RelayLink(Commands):
         self.address = address
         self.run = ""
         self.info = shard_pb2.ShardInfo()
-        self.place: shard_pb2.RelayPlace | None = None
+        self.assignment: shard_pb2.RelayPlace | None = None
         self.is_ready = self.is_doubted = False
         self.heard_at = asyncio.get_running_loop().time()
         self.num_fetched = 0
 
-    def assign(self, place: shard_pb2.RelayPlace) -> None:
+    def assign(self, assignment: shard_pb2.RelayPlace) -> None:
         """Tells the relay its ranges, unless it knows them."""
 
         def acknowledged(result: asyncio.Future[shard_pb2.ControlResponse]) -> None:
-            self.is_ready = self.place is place and not result.result().reason
+            self.is_ready = self.assignment is assignment and not result.result().reason
 
-        if place != self.place:
-            self.place = place
+        if assignment != self.assignment:
+            self.assignment = assignment
             self.is_ready = False
-            self.ask(shard_pb2.ControlRequest(place=place)).add_done_callback(acknowledged)
+            self.ask(shard_pb2.ControlRequest(place=assignment)).add_done_callback(acknowledged)
 
     async def read(self, requests: AsyncIterator[pb.RelayRequest], limit_s: float) -> DilocoError:
         """Takes the relay's messages, and returns why they ended.
@@ -66,7 +66,8 @@ class RelayLink(Commands):
     def _take(self, request: pb.RelayRequest) -> None:
         if not request.HasField("result"):
             raise malformed("a relay sent a second hello")
-        self.heard_at, self.is_doubted = asyncio.get_running_loop().time(), False
+        self.heard_at = asyncio.get_running_loop().time()
+        self.is_doubted = False
         if request.result.HasField("info"):
             self.info = request.result.info
             self.num_fetched = self.info.bytes_copied

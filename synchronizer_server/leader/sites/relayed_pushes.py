@@ -158,7 +158,8 @@ async def _validate(engine: Engine, batch: Batch, push: RelayedPush) -> bool:
     patience_s = _patience_s(engine, push)
     size = push.transfer.encoding.payload_bytes
     validation_s = engine.deps.settings.push_timeout_s / 2
-    num_arrived, latest_at = 0, loop.time() + patience_s
+    num_arrived = 0
+    latest_at = loop.time() + patience_s
 
     def progressed(num_bytes: int) -> None:
         """Takes a heartbeat's count of bytes, which is repeated while nothing happens."""
@@ -290,7 +291,8 @@ class _Sum:
         if any(x.released.done() for x in self._pushes):
             return
         if any(type(x) is fx.AcceptPush for x in engine.handle(ev.SumStaged(keys=keys))):
-            transfer.summands, answer = self._summands, pb.PushResponse()
+            transfer.summands = self._summands
+            answer = pb.PushResponse()
             engine.fragments.add(transfer, answer, weight=self._summands.weight, base=None, age=0)
             self._site.bytes_up += num_bytes
             self._site.num_sums += 1

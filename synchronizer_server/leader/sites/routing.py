@@ -209,7 +209,7 @@ class Sites:
                 for message in describe_run(layout_description(layout), settings):
                     link.send(shard_pb2.ControlRequest(run=message))
                 link.run = layout.fingerprint
-                link.place = None
+                link.assignment = None
             link.assign(
                 shard_pb2.RelayPlace(
                     shard_addresses=fragments.addresses,

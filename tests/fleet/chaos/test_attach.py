@@ -19,7 +19,7 @@ from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.process.injector import AttachedInjector
 from diloco_fleet.chaos.scenario import Fault, FaultKind
 from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
-from diloco_fleet.run_files import FleetFile, ProcessEntry, RunFiles, hold_run, read_fleet
+from diloco_fleet.run_files import FleetFile, ProcessInfo, RunFiles, hold_run, read_fleet
 
 NAMES = ("redis", "synchronizer-0", "synchronizer-1", "evaluator", "learner-0", "learner-1")
 KILL = Fault(fault=FaultKind.KILL, who="learner-1", at_s=(1.0,))
@@ -44,7 +44,7 @@ def files(tmp_path: Path, children: dict[str, subprocess.Popen[bytes]]) -> RunFi
     files.config.write_text('[run]\nrun_id = "r"\nnum_learners = 2\nsync_interval = 6\n')
     files.metrics.mkdir()
     entries = tuple(
-        ProcessEntry(name=name, pid=popen.pid, state="running", restarts=0, exit_code=None, log="l")
+        ProcessInfo(name=name, pid=popen.pid, state="running", restarts=0, exit_code=None, log="l")
         for name, popen in children.items()
     )
     FleetFile(

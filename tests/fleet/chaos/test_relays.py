@@ -13,7 +13,7 @@ from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.status import Seen
 from diloco_fleet.chaos.docker.injector import DockerInjector
 from diloco_fleet.chaos.injector import refuse_impossible
-from diloco_fleet.chaos.naming import Place, name_places
+from diloco_fleet.chaos.naming import Slot, name_slots
 from diloco_fleet.chaos.network.proxy import Proxies
 from diloco_fleet.chaos.process.injector import ProcessInjector
 from diloco_fleet.chaos.process.wiring import Wiring
@@ -97,8 +97,8 @@ def test_container_of_a_relay_can_be_killed(engine):
 
 
 def test_relays_are_numbered_by_cluster_like_learners():
-    places = [
-        Place("relay", "relay-west", 0, cluster=0),
-        Place("relay", "relay-east", 0, cluster=1),
+    slots = [
+        Slot("relay", "relay-west", 0, cluster=0),
+        Slot("relay", "relay-east", 0, cluster=1),
     ]
-    assert name_places(places) == {"relay-0": places[0], "relay-1": places[1]}
+    assert name_slots(slots) == {"relay-0": slots[0], "relay-1": slots[1]}

@@ -17,7 +17,7 @@ from diloco_fleet.admin.status import Seen
 from diloco_fleet.chaos.conductor import Action, Begin
 from diloco_fleet.chaos.docker.injector import DockerInjector
 from diloco_fleet.chaos.injector import refuse_impossible
-from diloco_fleet.chaos.naming import Place, name_places
+from diloco_fleet.chaos.naming import Slot, name_slots
 from diloco_fleet.chaos.process.injector import ProcessInjector
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.sample import Sample
@@ -163,7 +163,7 @@ def test_shards_of_the_overlay_have_the_names_of_diloco_run_and_can_be_killed(en
 
 
 def test_shards_are_numbered_as_their_services_and_strangers_are_ignored() -> None:
-    places = [Place("shard", f"shard-{i}", 1, "synchronizer") for i in range(12)]
-    others = [Place("synchronizer", "synchronizer", 1), Place("shard", "stranger", 1)]
-    named = name_places([*places, *others])
-    assert named == {"synchronizer": others[0], **{x.service: x for x in places}}
+    slots = [Slot("shard", f"shard-{i}", 1, "synchronizer") for i in range(12)]
+    others = [Slot("synchronizer", "synchronizer", 1), Slot("shard", "stranger", 1)]
+    named = name_slots([*slots, *others])
+    assert named == {"synchronizer": others[0], **{x.service: x for x in slots}}

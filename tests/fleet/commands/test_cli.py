@@ -29,7 +29,7 @@ from diloco_fleet.admin.status import Layout, StatusClient, StatusPoller
 from diloco_fleet.commands import run as run_module
 from diloco_fleet.local import prepare
 from diloco_fleet.report import writing as reporting
-from diloco_fleet.run_files import FleetFile, ProcessEntry, RunFiles, hold_run
+from diloco_fleet.run_files import FleetFile, ProcessInfo, RunFiles, hold_run
 from tests.support.cli_surface import SURFACE
 
 
@@ -369,7 +369,7 @@ def fleet_file(address: str, started: float = 1.0) -> FleetFile:
         state="running",
         started=started,
         processes=(
-            ProcessEntry(
+            ProcessInfo(
                 name="learner-0", pid=77, state="running", restarts=3, exit_code=-9, log="l"
             ),
         ),
