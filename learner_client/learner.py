@@ -25,7 +25,7 @@ from learner_client.config.settings import ClientSettings
 from learner_client.core.connection import Change
 from learner_client.core.leadership import Move
 from learner_client.data.leased_data import LeasedData
-from learner_client.data.record import Note
+from learner_client.data.record import EncodedPosition
 from learner_client.model.checks import check_single_process
 from learner_client.model.deepspeed import check_single_engine
 from learner_client.model.inner_state import InnerState
@@ -314,8 +314,10 @@ class Learner(Participant):
         self._root.states.settle()
         return work(self._root)
 
-    def _send_step(self, step: Step, note: Note, warnings: list[ScriptWarning]) -> bool:
-        self._step_session(step, [note])
+    def _send_step(
+        self, step: Step, encoded: EncodedPosition, warnings: list[ScriptWarning]
+    ) -> bool:
+        self._step_session(step, [encoded])
         return termination.is_requested()
 
     def _align_copies(self) -> None:

@@ -28,7 +28,7 @@ from learner_client.core.failures import is_own_failure
 from learner_client.data.loaders import random_samplers
 from learner_client.data.position import DataPosition, JoinResult
 from learner_client.data.reader import Reader
-from learner_client.data.record import Note, notes_of
+from learner_client.data.record import EncodedPosition, combine_ranks
 from learner_client.model.checks import check_not_capturing
 from learner_client.model.derived import replacing_weights
 from learner_client.model.parameters import ModuleParameters, Parameters
@@ -164,7 +164,9 @@ class Participant(ABC):
         """Runs ``work`` on the session, and returns its result, a JSON value, on every rank."""
 
     @abstractmethod
-    def _send_step(self, step: Step, note: Note, warnings: list[ScriptWarning]) -> bool:
+    def _send_step(
+        self, step: Step, encoded: EncodedPosition, warnings: list[ScriptWarning]
+    ) -> bool:
         """Brings every rank's step to `_step_session`. Returns whether the job got SIGTERM."""
 
     @abstractmethod
@@ -294,7 +296,7 @@ class Participant(ABC):
         for guess in self._guesses:
             guess.before_step()
         self._position.on_step(self.local_step + 1)
-        is_terminated = self._send_step(step, self._position.note, self._script.take_unsent())
+        is_terminated = self._send_step(step, self._position.encoded, self._script.take_unsent())
         self._follow_run()
         self._transfers.end_boundary()
         now = time.perf_counter()
@@ -312,10 +314,10 @@ class Participant(ABC):
         if self._session is not None and progress.total_tokens:
             self._session.exchange.trace.progressed(progress.share)
 
-    def _step_session(self, step: Step, notes: Sequence[Note]) -> None:
+    def _step_session(self, step: Step, notes: Sequence[EncodedPosition]) -> None:
         if not self._has_checked_leases and self._position.num_passes is not None:
             self._check_leases()
-        self._root.step(*step, self._probe.signals(notes_of(self.local_step + 1, notes)))
+        self._root.step(*step, self._probe.signals(combine_ranks(self.local_step + 1, notes)))
 
     def _check_leases(self) -> None:
         """Warns if a loader feeds the training without taking the samples that the run leases."""
@@ -688,7 +690,7 @@ class Participant(ABC):
         if notes is not None:
             local_step, starts, places = notes
             own = self._rank % len(starts)
-            self._position.load_note(local_step, Note(starts[own], places[own]))
+            self._position.load_from_leader(local_step, EncodedPosition(starts[own], places[own]))
 
     def __exit__(
         self,

@@ -37,5 +37,5 @@ class DataBySteps(Guess):
             f"{reader.epochs.kind} continues by count, after {reader.num_skipped} batches for "
             f"{joined.local_step} inner steps, because {reader.match.doubt}. If those steps read "
             "other data or another order, this epoch leaves out some samples"
-            + reader.advice(". For new data or another place, pass start to batches()"),
+            + reader.filter_advice(". For new data or another place, pass start to batches()"),
         )

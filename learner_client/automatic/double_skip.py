@@ -107,5 +107,5 @@ class DoubleSkip(Guess):
 def _has_taken_the_skipped(reader: Reader[Any]) -> bool:
     """Whether the script has taken as many batches as were skipped, in all epochs or in this."""
     skipped = reader.num_skipped, reader.epochs.epoch_after(reader.num_skipped)[1]
-    most_per_step = MANY_STEPS if reader.mark is None else reader.mark.most_per_step
+    most_per_step = MANY_STEPS if reader.resumed_from is None else reader.resumed_from.most_per_step
     return reader.num_given > most_per_step and reader.num_given in skipped

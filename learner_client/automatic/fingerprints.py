@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from learner_client.core.openings import OPENING_STEPS
-from learner_client.data.loaders import MAX_VALUES, checksum, thinned, values_in
+from learner_client.data.loaders import MAX_VALUES, checksum, thin_out, values_in
 from learner_client.model.devices import LateCopy, has_streams, is_capturing
 from learner_client.model.tensors import local_tensor
 from learner_client.private_names import Warn, log_warning, private_name
@@ -46,7 +46,8 @@ class BatchFingerprints:
         self._yielded: list[_Sample] = []
         self._steps: deque[list[_Sample]] = deque()
         self._num_steps = 0
-        self._is_sampling = self._has_seen_inputs = False
+        self._is_sampling = False
+        self._has_seen_inputs = False
 
     def start(self, model: nn.Module, warn: Warn = log_warning) -> None:
         """Begins to sample, from the second step. The first may include a warm-up or compiling."""
@@ -167,7 +168,7 @@ def _add_samples(value: object, samples: list[_Sample]) -> None:
 def _sample_of(tensor: Tensor) -> _Sample | None:
     if tensor.layout is not torch.strided or not tensor.numel():
         return None
-    tensor = thinned(tensor)
+    tensor = thin_out(tensor)
     tensor.untyped_storage()  # Raises for a tensor without values of its own.
     if tensor.is_cpu:
         return checksum(tensor)

@@ -14,7 +14,7 @@ from decoupled_diloco.errors import Reason
 from learner_client.data.draws import GLOBAL
 from learner_client.data.epochs import Epochs
 from learner_client.data.reader import Reader
-from learner_client.data.recognition import Candidate, Continuation, is_dealt
+from learner_client.data.recognition import Candidate, Continuation, may_deal_batches
 from learner_client.data.record import EpochStart
 from learner_client.services.script import Guess
 
@@ -52,10 +52,10 @@ class SimilarData(Guess):
         if start.length == epochs.length:
             # A rank that reads whole global batches, or files of its own, has kept its samples.
             is_same = epochs.compare(start, place)
-            if is_same and not is_dealt(epochs, start):
+            if is_same and not may_deal_batches(epochs, start):
                 return Continuation(place, doubt)
             epochs.give_up()
-            is_linked = is_same or (start.length and is_dealt(epochs, start))
+            is_linked = is_same or (start.length and may_deal_batches(epochs, start))
             if candidate.is_inherited and not is_linked:
                 return None  # Branches often change their data.
             if start.length and not isinstance(epochs.loader, DataLoader):
@@ -73,7 +73,7 @@ class SimilarData(Guess):
             f"{reader.epochs.kind} continues by count, at sample {match.place.num_samples} of "
             f"epoch {match.place.epoch}, because {match.doubt}. If the order has changed, this "
             "epoch repeats some samples and leaves out others"
-            + reader.advice(". For new data or another place, pass start to batches()"),
+            + reader.filter_advice(". For new data or another place, pass start to batches()"),
         )
 
 

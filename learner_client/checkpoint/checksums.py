@@ -1,8 +1,9 @@
 """Checksums that a tensor's own device computes, so that comparing tensors copies none of them.
 
-A slab's checksum is the sum of its words, each times a fixed odd factor, modulo 2**64. Integers add
-exactly in any order, so all devices agree. It detects any change of one word, and misses a change
-of several with a probability of about 2**-32 at most.
+A tensor is summed in portions, to bound the memory. A portion's checksum is the sum of its words,
+each times a fixed odd factor, modulo 2**64. Integers add exactly in any order, so all devices
+agree. It detects any change of one word, and misses a change of several with a probability of about
+2**-32 at most.
 """
 
 from __future__ import annotations
@@ -20,45 +21,45 @@ from learner_client.model.devices import LateCopy
 from learner_client.model.subclasses import decoded
 from learner_client.model.tensors import bytes_of, local_tensor
 
-SLAB_WORDS: Final = 1 << 21
-"""A slab has at most 8 MiB. Its factors and its products take 16 MiB each."""
+PORTION_WORDS: Final = 1 << 21
+"""A portion has at most 8 MiB. Its factors and its products take 16 MiB each."""
 
 _SHORT_WORDS: Final = {1: torch.uint8, 2: torch.int16}
 _MIXERS: Final = (0x2545F4914F6CDD1D, 0x5851F42D4C957F2D, 0x369DEA0F31A53F85)
 
 
-def slabs_of(tensor: Tensor) -> Iterator[Tensor]:
+def portions_of(tensor: Tensor) -> Iterator[Tensor]:
     """Yields the memory of a contiguous tensor as vectors of integers."""
     word = _SHORT_WORDS.get(tensor.dtype.itemsize, torch.int32)
     words = tensor.as_strided((tensor.numel(),), (1,)).view(word)
-    for start in range(0, words.numel(), SLAB_WORDS):
-        yield words[start : start + SLAB_WORDS]
+    for start in range(0, words.numel(), PORTION_WORDS):
+        yield words[start : start + PORTION_WORDS]
 
 
 class Checksums:
-    """Starts to sum the slabs of each of some tensors, in the order of the current stream."""
+    """Starts to sum the portions of each of some tensors, in the order of the current stream."""
 
     def __init__(self, tensors: Iterable[Iterable[Tensor]]) -> None:
         factors: dict[torch.device, Tensor] = {}
         sums = []
         self._starts = [0]
-        for slabs in tensors:
-            for slab in slabs:
-                if len(factors.get(slab.device, ())) < len(slab):
-                    factors[slab.device] = _factors(len(slab), slab.device)
-                sums.append((slab * factors[slab.device][: len(slab)]).sum())
+        for portions in tensors:
+            for portion in portions:
+                if len(factors.get(portion.device, ())) < len(portion):
+                    factors[portion.device] = _factors(len(portion), portion.device)
+                sums.append((portion * factors[portion.device][: len(portion)]).sum())
             self._starts.append(len(sums))
         self._sums = LateCopy(sums)
 
     def result(self) -> list[list[int]]:
-        """Returns the checksums of each tensor's slabs. It waits for the devices."""
+        """Returns the checksums of each tensor's portions. It waits for the devices."""
         sums = list(map(int, self._sums.result()))
         return [sums[start:stop] for start, stop in itertools.pairwise(self._starts)]
 
 
 def digests_of(tensors: Sequence[Tensor]) -> list[str]:
     """Returns a digest of this rank's part of each tensor. Those on the host have another kind."""
-    sums = iter(Checksums(slabs_of(_values(x)) for x in tensors if not x.is_cpu).result())
+    sums = iter(Checksums(portions_of(_values(x)) for x in tensors if not x.is_cpu).result())
     return [
         xxhash.xxh3_128_hexdigest(bytes_of(_values(x).view(-1)))
         if x.is_cpu

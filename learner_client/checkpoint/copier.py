@@ -27,7 +27,7 @@ from torch.utils.hooks import RemovableHandle
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.threads import thread_pool
-from learner_client.checkpoint.checksums import SLAB_WORDS, Checksums, slabs_of
+from learner_client.checkpoint.checksums import PORTION_WORDS, Checksums, portions_of
 from learner_client.checkpoint.outline import Tensors
 from learner_client.core.progress import note_progress
 from learner_client.model import devices
@@ -166,21 +166,21 @@ class _Watch:
 
     @staticmethod
     def _read(tensors: dict[_Address, Tensor]) -> tuple[list[_Address], Checksums]:
-        return list(tensors), Checksums(map(slabs_of, tensors.values()))
+        return list(tensors), Checksums(map(portions_of, tensors.values()))
 
 
 class _Transfer:
-    """Copies from one device through one pinned slab. The training thread creates it."""
+    """Copies from one device through one pinned portion. The training thread creates it."""
 
     def __init__(self, stream: torch.Stream, pairs: list[tuple[Tensor, Tensor]]) -> None:
         self._stream = stream
         self._pairs = pairs
-        self._expected = Checksums(slabs_of(source) for source, _ in pairs)
+        self._expected = Checksums(portions_of(source) for source, _ in pairs)
         self._boundary = StreamEvent(torch.accelerator.current_stream(stream.device))
 
     def run(self) -> None:
         """Fills the targets. Raises the error that `is_torn` recognizes."""
-        num_words = min(SLAB_WORDS, max(-(-x.nbytes // 4) for x, _ in self._pairs))
+        num_words = min(PORTION_WORDS, max(-(-x.nbytes // 4) for x, _ in self._pairs))
         with devices.using(self._stream):
             self._boundary.sleep()
             pinned = devices.pinned_vector(num_words, torch.int32, self._stream.device)
@@ -190,14 +190,16 @@ class _Transfer:
 
     @staticmethod
     def _move(source: Tensor, target: Tensor, pinned: Tensor) -> Iterator[Tensor]:
-        """Yields each slab as it was copied, in memory that the script cannot change."""
-        slabs = slabs_of(source)
-        for place in slabs_of(target):
+        """Yields each portion as it was copied, in memory that the script cannot change."""
+        portions = portions_of(source)
+        for destination in portions_of(target):
             if not source.untyped_storage().nbytes():  # The script has offloaded it.
                 raise _torn()
-            slab = next(slabs).clone()
-            place.numpy()[:] = pinned.view(slab.dtype)[: len(slab)].copy_(slab).numpy()
-            yield slab
+            portion = next(portions).clone()
+            destination.numpy()[:] = (
+                pinned.view(portion.dtype)[: len(portion)].copy_(portion).numpy()
+            )
+            yield portion
 
 
 def _run_all(transfers: Sequence[_Transfer]) -> None:

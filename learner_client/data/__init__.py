@@ -1,1 +1,10 @@
-"""Leased training data."""
+"""Keeps track of the training data, so that no restart silently repeats or skips any.
+
+A run divides its data in one of two ways:
+
+- With *data leases*, the leader lends each learner ranges of samples, and lends them again if their
+  training is lost. Begin with `leased_data`.
+- With fixed *data shards*, each learner has a part of its own and records how far it has read.
+  Begin with `position`. It follows the script's own loaders through `reader`, and this library's
+  samplers and streams through `sources`.
+"""

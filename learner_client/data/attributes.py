@@ -20,7 +20,7 @@ class SavedAttributes:
     def __init__(self, owners: Iterable[object] = ()) -> None:
         dicts = [vars(x) for x in owners if hasattr(x, "__dict__")]
         values = [*dicts, *(value for each in dicts for value in each.values())]
-        self._undos = [undo for value in values if (undo := _undo_of(value))]
+        self._undos = [undo for value in values if (undo := _make_undo(value))]
 
     def restore(self) -> None:
         """Restores them in place, since the script may hold the same containers."""
@@ -28,7 +28,8 @@ class SavedAttributes:
             undo()
 
 
-def _undo_of(value: Any) -> Callable[[], object] | None:  # noqa: ANN401 - any attribute
+def _make_undo(value: Any) -> Callable[[], object] | None:  # noqa: ANN401 - any attribute
+    """Returns a function that resets a generator or a small container to its present state."""
     if type(value) is random.Random:
         return partial(value.setstate, value.getstate())
     if isinstance(value, np.random.RandomState):

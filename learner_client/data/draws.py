@@ -1,4 +1,8 @@
-"""Records the random state from which a loader shuffles an epoch, and lends it again later."""
+"""Records the random state from which a loader shuffles an epoch, and replays it after a restart.
+
+A loader often shuffles with a global generator, which the script also uses, as for dropout. A
+replay therefore sets such a generator only while the loader draws, and then puts its state back.
+"""
 
 from __future__ import annotations
 
@@ -52,8 +56,8 @@ class Generators:
                 self._torch[name].set_state(torch.from_numpy(words.copy()))
 
     @contextlib.contextmanager
-    def sparing_global(self) -> Iterator[Callable[[], bool]]:
-        """Hides the block's draws from the script. Yields a test of whether there were any."""
+    def preserve_global(self) -> Iterator[Callable[[], bool]]:
+        """Restores the global generators after the block. Yields a test of whether it has drawn."""
         before = {name: x for name, x in self.states().items() if name in GLOBAL}
         try:
             yield lambda: not before.items() <= self.states().items()
@@ -74,21 +78,25 @@ class Draws:
 
     def __init__(self, generators: Generators, known: Mapping[str, str]) -> None:
         self._generators = generators
-        self._known = {name: base64.b64decode(text) for name, text in known.items()}
+        self._replayed = {name: base64.b64decode(text) for name, text in known.items()}
         self.states: dict[str, str] = {}
 
     @contextlib.contextmanager
-    def watching(self) -> Iterator[None]:
-        """Records the block's draws. A global generator that is lent gets its state back."""
-        own = self._generators.states()
-        lent = {name: x for name, x in self._known.items() if name not in self.states}
-        self._generators.load(lent)
+    def record(self) -> Iterator[None]:
+        """Adds each generator that the block draws from to `states`, unless it is there already.
+
+        The block draws from the ``known`` states, if there are any. Afterwards, global generators
+        return to the script's state, while the loader's own ones go on from the replay.
+        """
+        at_entry = self._generators.states()
+        replayed = {name: x for name, x in self._replayed.items() if name not in self.states}
+        self._generators.load(replayed)
         try:
             yield
         finally:
-            before = own | lent
+            before = at_entry | replayed
             after = self._generators.states()
             for name in after.keys() - self.states.keys():
                 if after[name] != before[name]:
                     self.states[name] = base64.b64encode(before[name]).decode()
-            self._generators.load({name: own[name] for name in lent if name in GLOBAL})
+            self._generators.load({name: at_entry[name] for name in replayed if name in GLOBAL})

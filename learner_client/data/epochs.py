@@ -1,4 +1,19 @@
-"""Iterates over a script's own loader, epoch after epoch, and returns to a recorded place in it."""
+"""Iterates over a script's own loader, epoch after epoch, and returns to a recorded place in it.
+
+
+
+A *place* is an epoch, the samples given in it, and the batches given in all epochs. Whenever an
+epoch begins, its random state (the *draws*) and checksums of its first batch are kept as an
+`EpochStart`. With that, a later process repeats the epoch's order and verifies the data.
+
+An *indexed* loader is an ordinary ``DataLoader`` over a map-style data set. It reaches a place by
+skipping its sampler's indices. Any other loader is a *stream*, and must load and drop batches,
+unless it has a ``state_dict``.
+
+Resuming takes two calls: `Epochs.compare`, and then either `advance` or `give_up`. A comparison
+that is given up must not change the batches that the script gets, so it first saves the random
+generators and the samplers' attributes.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +33,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data import loaders, samples
 from learner_client.data.attributes import SavedAttributes
 from learner_client.data.draws import GLOBAL, Draws, Generators
-from learner_client.data.record import EpochStart, Place, Prints
+from learner_client.data.record import EpochStart, Place, SampleChecksums
 from learner_client.private_names import Warn
 
 T = TypeVar("T")
@@ -35,8 +50,8 @@ class Epochs(Generic[T]):
     Attributes:
         place: the place after the last batch.
         start: the beginning of that epoch; None before the first batch.
-        length: see `EpochStart`.
-        share: see `EpochStart`.
+        length: samples per epoch, or 0 if the loader does not show that.
+        share: the index of this rank's part of the data, and the number of such parts in the run.
         set_epoch: is called before each epoch.
         is_approximate: whether it resumed with other random numbers than it had drawn before.
     """
@@ -45,30 +60,30 @@ class Epochs(Generic[T]):
         self.loader: Any = loader
         self.is_indexed = loaders.is_indexed(loader, warn)
         self.kind = loaders.kind_of(loader)
-        self.place = self._first = Place(loaders.epoch_of(loader))
+        self.place = self._first_place = Place(loaders.epoch_of(loader))
         self.start: EpochStart | None = None
         self.is_approximate = False
         self.length = self._epoch_size = self._stated_epoch_size()
         self.share = [0, 1]
         self.set_epoch: Callable[[int], object] = partial(loaders.set_epoch, loader)
         self._is_epoch_over = False
-        self._lent: dict[str, str] = {}
+        self._draws_to_replay: dict[str, str] = {}
         self._shuffle_seed = shuffle_seed
         self._generators = Generators(loader)
         self.seeds = [*self._generators.seeds, shuffle_seed]
         self._rest: Iterator[tuple[T, int]] | None = None
         """The current epoch's further batches, each with its number of samples."""
-        self._before_attempt: dict[str, bytes] = {}
+        self._states_before_compare: dict[str, bytes] = {}
         self._attributes = SavedAttributes()
-        self._unused: Iterator[Any] | None = None
-        """The sampler's first pass, if `compare` has begun it and found other indices."""
+        self._unused_pass: Iterator[Any] | None = None
+        """The sampler's first pass, if `compare` began it in vain. The first epoch uses it."""
 
     def __iter__(self) -> Iterator[T]:
         return self
 
     def __next__(self) -> T:
         """Returns the next batch. Raises ``CONFIG_INVALID`` if the loader is empty."""
-        for _ in range(2):
+        for _ in range(2):  # The first attempt may only find the end of an epoch.
             try:
                 return self.next_in_epoch()
             except StopIteration:
@@ -85,9 +100,9 @@ class Epochs(Generic[T]):
             self._is_epoch_over = False
             self.place = Place(self.place.epoch + 1, 0, self.place.num_batches)
         if self._rest is None:
-            lent = self._lent
-            self._lent = {}
-            self._rest = self._begin(self._shuffle_seed, lent)
+            draws = self._draws_to_replay
+            self._draws_to_replay = {}
+            self._rest = self._begin_epoch(self._shuffle_seed, draws)
         epoch, num_samples, num_batches = self.place
         for batch, size in self._rest:
             self.place = Place(epoch, num_samples + size, num_batches + 1)
@@ -106,7 +121,7 @@ class Epochs(Generic[T]):
     def num_passes(self) -> float:
         """The epochs so far, with a fraction; 0 in the first one if its length is unknown."""
         fraction = self.place.num_samples / self._epoch_size if self._epoch_size else 0.0
-        return self.place.epoch - self._first.epoch + min(fraction, 1.0)
+        return self.place.epoch - self._first_place.epoch + min(fraction, 1.0)
 
     def close(self) -> None:
         """Releases the loader's iterator, which ends its workers."""
@@ -122,20 +137,20 @@ class Epochs(Generic[T]):
         """
         epoch, num_left = self.epoch_after(num_batches)
         self.place = Place(epoch, 0, num_batches - num_left)
-        self._rest = self._begin(shuffle_seed, draws, num_left if self.is_indexed else 0)
+        self._rest = self._begin_epoch(shuffle_seed, draws, num_left if self.is_indexed else 0)
         deque(itertools.islice(self, num_batches - self.place.num_batches), maxlen=0)
 
     def epoch_after(self, num_batches: int) -> tuple[int, int]:
-        """Divides batches into whole epochs and a rest. Without a length, all are the rest."""
+        """Returns the whole epochs in ``num_batches`` (0 without a length), and the rest."""
         length = 0 if isinstance(self.loader, Iterator) else loaders.length_of(self.loader)
         return divmod(num_batches, length) if length else (0, num_batches)
 
     # -- resuming: `compare`, and then either `advance` or `give_up` ---------------------------
 
     def can_reach(self, epoch: int) -> bool:
-        """False if the script has set a later epoch, or the loader has only one."""
+        """Whether an epoch is not before the first one. An iterator reaches only its first."""
         is_single = isinstance(self.loader, Iterator)
-        return epoch == self._first.epoch if is_single else epoch >= self._first.epoch
+        return epoch == self._first_place.epoch if is_single else epoch >= self._first_place.epoch
 
     def compare(self, start: EpochStart, place: Place, *, is_forced: bool = False) -> bool | None:
         """Begins the epoch of ``place`` as recorded, and returns whether it has the same samples.
@@ -143,38 +158,40 @@ class Epochs(Generic[T]):
         None means that they cannot be compared. With ``is_forced``, `advance` may follow whatever
         the result.
         """
-        self._before_attempt = self._generators.states()
+        self._states_before_compare = self._generators.states()
         if self._rest is None:
-            self._attributes = SavedAttributes(self._own_parts())
+            self._attributes = SavedAttributes(self._list_mutable_parts())
         if self.is_indexed:
             return self._seek(start, place, is_forced=is_forced)
         if self._rest is None or place.epoch != self.place.epoch:
             self.place = Place(place.epoch)
-            self._rest = self._begin(start.shuffle_seed, start.draws, recorded=start.samples)
+            self._rest = self._begin_epoch(start.shuffle_seed, start.draws, recorded=start.samples)
         if (now := self.start) is None:
             return False
-        is_same = samples.are_same(start.samples, [now.samples])
+        is_same = samples.compare_stable(start.samples, [now.samples])
         if is_same or (start.values and now.values == start.values):
             return True
         if now.size != start.size and (is_same is None or not samples.shows_samples(self.loader)):
-            return samples.are_same(start.row, [now.row]) or is_same
+            # With another batch size, only the first row is still comparable.
+            return samples.compare_stable(start.row, [now.row]) or is_same
         return False if start.values or now.values else is_same
 
     def give_up(self) -> None:
-        """Undoes `compare`. A stream goes on with its first epoch, which it may not repeat."""
-        if self.is_indexed or self.place.epoch != self._first.epoch:
-            self._generators.load(self._before_attempt)
+        """Undoes `compare`. A stream in its first epoch stays open, as it may not be repeatable."""
+        if self.is_indexed or self.place.epoch != self._first_place.epoch:
+            self._generators.load(self._states_before_compare)
             self.rewind()
 
     def rewind(self) -> None:
         """Forgets the place, so that the loader is started again."""
-        self.place = self._first
+        self.place = self._first_place
         self.start = None
         self._rest = None
-        self.is_approximate = self._is_epoch_over = False
+        self.is_approximate = False
+        self._is_epoch_over = False
         self._attributes.restore()
 
-    def _own_parts(self) -> list[Any]:
+    def _list_mutable_parts(self) -> list[Any]:
         """Returns the parts that a pass may change, such as a sampler that skips only once."""
         parts = [x for x in loaders.parts_of(self.loader) if not isinstance(x, DataLoader)]
         if self.is_indexed:
@@ -189,77 +206,102 @@ class Epochs(Generic[T]):
         self.loader.load_state_dict(state)
         self.place = place
         self._rest = None
-        self._lent = {name: x for name, x in draws.items() if name in GLOBAL}
+        self._draws_to_replay = {name: x for name, x in draws.items() if name in GLOBAL}
 
     def advance(self, start: EpochStart, place: Place) -> None:
         """Loads and drops the batches up to ``place``. An indexed loader is there already."""
-        first = self.place
+        before = self.place
         size = self.batch_size
-        with self._generators.sparing_global() as has_drawn, contextlib.suppress(StopIteration):
-            while not self.is_indexed and (self.place[0], self.place[1] + size) <= place[:2]:
+        with self._generators.preserve_global() as has_drawn, contextlib.suppress(StopIteration):
+            while not self.is_indexed:
+                after_next = self.place.epoch, self.place.num_samples + size
+                if after_next > (place.epoch, place.num_samples):
+                    break
                 next(self)
             self.is_approximate |= has_drawn()
-        self.place = self.place._replace(num_batches=max(first.num_batches, place.num_batches))
+        self.place = self.place._replace(num_batches=max(before.num_batches, place.num_batches))
         if self.start is None and self.place.epoch == place.epoch:  # It was given its state.
             self.start = replace(start, seeds=self.seeds)
 
     def _seek(self, start: EpochStart, place: Place, *, is_forced: bool) -> bool | None:
+        """Does `compare` for an indexed loader, and leaves it at ``place`` if the indices match.
+
+        It replays the epoch's shuffle and compares the first indices. It then skips to ``place``,
+        and starts the loader on some repeats of the first batch, followed by the rest of the epoch.
+        """
         loader = self.loader
         sampler = self._sampler()
+        # A plain BatchSampler is bypassed and its work redone, since the batch size may be new.
         is_regrouped = type(loader.batch_sampler) is BatchSampler
         is_batched = loaders.has_own_batches(loader)
         draws = Draws(self._generators, start.draws)
-        is_own_pass = (place.epoch, start.shuffle_seed) == (self._first.epoch, self._shuffle_seed)
-        with self._generators.sparing_global(), self._shuffled(start.shuffle_seed, place.epoch):
-            source = self._unused if is_own_pass else None
+        is_first_pass = (place.epoch, start.shuffle_seed) == (
+            self._first_place.epoch,
+            self._shuffle_seed,
+        )
+        with (
+            self._generators.preserve_global(),
+            self._seed_samplers(start.shuffle_seed, place.epoch),
+        ):
+            source = self._unused_pass if is_first_pass else None
             if source is None:
-                self._pass_epochs(place.epoch)
-                source = _begun(sampler.sampler if is_regrouped else sampler, draws)
-            items, copy = itertools.tee(source)
-            indices = itertools.chain.from_iterable(copy) if is_batched else copy
-            first = list(itertools.islice(indices, start.size))
-        del indices, copy, source  # Otherwise they would keep all skipped indices.
-        if not first or not (is_forced or loaders.checksum(first) == start.indices):
-            if is_own_pass and not draws.states:  # A second pass may give other indices.
-                self._unused, self._attributes = items, SavedAttributes()
+                self._move_sampler_to(place.epoch)
+                source = _start_sampler(sampler.sampler if is_regrouped else sampler, draws)
+            items, peeked = itertools.tee(source)
+            indices = itertools.chain.from_iterable(peeked) if is_batched else peeked
+            first_indices = list(itertools.islice(indices, start.size))
+        del indices, peeked, source  # Otherwise they would keep all skipped indices.
+        if not first_indices or not (is_forced or loaders.checksum(first_indices) == start.indices):
+            if is_first_pass and not draws.states:  # A second pass may give other indices.
+                self._unused_pass = items
+                self._attributes = SavedAttributes()
             return False
-        self._unused = None
-        with self._generators.sparing_global() as has_drawn:
-            rest, num_skipped = _after(items, place.num_samples, is_batched=is_batched)
+        self._unused_pass = None
+        with self._generators.preserve_global() as has_drawn:
+            rest, num_skipped = _skip_samples(items, place.num_samples, is_batched=is_batched)
             self.is_approximate = has_drawn()
-        probes = [first[0] if loader.batch_sampler is None else first] * samples.NUM_PROBES
-        tap = _Tap(itertools.chain(probes, _grouped(rest, sampler) if is_regrouped else rest))
-        # The workers' seed must not come from a generator that the script has already paid for it.
-        seeds = torch.Generator(torch.get_default_device())
-        seeds.manual_seed(hash((torch.initial_seed(), start.indices, *place)))
-        with self._generators.sparing_global() as has_drawn:
+        probes = [
+            first_indices[0] if loader.batch_sampler is None else first_indices
+        ] * samples.NUM_PROBES
+        tap = _SamplerTap(
+            itertools.chain(probes, _group_indices(rest, sampler) if is_regrouped else rest)
+        )
+        # Starting a loader draws a seed for its workers. That must not advance the script's
+        # generators, whose restored states already include this epoch's draw.
+        worker_seeds = torch.Generator(torch.get_default_device())
+        worker_seeds.manual_seed(hash((torch.initial_seed(), start.indices, *place)))
+        with self._generators.preserve_global() as has_drawn:
             with (
-                loaders.swapped(loader, generator=seeds),
-                samples.watching(loader, start.samples) as seen,
+                loaders.swap_attributes(loader, generator=worker_seeds),
+                samples.watch_samples(loader, start.samples) as seen,
             ):
                 self._rest = tap.load(loader)
             batches = [x for x, _ in itertools.islice(self._rest, len(probes))]
             loaded = list(map(loaders.checksums, batches))
-            # Such a data set draws from a generator of its own, which has begun again.
-            self.is_approximate |= start.values == loaded[0] != loaded[1] and not has_drawn()
+            # If only the first repeat is as recorded, and no global generator was used, the data
+            # set draws from a generator of its own, which has begun again.
+            is_only_first_same = start.values == loaded[0] and loaded[0] != loaded[1]
+            self.is_approximate |= is_only_first_same and not has_drawn()
         self.place = place._replace(num_samples=num_skipped)
-        prints, is_lookup = seen()
+        checksums, is_lookup = seen()
         self.start = replace(
-            self._start_of(start.shuffle_seed, draws, first),
+            self._describe_start(start.shuffle_seed, draws, first_indices),
             values=loaded[0],
-            samples=prints[0],
-            batch=samples.prints_of(batches[:1], []),
+            samples=checksums[0],
+            batch=samples.checksum_samples(batches[:1], []),
         )
         if start.values and start.values == loaded[0]:
             return True
-        is_same = samples.judge(start.samples, prints, samples.are_same(start.values, loaded))
+        is_same = samples.judge(
+            start.samples, checksums, samples.compare_stable(start.values, loaded)
+        )
         # Another share may well cut other rows out of the same batch.
         if is_same and is_lookup and start.share == self.share:
             return samples.judge_lookup(start.batch, batches)
         return is_same
 
-    def _pass_epochs(self, epoch: int) -> None:
-        """Sets the epoch. A sampler that counts by itself runs through the earlier ones."""
+    def _move_sampler_to(self, epoch: int) -> None:
+        """Sets the epoch. A custom sampler without ``set_epoch`` runs through the earlier ones."""
         parts = [x for x in loaders.parts_of(self.loader)[1:] if x is not self.loader.dataset]
         is_custom = any(not type(x).__module__.startswith("torch.") for x in parts)
         if is_custom and not any(hasattr(x, "set_epoch") for x in parts):
@@ -269,53 +311,68 @@ class Epochs(Generic[T]):
 
     # -- one epoch -----------------------------------------------------------------------------
 
-    def _begin(
+    def _begin_epoch(
         self,
         shuffle_seed: int | None,
-        known: Mapping[str, str],
+        replayed_draws: Mapping[str, str],
         num_skipped: int = 0,
-        recorded: Prints | None = None,
+        recorded: SampleChecksums | None = None,
     ) -> Iterator[tuple[T, int]]:
-        """Starts the current epoch, records how it begins, and returns its batches."""
+        """Starts the current epoch, sets `start`, and returns its batches, each with its size.
+
+        Args:
+            shuffle_seed: seeds PyTorch's random samplers, unless it is None.
+            replayed_draws: recorded generator states from which the epoch is to be shuffled.
+            num_skipped: batches that an indexed loader leaves out without loading them.
+            recorded: earlier checksums, to whose shapes the samples are cut for the new ones.
+        """
         epoch, num_samples, num_batches = self.place
-        draws = Draws(self._generators, known)
-        tap = _Tap(self._open_sampler(epoch), draws, num_skipped)
-        watching = contextlib.nullcontext() if self.is_indexed else draws.watching()
-        with self._shuffled(shuffle_seed, epoch), watching:
-            with samples.watching(self.loader, recorded or []) as seen:
-                rest = tap.load(self.loader) if self.is_indexed else self._sized(iter(self.loader))
+        draws = Draws(self._generators, replayed_draws)
+        tap = _SamplerTap(self._open_sampler(epoch), draws, num_skipped)
+        recording = contextlib.nullcontext() if self.is_indexed else draws.record()
+        with self._seed_samplers(shuffle_seed, epoch), recording:
+            with samples.watch_samples(self.loader, recorded or []) as seen:
+                rest = (
+                    tap.load(self.loader)
+                    if self.is_indexed
+                    else self._pair_with_size(iter(self.loader))
+                )
             # A script may catch the error of a bad sample and go on, even in the first batch.
-            self._rest, self.start = rest, self.start if num_samples else None
+            self._rest = rest
+            if not num_samples:
+                self.start = None
             head = list(itertools.islice(rest, 1))
         if head and not num_samples:  # A loader that was given its state begins in mid-epoch.
-            self.start = self._start_of(shuffle_seed, draws, tap.first)
+            self.start = self._describe_start(shuffle_seed, draws, tap.first)
             if not num_skipped:
                 batch, size = head[0]
-                prints = seen().prints[0]
+                checksums = seen().checksums[0]
                 if not samples.shows_samples(self.loader):
-                    prints = samples.prints_of([batch], recorded or [])
+                    checksums = samples.checksum_samples([batch], recorded or [])
                 self.start = replace(
                     self.start,
                     size=len(tap.first) or size,
                     values=loaders.checksums(batch),
                     row=[] if self.is_indexed else loaders.checksums(batch, first_row=True),
-                    samples=prints,
-                    batch=samples.prints_of([batch], []) if self.is_indexed else [],
+                    samples=checksums,
+                    batch=samples.checksum_samples([batch], []) if self.is_indexed else [],
                 )
         self.place = Place(epoch, num_samples + tap.num_skipped_samples, num_batches + num_skipped)
         return itertools.chain(iter(head), rest)
 
     def _open_sampler(self, epoch: int) -> Iterable[Any]:
         """Sets the epoch, and returns the indices of its batches if the loader is indexed."""
-        unused = self._unused
-        self._unused = None
-        if unused is None or epoch != self._first.epoch:
+        unused = self._unused_pass
+        self._unused_pass = None
+        if unused is None or epoch != self._first_place.epoch:
             self.set_epoch(epoch)
             return self._sampler() if self.is_indexed else ()
         batches = self.loader.batch_sampler
-        return _grouped(unused, batches) if type(batches) is BatchSampler else unused
+        return _group_indices(unused, batches) if type(batches) is BatchSampler else unused
 
-    def _start_of(self, shuffle_seed: int | None, draws: Draws, indices: list[Any]) -> EpochStart:
+    def _describe_start(
+        self, shuffle_seed: int | None, draws: Draws, indices: list[Any]
+    ) -> EpochStart:
         """Describes the beginning of an epoch, apart from the contents of its first batch."""
         return EpochStart(
             loader=self.kind,
@@ -336,18 +393,19 @@ class Epochs(Generic[T]):
         return self.start is not None and any(name in GLOBAL for name in self.start.draws)
 
     @contextlib.contextmanager
-    def _shuffled(self, seed: int | None, epoch: int) -> Iterator[None]:
+    def _seed_samplers(self, seed: int | None, epoch: int) -> Iterator[None]:
+        """For the block, gives the random samplers generators that depend only on the arguments."""
         with contextlib.ExitStack() as stack:
             for sampler in () if seed is None else loaders.random_samplers(self.loader):
                 generator = torch.Generator(torch.get_default_device())
                 generator.manual_seed(hash((seed, epoch)))
-                stack.enter_context(loaders.swapped(sampler, generator=generator))
+                stack.enter_context(loaders.swap_attributes(sampler, generator=generator))
             yield
 
     def _sampler(self) -> Any:  # noqa: ANN401 - any iterable is a sampler
         return getattr(self.loader, _sampler_name(self.loader))
 
-    def _sized(self, batches: Iterator[T]) -> Iterator[tuple[T, int]]:
+    def _pair_with_size(self, batches: Iterator[T]) -> Iterator[tuple[T, int]]:
         return zip(batches, iter(lambda: self.batch_size, None), strict=False)
 
     def _stated_epoch_size(self) -> int:
@@ -369,12 +427,12 @@ class Epochs(Generic[T]):
         return size if isinstance(size, int) and size > 0 else 1
 
 
-class _Tap:
+class _SamplerTap:
     """Stands between a ``DataLoader`` and its sampler for one epoch, and counts the indices.
 
     Args:
         sampler: gives the indices of each batch.
-        draws: watches the sampler's beginning.
+        draws: records the random state from which the sampler shuffles.
         num_skipped: batches that the loader does not get.
 
     Attributes:
@@ -397,16 +455,19 @@ class _Tap:
         self._is_batched = loader.batch_sampler is not None
         if (kept := getattr(loader, "_iterator", None)) is not None:  # By persistent workers.
             kept._index_sampler = self
-        with loaders.swapped(loader, **{_sampler_name(loader): self}):
+        with loaders.swap_attributes(loader, **{_sampler_name(loader): self}):
             batches = iter(loader)
         batches._index_sampler = loader._index_sampler
-        return _Sized(batches, self._sizes)
+        return _SizedBatches(batches, self._sizes)
 
     def __iter__(self) -> Iterator[Any]:
         draws = self._draws
-        return self._counted(iter(self._sampler) if draws is None else _begun(self._sampler, draws))
+        return self._count_indices(
+            iter(self._sampler) if draws is None else _start_sampler(self._sampler, draws)
+        )
 
-    def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
+    def _count_indices(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Yields the indices of each batch that is not skipped, and queues its size."""
         for number, indices in enumerate(batches):
             size = operator.length_hint(indices, 1) if self._is_batched else 1
             if not number:
@@ -419,8 +480,8 @@ class _Tap:
                 yield indices
 
 
-class _Sized:
-    """Pairs each batch with its number of samples, and those of failed batches before it."""
+class _SizedBatches:
+    """Pairs each batch with its size, plus the sizes of batches that raised just before it."""
 
     def __init__(self, batches: Iterator[Any], sizes: deque[int]) -> None:
         self._batches = batches
@@ -443,21 +504,21 @@ def _sampler_name(loader: Any) -> str:  # noqa: ANN401 - a DataLoader
     return "sampler" if loader.batch_sampler is None else "batch_sampler"
 
 
-def _begun(sampler: Iterable[Any], draws: Draws) -> Iterator[Any]:
-    """Iterates over a sampler, which shuffles either at once or when it is first asked."""
+def _start_sampler(sampler: Iterable[Any], draws: Draws) -> Iterator[Any]:
+    """Returns a sampler's iterator, and records its shuffle, in ``iter`` or the first ``next``."""
     draws.states.clear()  # A loader with workers discards its first iterator.
-    with draws.watching():
+    with draws.record():
         items = iter(sampler)
 
     def head() -> Iterator[Any]:
-        with draws.watching():
+        with draws.record():
             first = list(itertools.islice(items, 1))
         yield from first
 
     return itertools.chain(head(), items)
 
 
-def _after(
+def _skip_samples(
     items: Iterator[Any], num_samples: int, *, is_batched: bool
 ) -> tuple[Iterator[Any], int]:
     """Skips samples, or as many whole batches as they fill. Also returns the samples skipped."""
@@ -472,7 +533,7 @@ def _after(
     return items, num_skipped
 
 
-def _grouped(indices: Iterator[Any], sampler: BatchSampler) -> Iterator[list[Any]]:
+def _group_indices(indices: Iterator[Any], sampler: BatchSampler) -> Iterator[list[Any]]:
     while batch := list(itertools.islice(indices, sampler.batch_size)):
         if len(batch) == sampler.batch_size or not sampler.drop_last:
             yield batch

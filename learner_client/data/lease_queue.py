@@ -1,4 +1,22 @@
-"""A learner's leases of one data source, and the length and number of those that it asks for."""
+"""A learner's leases of one data source, and the length and number of those that it asks for.
+
+
+
+A *lease* is a range of positions in the source's shuffled order, which the leader lends to one
+learner. Its samples are first *handed out* to the script, then *trained* by an inner step, and at
+last *merged* into the run's model, about one *sync* (``sync_interval`` steps) later. Leases are
+used in order, and within each, ``start <= trained_to <= handed_to <= stop``. One lease id and one
+position therefore tell the leader all that has been trained.
+
+- The *reserve* is the samples that are leased ahead, so that training outlasts the leader's outage.
+- The *claims* are the leases that the learner asks to keep when it joins again. They include
+  used-up ones, whose training may not be merged yet.
+- A lease is *lost* once the leader has given it to others. It stays here until its handed-out
+  samples are trained, so that those steps can be discarded.
+
+The unnamed source's leases lie within one epoch. A named source counts its positions through all
+epochs.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +41,9 @@ MAX_KEPT_LEASES: Final = 1024
 
 _FEWEST_KEPT: Final = 8
 _FEWEST_IN_RESERVE: Final = 8
+"""A lease is short enough that the reserve consists of at least so many."""
 _ENOUGH: Final = 2
+"""One to use and one to spare, whether of leases, batches or round trips."""
 _MOST_AHEAD: Final = 256
 """Limit on the leases in reserve, which the sources share. Every round record lists them."""
 _LEASES_PER_SYNC: Final = 32
@@ -36,7 +56,7 @@ _RESERVE_PER_SAMPLE: Final = 4
 
 
 @dataclass(slots=True)
-class _Held:
+class _HeldLease:
     """A lease with the positions up to which it has been handed out and trained."""
 
     lease: Lease
@@ -49,12 +69,12 @@ class LeaseQueue:
     """Hands out one source's leased positions in order. The lock of `LeasedData` guards it.
 
     Attributes:
-        name: see `DataSource`.
+        name: the source's name, or `UNNAMED`.
         length: samples per epoch, as the run or else the script states them; 0 if neither does.
         is_recorded: whether the run has stated the length.
         run_seed: the seed that the run has recorded, or empty.
         own_seed: the script's, or empty.
-        share: this source's share of the last batch that could include it.
+        share: the fraction of a batch that comes from this source, by the latest weights.
         per_batch, per_step: the samples that a batch and an inner step are expected to take.
         wanted_at: the inner step of the last batch in which it had a share.
         num_ahead: leased samples that are not handed out yet.
@@ -65,14 +85,18 @@ class LeaseQueue:
         self.name = name
         self.length = length
         self.is_recorded = False
-        self.run_seed = self.own_seed = ""
-        self.share = self.per_batch = self.per_step = 0.0
-        self.num_ahead = self.num_handed = 0
+        self.run_seed = ""
+        self.own_seed = ""
+        self.share = 0.0
+        self.per_batch = 0.0
+        self.per_step = 0.0
+        self.num_ahead = 0
+        self.num_handed = 0
         self.wanted_at = 0
         # Leases of two epochs may alternate.
         self._order = functools.lru_cache(2)(functools.partial(make_order, name))
-        self._held: deque[_Held] = deque()
-        self._used: deque[Lease] = deque()
+        self._held: deque[_HeldLease] = deque()
+        self._used_up: deque[Lease] = deque()
         self._reserve: int | None = None  # None whenever the leases have changed
         self._handed_at_request = 0
         self._round_trips = deque([0, 0], maxlen=2)
@@ -84,10 +108,12 @@ class LeaseQueue:
         return DataSource(self.name, self.length, self.run_seed or self.own_seed)
 
     def adopt(self, recorded: DataSource) -> None:
-        """Takes the length and the seed that the run has recorded."""
+        """Adopts the length and the seed that the run has recorded, in place of the script's."""
         if self.length not in (0, recorded.length):  # The script has asked for other data.
             self.own_seed = ""
-            self.per_batch = self.per_step = self.share = 0.0
+            self.per_batch = 0.0
+            self.per_step = 0.0
+            self.share = 0.0
         self.length = recorded.length
         self.run_seed = recorded.seed or self.run_seed
         self.is_recorded = True
@@ -95,13 +121,13 @@ class LeaseQueue:
     # -- training ----------------------------------------------------------------------------------
 
     def hand_out(self, num_samples: int) -> list[tuple[int, int]]:
-        """Returns the next (epoch, position) pairs, of which there must be enough."""
+        """Hands out the next (epoch, position) pairs. The caller has checked `num_ahead`."""
         positions: list[tuple[int, int]] = []
         for held in self._held:
             if held.is_lost:
                 continue
             stop = min(held.handed_to + num_samples - len(positions), held.lease.stop)
-            positions += [(held.lease.epoch, at) for at in range(held.handed_to, stop)]
+            positions += [(held.lease.epoch, position) for position in range(held.handed_to, stop)]
             held.handed_to = stop
             if len(positions) == num_samples:
                 break
@@ -109,7 +135,9 @@ class LeaseQueue:
         self.num_ahead -= num_samples
         if self.name == UNNAMED:
             return positions
-        return [divmod(at, self.length) for _, at in positions]  # Its leases run through epochs.
+        return [
+            divmod(position, self.length) for _, position in positions
+        ]  # Its leases run through epochs.
 
     def shuffle(
         self, positions: Iterable[tuple[int, int]], offset: int
@@ -141,15 +169,18 @@ class LeaseQueue:
         return is_lost
 
     def retire(self, num_sources: int) -> None:
-        """Removes the finished leases, except the last, which holds the place."""
+        """Drops finished lost leases, and moves fully trained ones to the used-up ones.
+
+        The last lease stays even if it is trained, because `place` is read from it.
+        """
         held = self._held
         while held and held[0].is_lost and held[0].trained_to == held[0].handed_to:
             held.popleft()
         while len(held) > 1 and held[0].trained_to == held[0].lease.stop:
-            self._used.append(held.popleft().lease)
+            self._used_up.append(held.popleft().lease)
             self._reserve = None
-            while len(self._used) > max(MAX_KEPT_LEASES // num_sources, _FEWEST_KEPT):
-                self._used.popleft()
+            while len(self._used_up) > max(MAX_KEPT_LEASES // num_sources, _FEWEST_KEPT):
+                self._used_up.popleft()
 
     @property
     def place(self) -> tuple[int, int] | None:
@@ -166,20 +197,26 @@ class LeaseQueue:
     def save(self, incarnation: Incarnation) -> SavedLeases:
         """Returns the leases to store in a snapshot."""
         held = tuple((x.lease, x.trained_to) for x in self._held if not x.is_lost)
-        return SavedLeases(incarnation=incarnation, used=tuple(self._used), held=held)
+        return SavedLeases(incarnation=incarnation, used=tuple(self._used_up), held=held)
 
     def restore(self, saved: SavedLeases) -> None:
-        """Takes the leases of a snapshot."""
-        self._used.extend(saved.used)
-        self._held.extend(_Held(lease, to, to) for lease, to in saved.held)
-        self.num_ahead += sum(lease.stop - to for lease, to in saved.held)
+        """Loads the leases of a snapshot. Their untrained samples are handed out again."""
+        self._used_up.extend(saved.used)
+        self._held.extend(
+            _HeldLease(lease, trained_to, trained_to) for lease, trained_to in saved.held
+        )
+        self.num_ahead += sum(lease.stop - trained_to for lease, trained_to in saved.held)
         self.is_recorded = bool(saved.held)
         self._reserve = None
 
     # -- leasing -----------------------------------------------------------------------------------
 
     def runs_low(self, num_sources: int, *, ignores_epochs: bool) -> bool:
-        """Whether it lacks a second lease, two batches, two round trips' worth, or the reserve."""
+        """Whether to ask for another lease.
+
+        The queue needs two open leases, and samples for two batches and two round trips to the
+        leader. Beyond that it fills the reserve, up to a limit on the number of leases.
+        """
         unused = (x for x in self._held if not x.is_lost and x.handed_to < x.lease.stop)
         if len(list(islice(unused, _ENOUGH))) < _ENOUGH:
             return True
@@ -202,13 +239,16 @@ class LeaseQueue:
         usual share of what remains to be leased of the epoch. It depends only on what a snapshot
         saves, so a restored fleet divides the data as before.
         """
-        reserve = _RESERVE_PER_SAMPLE * sum(x.stop - x.start for x in self._used)
+        reserve = _RESERVE_PER_SAMPLE * sum(x.stop - x.start for x in self._used_up)
         if ignores_epochs or not self.length or not reserve:
             return reserve
-        return min(reserve, self._find_part_of_epoch())
+        return min(reserve, self._estimate_share_of_rest())
 
-    def _find_part_of_epoch(self) -> int:
-        """Returns the most that it may hold of what remains to be leased of the epoch."""
+    def _estimate_share_of_rest(self) -> int:
+        """Returns how many of the epoch's unleased samples would fall to this learner.
+
+        Its fraction is that of its own claims among all positions from their first to their last.
+        """
         leases = self.claims
         first = min(x.epoch * self.length + x.start for x in leases)
         last = max(x.epoch * self.length + x.stop for x in leases)
@@ -227,17 +267,21 @@ class LeaseQueue:
         trips counts, so that one stall of the leader changes nothing.
         """
         num_steps = max(settings.sync_interval / _LEASES_PER_SYNC, 1)
-        # The setting only serves the reserve. Without this bound, a slow learner would hold the end
+        # `data_lease_length` counts only up to this bound. Otherwise a slow learner holds the end
         # of an epoch for many syncs, while the others already repeat the source.
         most = self._find_reserve(ignores_epochs) / _FEWEST_IN_RESERVE
         for_reserve = min(settings.data_lease_length * self.share, most)
         length = max(self.per_step * num_steps, _ENOUGH * min(self._round_trips), for_reserve, 1)
-        if num_sources > 1 and self._used:
+        if num_sources > 1 and self._used_up:
             per_sync = self.per_step * settings.sync_interval
-            length = max(length, self._choose_among(num_sources, per_sync, ignores_epochs))
+            length = max(
+                length, self._choose_length_in_mixture(num_sources, per_sync, ignores_epochs)
+            )
         return min(math.ceil(length), MAX_LEASE_SAMPLES)
 
-    def _choose_among(self, num_sources: int, per_sync: float, ignores_epochs: bool) -> float:
+    def _choose_length_in_mixture(
+        self, num_sources: int, per_sync: float, ignores_epochs: bool
+    ) -> float:
         """Returns the length at which all sources together need as few leases as a single one.
 
         The rest of the epoch bounds it. The bound is tighter beyond one sync, because this
@@ -248,15 +292,17 @@ class LeaseQueue:
         wanted = factor * per_sync * num_sources / _LEASES_PER_SYNC
         if ignores_epochs or not self.length:
             return wanted
-        part = self._find_part_of_epoch()
-        return min(wanted, part / _ENOUGH, max(per_sync, part / _FEWEST_IN_RESERVE))
+        share_of_rest = self._estimate_share_of_rest()
+        return min(
+            wanted, share_of_rest / _ENOUGH, max(per_sync, share_of_rest / _FEWEST_IN_RESERVE)
+        )
 
     def on_requested(self) -> None:
         """Begins to measure a round trip."""
         self._handed_at_request = self.num_handed
 
     def on_answered(self) -> None:
-        """Ends the measurement."""
+        """Records how many samples were handed out since `on_requested`."""
         self._round_trips.append(self.num_handed - self._handed_at_request)
 
     def add(self, lease: Lease) -> None:
@@ -268,14 +314,14 @@ class LeaseQueue:
             raise DilocoError(
                 Reason.MALFORMED, f"leased {lease} of data with {self.length} samples"
             )
-        self._held.append(_Held(lease, lease.start, lease.start))
+        self._held.append(_HeldLease(lease, lease.start, lease.start))
         self.num_ahead += lease.stop - lease.start
         self._reserve = None
 
     @property
     def claims(self) -> list[Lease]:
         """The leases that may still have unmerged samples, in order."""
-        return [*self._used, *(x.lease for x in self._held if not x.is_lost)]
+        return [*self._used_up, *(x.lease for x in self._held if not x.is_lost)]
 
     @property
     def has_reserve(self) -> bool:
@@ -288,23 +334,24 @@ class LeaseQueue:
         One sample stays. Its open lease tells the leader at a join which older claims are settled.
         """
         unused = [x for x in self._held if not x.is_lost and x.handed_to < x.lease.stop]
-        ends = []
+        dropped = []
         for held in unused:
-            stop = held.handed_to + (held is unused[0])
+            stop = held.handed_to + (1 if held is unused[0] else 0)
             if stop < held.lease.stop:
-                ends.append(replace(held.lease, start=stop))
+                dropped.append(replace(held.lease, start=stop))
                 held.lease = replace(held.lease, stop=stop)
         self._held = deque(x for x in self._held if x.lease.start < x.lease.stop)
-        self.num_ahead -= sum(x.stop - x.start for x in ends)
+        self.num_ahead -= sum(x.stop - x.start for x in dropped)
         self.share = 0.0
         self._reserve = None
-        return ends
+        return dropped
 
     def lose_all(self) -> int:
         """Marks all leases as reassigned, and returns their number."""
         num_lost = sum(not x.is_lost for x in self._held)
-        self._used.clear()
-        self.num_ahead = self._reserve = 0
+        self._used_up.clear()
+        self.num_ahead = 0
+        self._reserve = 0
         for held in self._held:
             held.is_lost = True
         self._held = deque(x for x in self._held if x.trained_to < x.handed_to)

@@ -12,6 +12,18 @@ that a ``DataLoader`` has prefetched and not yet delivered.
 Ranges are leased far ahead, so that training outlasts an outage of the synchronizer. If they run
 out, the loop waits here rather than in ``learner.step``. The wait is logged with its reason and
 counted.
+
+
+
+Each data set is a *source* with a `LeaseQueue` of its own. A run has at most one *unnamed* source,
+and a mixture draws from named ones. A source's *reserve* is its leased samples that are not handed
+out yet. A *sync* is ``sync_interval`` (H) inner steps, after which all of the model has been
+merged.
+
+The training loop takes samples, and `LeasedData.trained` counts them oldest first at each step. The
+learner's background thread asks the leader for `list_wishes`, and passes the answer to
+`on_granted`. The leader leases again whatever is not merged, so a sample must never count as
+trained too early.
 """
 
 from __future__ import annotations
@@ -42,6 +54,7 @@ Index = tuple[int, int]
 """The epoch, counted from 0, and a sample's index within it."""
 
 _USUAL_LEASES: Final = 512
+"""The unmerged leases that a learner plans for, which is half of what it can remember."""
 
 _IDLE_SYNCS: Final = 4
 """A source's reserve is given back once the batches of so many syncs have come from others."""
@@ -123,16 +136,19 @@ class LeasedData:
         self.may_wait = True
         self._settings = RunSettings()
         self._is_leased = False
-        self._asked = 0
+        self._largest_batch = 0
         self._per_step = 0
-        self._drawn_at = 0
+        self._last_draw_step = 0
         self._sources = LeasedSources(warn)
         self._untrained: list[LeaseQueue] = []
         """The queue of each sample that is handed out and not trained, oldest first."""
         self._prefetch: Prefetch | None = None
-        self._reason = "the first lease"
+        self._wait_reason = "the first lease"
         self._waits_for = ""
-        self._num_leases = self._num_samples = self._num_lost = self._num_waits = 0
+        self._num_leases = 0
+        self._num_samples = 0
+        self._num_lost = 0
+        self._num_waits = 0
         self._wait_s = 0.0
         self._waits_since: float | None = None
 
@@ -179,7 +195,7 @@ class LeasedData:
         Raises:
             UsageError, DilocoError: as ``indices``.
         """
-        self._check()
+        self._check_usable()
         try:
             while not self._is_over():
                 num_leases = self._num_leases
@@ -217,20 +233,25 @@ class LeasedData:
             UsageError, DilocoError: as ``indices``. Also CONFIG_CONFLICT if a named source has
                 another length in the run.
         """
-        self._check()
+        self._check_usable()
         with self._lock:
-            drawn, offsets = self._plan(num_samples, length, shuffle_seed, mixture)
+            drawn, offsets = self._plan_batch(num_samples, length, shuffle_seed, mixture)
             self._follow_loader(calling_iterator())
             counts = Counter(drawn)
             for queue, count in counts.items():
                 queue.per_batch = max(queue.per_batch, count)
-            is_ready = all(x.num_ahead >= n and not self._awaits_seed(x) for x, n in counts.items())
+            is_ready = all(
+                queue.num_ahead >= count and not self._awaits_seed(queue)
+                for queue, count in counts.items()
+            )
             if is_ready and mixture is None:
                 self._sources.on_drawn_by_length(drawn[0])
             positions = self._hand_out(drawn, counts) if is_ready else None
-            has_changed = is_ready == bool(self._waits_for)
-            self._num_waits += has_changed and not is_ready
-            waits_for = self._waits_for = "" if is_ready else self._reason
+            was_ready = not self._waits_for
+            has_changed = is_ready != was_ready
+            if was_ready and not is_ready:
+                self._num_waits += 1
+            waits_for = self._waits_for = "" if is_ready else self._wait_reason
         if has_changed:
             self._on_wait(waits_for)
         if self.wants:
@@ -240,8 +261,8 @@ class LeasedData:
         # An order may take seconds, so this must not hold the lock that heartbeats need.
         is_shuffled = mixture is not None or shuffle_seed is not None
         samples = {
-            x: x.shuffle(own, offsets[x]) if is_shuffled else iter(own)
-            for x, own in positions.items()
+            queue: queue.shuffle(pairs, offsets[queue]) if is_shuffled else iter(pairs)
+            for queue, pairs in positions.items()
         }
         return [next(samples[queue]) for queue in drawn]
 
@@ -263,7 +284,7 @@ class LeasedData:
         since = self._waits_since
         return self._wait_s + (0.0 if since is None else time.monotonic() - since)
 
-    def _check(self) -> None:
+    def _check_usable(self) -> None:
         check_not_in_worker()
         failure = self._failure()
         if failure is not None:
@@ -284,46 +305,50 @@ class LeasedData:
                 "draw the batches in a thread",
             )
 
-    def _plan(
+    def _plan_batch(
         self, num_samples: int, length: int, shuffle_seed: int | None, mixture: Mixture | None
     ) -> tuple[list[LeaseQueue], dict[LeaseQueue, int]]:
-        """Returns the queue of each sample of a batch, and the first index of each queue."""
+        """Returns the queue of each sample of a batch, and each queue's offset in the mixture.
+
+        It also updates the queues' demand, but hands out nothing.
+        """
         if mixture is None:
             queue = self._sources.find_by_length(
-                length, shuffle_seed, self._find_shortest(num_samples)
+                length, shuffle_seed, self._compute_min_lease_length(num_samples)
             )
-            self._expect(num_samples, {queue: 1.0})
+            self._update_demand(num_samples, {queue: 1.0})
             return [queue] * num_samples, {queue: 0}
         queues = self._sources.find_named(mixture.sources)
-        self._expect(num_samples, dict(zip(queues, mixture.shares, strict=True)))
+        self._update_demand(num_samples, dict(zip(queues, mixture.shares, strict=True)))
         numbers = mixture.choose(sum(x.num_handed for x in queues), num_samples)
         return [queues[i] for i in numbers], dict(zip(queues, mixture.offsets, strict=True))
 
-    def _expect(self, num_samples: int, shares: Mapping[LeaseQueue, float]) -> None:
-        """Tells the queues what batches of this size take from them."""
+    def _update_demand(self, num_samples: int, shares: Mapping[LeaseQueue, float]) -> None:
+        """Sets the samples that each queue expects per batch and step, which size its leases."""
         self._check_size(num_samples, shares)
-        self._asked = max(self._asked, num_samples)
+        self._largest_batch = max(self._largest_batch, num_samples)
         per_step = max(self._per_step, num_samples)
-        self._drawn_at = self.num_steps
+        self._last_draw_step = self.num_steps
         for queue, share in shares.items():
             if share:
                 queue.wanted_at = self.num_steps
             queue.share = share
-            queue.per_batch = share * self._asked
+            queue.per_batch = share * self._largest_batch
             queue.per_step = share * per_step
 
-    def _find_shortest(self, num_samples: int) -> float:
+    def _compute_min_lease_length(self, num_samples: int) -> float:
         """Returns the shortest leases with which such batches stay within the leader's limits."""
         # A sample is merged about H steps after training, so at most 2H steps are unmerged.
         return 2 * self._settings.sync_interval * num_samples / _USUAL_LEASES
 
     def _check_size(self, num_samples: int, shares: Mapping[LeaseQueue, float]) -> None:
+        """Refuses or warns of a batch size that is too large for the leases or for a source."""
         if num_samples < 1:
             raise UsageError(
                 Reason.CONFIG_CONFLICT, f"cannot take {num_samples} samples; take at least 1"
             )
-        lease_length = self._find_shortest(num_samples)
-        if not self._sources.are_served and lease_length > self._settings.data_lease_length:
+        lease_length = self._compute_min_lease_length(num_samples)
+        if not self._sources.leader_has_sources and lease_length > self._settings.data_lease_length:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 f"the synchronizer's leases are too short for {num_samples} samples at once; raise "
@@ -336,17 +361,19 @@ class LeasedData:
                     f"{describe_source(queue.name)} more than {_USUAL_LEASES // 2} times in each "
                     "sync; use more data, or a lower batch size or weight"
                 )
-                if not self._sources.are_served:  # Such a leader ends each lease with its epoch.
+                if (
+                    not self._sources.leader_has_sources
+                ):  # Such a leader ends each lease with its epoch.
                     raise UsageError(Reason.CONFIG_CONFLICT, message)
                 self._sources.warn_once(Reason.SOURCE_REPEATS, queue.name, message)
 
     def _awaits_seed(self, queue: LeaseQueue) -> bool:
         """Whether leases came before the script stated a seed, which the run must yet confirm."""
         is_open = bool(queue.own_seed) and not (queue.run_seed or queue.num_handed)
-        return is_open and self.may_wait and self._sources.are_served
+        return is_open and self.may_wait and self._sources.leader_has_sources
 
     def _follow_loader(self, iterator: object | None) -> None:
-        """Notes which loader takes samples now, if one does."""
+        """Tracks the loader that takes samples now, and takes back what an abandoned one held."""
         if (before := self._prefetch) is not None:
             if before.is_of(iterator):
                 return
@@ -375,26 +402,28 @@ class LeasedData:
     # -- called at the step boundary -------------------------------------------------------------
 
     def trained(self, num_samples: int | None = None) -> LeaseProgress:
-        """Marks ``num_samples`` of the handed-out samples as trained, or all that the loop has.
+        """Ends an inner step: counts the oldest ``num_samples`` handed-out samples as trained.
+
+        None stands for all that do not still wait in a loader's workers.
 
         Raises:
             UsageError: CONFIG_INVALID for more samples than were handed out.
         """
         with self._lock:
-            is_lost = self._count(num_samples)
+            is_lost = self._count_trained(num_samples)
             self.num_steps += 1
             num_sources = self._sources.count
             for queue in self._sources.queues.values():
                 queue.retire(num_sources)
-            return self._progress(is_lost)
+            return self._make_progress(is_lost)
 
     @property
     def progress(self) -> LeaseProgress:
         """The current lease and the position in it."""
         with self._lock:
-            return self._progress(False)
+            return self._make_progress(False)
 
-    def _progress(self, is_lost: bool) -> LeaseProgress:
+    def _make_progress(self, is_lost: bool) -> LeaseProgress:
         places = {name: at for name, x in self._sources.queues.items() if (at := x.place)}
         lease_id, position = places.pop(UNNAMED, (0, 0))
         return LeaseProgress(
@@ -415,23 +444,24 @@ class LeasedData:
             for source, own in saved.named.items():
                 self._sources.open(source).restore(own)
 
-    def _count(self, num_samples: int | None) -> bool:
-        handed = len(self._untrained)
-        waiting = 0 if self._prefetch is None else self._prefetch.count_waiting()
-        left = max(handed - waiting, 0) if num_samples is None else num_samples
-        if not 0 <= left <= handed:
+    def _count_trained(self, num_samples: int | None) -> bool:
+        """Does the counting of `trained`. Returns whether any of the samples' leases is lost."""
+        num_handed = len(self._untrained)
+        num_waiting = 0 if self._prefetch is None else self._prefetch.count_waiting()
+        num_trained = max(num_handed - num_waiting, 0) if num_samples is None else num_samples
+        if not 0 <= num_trained <= num_handed:
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"num_samples is {left}, but {handed} samples were handed out and not trained; "
-                "give the size of the batch of this step",
+                f"num_samples is {num_trained}, but {num_handed} samples were handed out and not "
+                "trained; give the size of the batch of this step",
             )
-        if not left:
+        if not num_trained:
             return False
-        self._per_step = left
+        self._per_step = num_trained
         is_lost = False
-        for queue, count in Counter(self._untrained[:left]).items():
+        for queue, count in Counter(self._untrained[:num_trained]).items():
             is_lost |= queue.count_trained(count)
-        del self._untrained[:left]
+        del self._untrained[:num_trained]
         return is_lost
 
     # -- called by the background thread ---------------------------------------------------------
@@ -455,9 +485,10 @@ class LeasedData:
             return any(self._find_wanting()) or bool(self._find_idle())
 
     def _find_idle(self) -> list[LeaseQueue]:
-        since = self._drawn_at - _IDLE_SYNCS * self._settings.sync_interval
+        """Returns the queues that hold a reserve, but had no share in the batches of some syncs."""
+        since = self._last_draw_step - _IDLE_SYNCS * self._settings.sync_interval
         idle = (x for x in self._sources.queues.values() if x.wanted_at < since and x.has_reserve)
-        return [x for x in idle if x.name != UNNAMED or not self._leases_unasked()]
+        return [x for x in idle if x.name != UNNAMED or not self._should_lease_unasked()]
 
     def drop_idle_reserves(self) -> dict[DataSource, list[Lease]]:
         """Removes and returns the reserves of the sources that the script no longer reads.
@@ -468,19 +499,20 @@ class LeasedData:
             return {x.source: x.drop_reserve() for x in self._find_idle()}
 
     def _find_wanting(self) -> Iterator[LeaseQueue]:
+        """Yields the queues that run low, or whose source or seed the leader has yet to record."""
         sources = self._sources
         num_sources = sources.count
         if not self._is_leased:
             return
-        for queue in sources.queues.values() if sources.are_served else [sources.unnamed]:
-            if queue.share or (queue.name == UNNAMED and self._leases_unasked()):
+        for queue in sources.queues.values() if sources.leader_has_sources else [sources.unnamed]:
+            if queue.share or (queue.name == UNNAMED and self._should_lease_unasked()):
                 is_low = queue.runs_low(num_sources, ignores_epochs=self.ignores_epochs)
                 if is_low or self._awaits_seed(queue):
                     yield queue
             elif queue.name != UNNAMED and not queue.is_recorded:
                 yield queue  # A source of a later stage is recorded now, so that errors come early.
 
-    def _leases_unasked(self) -> bool:
+    def _should_lease_unasked(self) -> bool:
         """Whether to lease the unnamed source before the script has asked for it."""
         # The first lease fixes the length, which the script may yet declare.
         is_known = bool(self.length or self._sources.unnamed.is_recorded)
@@ -489,10 +521,12 @@ class LeasedData:
     def list_wishes(self) -> dict[DataSource, int]:
         """Returns the sources that need another lease, each with the length to ask for."""
         with self._lock:
-            count = self._sources.count
+            num_sources = self._sources.count
             return {
-                x.source: x.choose_length(self._settings, count, ignores_epochs=self.ignores_epochs)
-                for x in self._find_wanting()
+                queue.source: queue.choose_length(
+                    self._settings, num_sources, ignores_epochs=self.ignores_epochs
+                )
+                for queue in self._find_wanting()
             }
 
     def on_requested(self) -> None:
@@ -534,7 +568,7 @@ class LeasedData:
         self.on_granted({DataSource(UNNAMED, length): [lease]})
 
     def on_granted(self, granted: Mapping[DataSource, Sequence[Lease]]) -> None:
-        """Takes the answer to a request: sources as the run has recorded them, with new leases.
+        """Applies the leader's answer: sources as the run has recorded them, with new leases.
 
         Raises:
             DilocoError: MALFORMED if a lease is invalid.
@@ -547,13 +581,13 @@ class LeasedData:
                 for lease in leases:
                     queue.add(lease)
                 self._num_leases += len(leases)
-            self._reason = "the next lease"
+            self._wait_reason = "the next lease"
             self._lock.notify_all()
 
     def waits(self, reason: str) -> None:
         """Records why the next lease has not arrived."""
         with self._lock:
-            self._reason = reason
+            self._wait_reason = reason
 
     def lost(self) -> None:
         """Marks all leases as reassigned. Training on their samples is discarded."""

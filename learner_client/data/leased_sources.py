@@ -1,4 +1,11 @@
-"""Matches the data that a script asks for with the sources that the run has recorded."""
+"""Matches the data that a script asks for with the sources that the run has recorded.
+
+
+
+A *source* is one data set, of which the leader leases ranges to the learners. The run records its
+length and shuffle seed once, and all learners follow that record. Otherwise the same leased range
+would mean different samples to each of them.
+"""
 
 from __future__ import annotations
 
@@ -35,13 +42,14 @@ class LeasedSources:
 
     Attributes:
         queues: by name, the unnamed source and those that this process has asked for.
-        are_served: whether the leader records sources and sizes leases, as since release 0.7.0.
+        leader_has_sources: whether the leader records named sources and grants leases of a
+            requested length. An older leader leases only the unnamed source.
     """
 
     def __init__(self, warn: Warn) -> None:
         self.unnamed = LeaseQueue(UNNAMED)
         self.queues = {UNNAMED: self.unnamed}
-        self.are_served = False
+        self.leader_has_sources = False
         self._warn = warn
         self._warned: set[tuple[Reason, str]] = set()
         self._recorded: dict[str, DataSource] = {}
@@ -50,22 +58,23 @@ class LeasedSources:
     @property
     def has_named(self) -> bool:
         """Whether the run or this process is known to have a named source."""
-        return len(self.queues) > 1 or any(self._recorded)
+        return len(self.queues) > 1 or any(name != UNNAMED for name in self._recorded)
 
     @property
     def count(self) -> int:
         """The number of sources that this process uses, and at least 1."""
-        return max(len(self.queues) - (not self.unnamed.share), 1)
+        num_named = len(self.queues) - 1
+        return max(num_named + bool(self.unnamed.share), 1)
 
     def on_joined(self, recorded: Sequence[DataSource] | None, data_length: int) -> None:
-        """Takes the answer to a join.
+        """Adopts the sources that the leader has listed in its answer to a join.
 
         Args:
-            recorded: the run's sources, or None from a leader before release 0.7.0.
+            recorded: the run's sources, or None from a leader that records none.
             data_length: that of the unnamed source, or 0 while a script may still replace it.
         """
         self.unnamed.length = data_length or self.unnamed.length
-        self.are_served = recorded is not None
+        self.leader_has_sources = recorded is not None
         self._recorded = {source.name: source for source in recorded or ()}
         for name in self.queues.keys() & self._recorded.keys():
             if name != UNNAMED or data_length:
@@ -83,7 +92,7 @@ class LeasedSources:
 
     def find_named(self, declared: Sequence[DataSource]) -> list[LeaseQueue]:
         """Returns the queues of named sources. Raises ``CONFIG_CONFLICT`` if they do not fit."""
-        if not self.are_served:
+        if not self.leader_has_sources:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 "the synchronizer's release cannot lease named sources; upgrade it to 0.7.0 or "
@@ -91,7 +100,7 @@ class LeasedSources:
             )
         if new := {x.name for x in declared if x.name not in self.queues}:
             check_num_sources([*new, *self.queues, *self._recorded])
-        return [self._find(source) for source in declared]
+        return [self._open_and_check(source) for source in declared]
 
     def find_by_length(self, length: int, shuffle_seed: int | None, shortest: float) -> LeaseQueue:
         """Returns the queue of data without a name. See `LeasedData.indices` for the errors.
@@ -104,10 +113,14 @@ class LeasedSources:
                 Reason.CONFIG_INVALID, f"length is {length}; give the samples of the data set"
             )
         seed = "" if shuffle_seed is None else str(int(shuffle_seed))
-        known = length or self.unnamed.length
-        own = DataSource(f"{BY_LENGTH}{known}", known, seed)
-        if known and self.are_served and (known < shortest or self._is_apart(own)):
-            return self.find_named([own])[0]
+        num_samples = length or self.unnamed.length
+        separate = DataSource(f"{BY_LENGTH}{num_samples}", num_samples, seed)
+        if (
+            num_samples
+            and self.leader_has_sources
+            and (num_samples < shortest or self._is_separate(separate))
+        ):
+            return self.find_named([separate])[0]
         unnamed = self.unnamed
         if not (unnamed.length or unnamed.is_recorded):
             unnamed.length = length
@@ -119,9 +132,9 @@ class LeasedSources:
                 "endless data cannot be shuffled: pass the length of the data set in a new run, "
                 "or leave out shuffle_seed",
             )
-        return self._find(DataSource(UNNAMED, unnamed.length, seed))
+        return self._open_and_check(DataSource(UNNAMED, unnamed.length, seed))
 
-    def _is_apart(self, source: DataSource) -> bool:
+    def _is_separate(self, source: DataSource) -> bool:
         """Whether data without a name is a source of its own instead of the unnamed one."""
         if source.name in self.queues or source.name in self._recorded:
             return True
@@ -129,9 +142,10 @@ class LeasedSources:
             return source.length != self.unnamed.length
         if UNNAMED in self._recorded and self._recorded[UNNAMED].length == source.length:
             return False  # A branch continues its parent's data.
+        # A source of its own has an order that takes no time to compute.
         return bool(source.seed) and is_slow_to_begin(source.length)
 
-    def _find(self, declared: DataSource) -> LeaseQueue:
+    def _open_and_check(self, declared: DataSource) -> LeaseQueue:
         queue = self.open(declared)
         check_same_length(declared, queue.length)
         if queue.run_seed not in ("", declared.seed):
@@ -140,17 +154,18 @@ class LeasedSources:
         return queue
 
     def on_drawn_by_length(self, queue: LeaseQueue) -> None:
-        """Warns, before a batch without a name is handed out, if its length may mislead."""
+        """Warns, before a batch without a name is handed out, if its length may mislead.
+
+        That is so if this process begins with a length that is new to the run, or if it returns to
+        one data set after another.
+        """
         last = self._last_without_name
         self._last_without_name = queue
         if last is None and queue.name and queue.name not in self._recorded:
             others = [self.unnamed.source, *self._recorded.values()]
-            if lengths := [
-                x.length
-                for x in others
-                if x.length not in (0, queue.length)
-                and x.name in (UNNAMED, f"{BY_LENGTH}{x.length}")
-            ]:
+            nameless = [x for x in others if x.name in (UNNAMED, f"{BY_LENGTH}{x.length}")]
+            lengths = [x.length for x in nameless if x.length not in (0, queue.length)]
+            if lengths:
                 self.warn_once(
                     Reason.SOURCES_UNNAMED,
                     "other",

@@ -12,6 +12,7 @@ from decoupled_diloco.values.data_sources import DataSource, LeasePlaces
 from decoupled_diloco.values.versions import Incarnation
 
 _USED: Final = -1
+"""Stands in a stored row for the trained position of a used-up lease."""
 _NUM_COLUMNS: Final = 5
 
 
@@ -54,7 +55,8 @@ class SavedLeases:
     """The leases of a learner at an inner-step boundary, in order.
 
     Attributes:
-        incarnation: the incarnation that holds the leases.
+        incarnation: identifies the learner's membership in the run, to which the leases were
+            granted.
         used: fully trained leases that may still have unmerged samples.
         held: the others, each with the position up to which it is trained.
         named: the same for each named source. The two above are of the unnamed one.
@@ -91,12 +93,12 @@ def saved_leases_from(rows: torch.Tensor, named: Sequence[Any] = ()) -> SavedLea
     (term, number, *_), *leases = rows.tolist()
     used: list[Lease] = []
     held: list[tuple[Lease, int]] = []
-    before = 0
+    previous_id = 0
     for lease_id, epoch, start, stop, trained_to in leases:
         lease = Lease(lease_id=lease_id, epoch=epoch, start=start, stop=stop)
-        if lease_id <= before or epoch < 0 or not 0 <= start < stop:
+        if lease_id <= previous_id or epoch < 0 or not 0 <= start < stop:
             raise ValueError(f"{lease} is invalid")
-        before = lease_id
+        previous_id = lease_id
         if trained_to == _USED and not held:
             used.append(lease)
         elif start <= trained_to <= stop:
@@ -107,9 +109,9 @@ def saved_leases_from(rows: torch.Tensor, named: Sequence[Any] = ()) -> SavedLea
         raise ValueError(f"leases of incarnation {term}.{number}")
     by_source = {
         DataSource(str(name), int(length), str(seed)): saved_leases_from(
-            torch.tensor(own, device="cpu")
+            torch.tensor(source_rows, device="cpu")
         )
-        for name, length, seed, own in named
+        for name, length, seed, source_rows in named
     }
     return SavedLeases(
         incarnation=Incarnation(term, number), used=tuple(used), held=tuple(held), named=by_source

@@ -25,7 +25,7 @@ from learner_client.data.record import LoaderKind
 from learner_client.private_names import Warn, private_name
 
 MAX_VALUES: Final = 8
-"""Values of one batch that are looked at."""
+"""Only so many tensors, numbers or strings of a batch get a checksum."""
 _MAX_ELEMENTS: Final = 4096
 _MAX_DEPTH: Final = 4
 
@@ -72,11 +72,11 @@ def is_indexed(loader: object, warn: Warn) -> bool:
     if isinstance(loader.dataset, IterableDataset) or any(map(has_state, parts_of(loader))):
         return False
     without = "a loader reaches its place by loading and dropping batches"
-    start, sampler = (
+    get_iterator, index_sampler = (
         private_name(f"torch.utils.data:DataLoader.{name}", without=without, warn=warn)
         for name in ("_get_iterator", "_index_sampler")
     )
-    return bool(start and sampler) and type(loader)._get_iterator is start
+    return bool(get_iterator and index_sampler) and type(loader)._get_iterator is get_iterator
 
 
 def has_own_batches(loader: object) -> bool:
@@ -86,7 +86,7 @@ def has_own_batches(loader: object) -> bool:
 
 
 def follows_local_step(loader: object) -> bool:
-    """Whether the loader reads from one of this library's sources, which resume by themselves."""
+    """Whether the loader reads a sampler or stream of this library, which resumes by itself."""
     parts = (x for part in parts_of(loader) for x in parts_of(part))
     return any(getattr(type(x), "follows_local_step", False) for x in parts)
 
@@ -109,14 +109,14 @@ def kind_of(loader: object) -> LoaderKind:
 
 
 @contextlib.contextmanager
-def swapped(owner: object, **values: object) -> Iterator[None]:
+def swap_attributes(owner: object, **values: object) -> Iterator[None]:
     """Replaces attributes until the block ends. A ``DataLoader`` would refuse the assignment."""
-    own = {name: vars(owner)[name] for name in values}
+    originals = {name: vars(owner)[name] for name in values}
     vars(owner).update(values)
     try:
         yield
     finally:
-        vars(owner).update(own)
+        vars(owner).update(originals)
 
 
 def values_in(batch: object, depth: int = 0, *, as_arrays: bool = False) -> Iterator[object]:
@@ -146,8 +146,8 @@ def _is_array(value: object) -> bool:
     return hasattr(type(value), "__array_interface__")
 
 
-def thinned(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns a grid of at most about 4,096 elements, whatever the memory format."""
+def thin_out(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns a strided view of at most about 4,096 elements, the same in any memory format."""
     if tensor.numel() <= _MAX_ELEMENTS:
         return tensor
     per_dimension = _MAX_ELEMENTS ** (1 / tensor.dim())
@@ -155,11 +155,11 @@ def thinned(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def checksum(value: object) -> int:
-    """Returns the CRC of a tensor's or an array's `thinned` elements, or else of the ``repr``."""
+    """Returns the CRC of a tensor or an array after `thin_out`, or else of the value's ``repr``."""
     with contextlib.suppress(TypeError, ValueError, RuntimeError):  # Sparse, or not numbers.
         if isinstance(value, torch.Tensor | np.ndarray):
             tensor = value.detach() if isinstance(value, torch.Tensor) else torch.tensor(value)
-            flat = thinned(tensor).cpu().contiguous().view(-1)
+            flat = thin_out(tensor).cpu().contiguous().view(-1)
             return zlib.crc32(flat.view(torch.uint8).numpy().data)
     return zlib.crc32(repr(value).encode())
 

@@ -79,7 +79,7 @@ class Mixture:
         self.shares = [weight / total for weight in by_name.values()]
 
     def choose(self, first: int, count: int) -> list[int]:
-        """Returns the number of the source of ``count`` samples, from sample ``first`` on."""
+        """Returns an index into `sources` for each of ``count`` samples, from ``first`` on."""
         turns = np.arange(first + 1, first + 1 + count, dtype=np.uint64) * _GOLDEN_STEP
         points = (turns >> np.uint64(11)) / 2.0**53  # A float holds 53 bits, so all stay below 1.
         ends = np.cumsum(self.shares)

@@ -1,7 +1,8 @@
-"""Counts the samples that a rank has consumed from each named source, with fixed data shards.
+"""Counts the samples that a rank has consumed from each named data set of a mixture.
 
-The counts lie among the others in the shard's record. Their labels hold the length and the seed, so
-a restart or another mixture continues each source in its recorded order.
+This serves runs with fixed data shards, in which each rank reads one *share* of every source. The
+counts are stored with those of whole samplers and streams. Their labels hold the length and the
+seed, so a restart or another mixture continues each source in its recorded order.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class NamedCounts:
         self._warned: set[str] = set()
 
     def load(self, counts: Iterable[SourceCount]) -> list[SourceCount]:
-        """Takes its own from a record's counts, and returns the others."""
+        """Loads the stored counts that belong to named sources, and returns the others."""
         self.counts = {}
         others = []
         for count in counts:
@@ -44,7 +45,7 @@ class NamedCounts:
         return others
 
     def declare(self, declared: list[DataSource]) -> list[DataSource]:
-        """Returns the sources with their recorded seeds.
+        """Registers new sources, and returns each source as it was first recorded, with that seed.
 
         Raises:
             UsageError: ``CONFIG_CONFLICT`` for another length, or too many sources.

@@ -1,9 +1,9 @@
 """Shuffled orders of samples, in memory that does not grow with their number.
 
-A lease names positions in an epoch's order, so all learners of a run must use the same order,
-whatever their release. Releases up to 0.2.0 hold the result of ``torch.randperm`` in a list, at 48
-bytes per sample. `SampleOrder` gives the same order wherever that list takes up to 50 GB.
-Named sources have no such past, so their order takes constant time at any length.
+The leader leases positions in an epoch's order, and stored runs count them. So all learners must
+compute the same order, and it can never change. For data without a name and up to 2**30 samples, it
+is that of ``torch.randperm``, which is computed in pages once a table would be too large. Longer
+data and named sources use a `Permutation`, which takes constant time.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ class SampleOrder:
         self._length = length
         self._order: npt.NDArray[np.int32] | _PagedRandperm | Permutation
         if length <= _MAX_TABLE:
-            self._order = _randperm(length, _seed_of(epoch, seed)).numpy()
+            self._order = _randperm(length, _mix_seed(epoch, seed)).numpy()
         elif length <= _MAX_RANDPERM:
-            self._order = _PagedRandperm(length, _seed_of(epoch, seed))
+            self._order = _PagedRandperm(length, _mix_seed(epoch, seed))
         else:
             self._order = Permutation(length, seed, epoch)
 
@@ -67,7 +67,7 @@ def epoch_order(length: int, *, epoch: int, seed: int) -> list[int]:
     """Returns one epoch's permutation of ``range(length)``. It is the same in every process."""
     if length > _MAX_RANDPERM:
         return list(map(SampleOrder(length, epoch=epoch, seed=seed).__getitem__, range(length)))
-    order: list[int] = _randperm(length, _seed_of(epoch, seed)).tolist()
+    order: list[int] = _randperm(length, _mix_seed(epoch, seed)).tolist()
     return order
 
 
@@ -83,7 +83,7 @@ def is_slow_to_begin(length: int) -> bool:
     return _INSIDE_OUT_FROM <= length <= _MAX_RANDPERM
 
 
-def _seed_of(epoch: int, seed: int) -> int:
+def _mix_seed(epoch: int, seed: int) -> int:
     return (seed * 1_000_003 + epoch) % (1 << 63)
 
 
@@ -95,8 +95,8 @@ def _randperm(length: int, seed: int) -> torch.Tensor:
 class _PagedRandperm:
     """Computes the result of ``torch.randperm`` one page at a time.
 
-    That function is a Fisher-Yates shuffle: step i swaps place i with a random partner. Undoing the
-    swaps from last to first leads from a position to the place at which its sample began, which is
+    That function is a Fisher-Yates shuffle: step i swaps slot i with a random partner. Undoing the
+    swaps from last to first leads from a position to the slot at which its sample began, which is
     the sample's number. A page takes time in proportion to the length, so a thread computes the
     next one in advance.
     """
@@ -107,14 +107,15 @@ class _PagedRandperm:
         # The same Mersenne Twister as torch's, which also keeps 32 bits of the seed.
         self._random = np.random.RandomState(seed % (1 << 32))
         self._states: list[Any] = [self._random.get_state()]
+        """The generator's state at the first step of each page, as far as it is known."""
         self._lock = threading.Lock()
         self._page = functools.lru_cache(_KEPT_PAGES)(self._start_page)
 
     def __getitem__(self, position: int) -> int:
-        number, at = divmod(position, _PAGE)
-        sample = int(self._page(number).result()[at])
-        if at >= _PAGE // 8 and (number + 1) * _PAGE < self._length:
-            self._page(number + 1)
+        number, offset = divmod(position, _PAGE)
+        sample = int(self._page(number).result()[offset])
+        if offset >= _PAGE // 8 and (number + 1) * _PAGE < self._length:
+            self._page(number + 1)  # Starts to compute it.
         return sample
 
     def _start_page(self, number: int) -> Future[_Numbers]:
@@ -123,7 +124,7 @@ class _PagedRandperm:
         def compute() -> None:
             try:
                 with self._lock:
-                    page.set_result(self._trace(number))
+                    page.set_result(self._compute_page(number))
             except Exception as error:
                 page.set_exception(error)
 
@@ -131,53 +132,58 @@ class _PagedRandperm:
         Thread(target=compute, name="diloco-order", daemon=True).start()
         return page
 
-    def _trace(self, number: int) -> _Numbers:
-        places = self._steps(number)
-        # In the ordinary form, no later step touches an earlier place.
+    def _compute_page(self, number: int) -> _Numbers:
+        """Returns the samples at one page's positions, by undoing all swaps that can reach them."""
+        slots = self._list_steps(number)
+        # In the ordinary form, no later step touches an earlier slot.
         last = (self._length - 1) // _PAGE if self._is_inside_out else number
         while len(self._states) <= last:
-            self._draws(len(self._states) - 1)
+            self._draw(len(self._states) - 1)
             self._states.append(self._random.get_state())
         for page in range(last, -1, -1):
-            _undo_swaps(places, page * _PAGE, self._partners(page))
-        return places
+            _undo_swaps(slots, page * _PAGE, self._draw_partners(page))
+        return slots
 
-    def _steps(self, page: int) -> _Numbers:
+    def _list_steps(self, page: int) -> _Numbers:
         return np.arange(page * _PAGE, min((page + 1) * _PAGE, self._length), dtype=np.int64)
 
-    def _draws(self, page: int) -> npt.NDArray[np.uint64]:
+    def _draw(self, page: int) -> npt.NDArray[np.uint64]:
+        """Returns a page's random numbers, and leaves the generator at the next page."""
         self._random.set_state(self._states[page])
         return self._random.randint(0, 1 << (64 if self._is_inside_out else 32), _PAGE, np.uint64)
 
-    def _partners(self, page: int) -> _Numbers:
-        steps = self._steps(page)
+    def _draw_partners(self, page: int) -> _Numbers:
+        """Returns the slot with which each step of a page swaps its own."""
+        steps = self._list_steps(page)
         choices = steps + 1 if self._is_inside_out else self._length - steps
-        drawn = (self._draws(page)[: len(steps)] % choices.view(np.uint64)).view(np.int64)
+        drawn = (self._draw(page)[: len(steps)] % choices.view(np.uint64)).view(np.int64)
         return drawn if self._is_inside_out else steps + drawn
 
 
-def _undo_swaps(places: _Numbers, first: int, partners: _Numbers) -> None:
-    """Moves ``places`` back through the swaps of ``first + i`` with ``partners[i]``, last first."""
+def _undo_swaps(slots: _Numbers, first: int, partners: _Numbers) -> None:
+    """Moves ``slots`` back through the swaps of ``first + i`` with ``partners[i]``, last first."""
     count = len(partners)
-    # Few places are touched by these swaps, and a hash filter finds them faster than a search.
+    # Few slots are touched by these swaps, and a hash filter finds them faster than a search.
     is_touched = np.zeros(_FILTER_MASK + 1, np.bool_)
     is_touched[partners & _FILTER_MASK] = True
     is_touched[first & _FILTER_MASK :][:count] = True
-    touched = np.flatnonzero(is_touched[places & _FILTER_MASK])
+    touched = np.flatnonzero(is_touched[slots & _FILTER_MASK])
+    # One sortable key per swap: by its partner, and then by its step.
     by_partner = partners * count + np.arange(count)
     by_partner.sort()
     for group in np.array_split(touched, 1 + len(touched) // (1 << 16)):
         moving = group
         before = np.full(len(group), count)
         while len(moving):
-            # Each place finds the last swap before `before` that has it at either end, or else -1.
-            place = places[moving]
-            found = by_partner[np.searchsorted(by_partner, place * count + before) - 1]
+            # Each slot finds the last swap before `before` that has it at either end, or else -1.
+            slot = slots[moving]
+            found = by_partner[np.searchsorted(by_partner, slot * count + before) - 1]
             as_partner, as_step = (
                 np.where((swap >= 0) & (swap < before), swap, -1)
-                for swap in (found - place * count, place - first)
+                for swap in (found - slot * count, slot - first)
             )
             last = np.maximum(as_partner, as_step)
             moving = moving[last >= 0]
             before = last[last >= 0]
-            places[moving] = first + before + partners[before] - places[moving]
+            # The sum of a swap's two ends, minus one end, is the other end.
+            slots[moving] = first + before + partners[before] - slots[moving]

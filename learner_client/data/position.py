@@ -1,8 +1,20 @@
-"""Records where a process is in its data shard, and continues there after a restart.
+"""Records how far a process has read its data, and continues there after a restart.
 
-The record is taken at every inner step. It goes into the learner's checkpoints, and with each
-report to the leader, which stores it and returns it to the shard's next process. See
-docs/checkpoints.md#resuming-data for the rule.
+A *reader* wraps one loader of the script. After every inner (optimizer) step, the positions of all
+readers form a *record*. It goes into the learner's checkpoints, and with each report to the leader,
+which returns it to the next process of this data shard. That process resumes as follows:
+
+1. It loads the checkpoint's record, and then the leader's if that is newer. All positions in the
+   record are *unclaimed* at first.
+2. Before its first batch, each reader *claims* a position whose data it has, and moves there.
+   Loaders have no names, so they are recognized by their first samples.
+3. At the first step, a warning names each reader that may now repeat or leave out data.
+
+A position has at most one reader. Unclaimed positions stay in later records, because the script may
+yet open their loaders. They are then *idle*: their ``fewest_per_step`` is None.
+
+The *local step* counts a learner's steps over all its processes. A *branch* is a new run that
+begins at a snapshot of a parent run. See docs/checkpoints.md#resuming-data for the user's view.
 """
 
 from __future__ import annotations
@@ -19,9 +31,10 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.openings import Opening
 from learner_client.compat.data_records import BareCount
 from learner_client.data import loaders
+from learner_client.data.epochs import Epochs
 from learner_client.data.reader import MANY_STEPS, Reader
 from learner_client.data.recognition import Continuation, Similarity, is_alike
-from learner_client.data.record import LoaderPosition, Note, NoteWriter, Place, Record
+from learner_client.data.record import EncodedPosition, LoaderPosition, Place, Record, RecordEncoder
 from learner_client.data.sources import SourceCounts
 from learner_client.private_names import Warn, log_warning
 
@@ -37,10 +50,10 @@ class JoinResult(NamedTuple):
     """The state in which a process has joined its run.
 
     Attributes:
-        share: its ``rank_shard``.
+        share: the index of this rank's part of the data, and the number of such parts in the run.
         is_leased: whether the run leases its data, so that the leases hold the position.
         has_checkpoints: whether the learner saves the script's state.
-        restores_itself: whether the script has declared that it does so.
+        restores_itself: whether the script has declared that it restores its state by itself.
         resumes: whether the service ``data_position`` is on.
     """
 
@@ -58,16 +71,17 @@ class JoinResult(NamedTuple):
 class DataPosition:
     """The position of one process in all the data that its script or trainer reads.
 
-    By itself, it continues only the loaders that verifiably have the recorded data. Guesses add to
-    that through `similarity`, `without_record` and `take`.
+    By itself, it continues only the loaders that verifiably have the recorded data. The optional
+    guesses in ``automatic`` extend that by setting `similarity`, `without_record` and `take`.
 
     Args:
         warn: raises a warning in the run.
 
     Attributes:
-        first_opening: the first batches of the learner's first process, with or without a loader.
-        note: the record as of the last inner step.
-        trainer: see `Record`.
+        first_opening: a fingerprint of the first batches that this learner ever trained on, by
+            which the leader notices a restart that repeats them.
+        encoded: the record as of the last inner step.
+        trainer: JSON values that a trainer's callback keeps in the record.
         sources: the counts of this library's own sources.
         joined: the state in which this process has joined.
         is_record_lost: whether the leader had a record that this process cannot read.
@@ -78,7 +92,7 @@ class DataPosition:
 
     def __init__(self, warn: Warn = log_warning) -> None:
         self.first_opening: Opening | None = None
-        self.note = Note()
+        self.encoded = EncodedPosition()
         self.trainer: dict[str, Any] = {}
         self.sources = SourceCounts(warn)
         self.joined = JoinResult()
@@ -87,26 +101,27 @@ class DataPosition:
         self.without_record: Callable[[Reader[Any]], None] | None = None
         self.take: Callable[..., Any] = Reader.take
         self._warn = warn
-        self._writer = NoteWriter()
-        self._found = Record([], None, {})
+        self._encoder = RecordEncoder()
+        self._previous = Record([], None, {})
         """The record of the process before this one."""
-        self._local_step = 0
+        self._record_step = 0
         """The local step of the newest record."""
         self._unclaimed: list[LoaderPosition] = []
-        self._recorded: list[tuple[LoaderPosition, Any]] = []
-        """The marks of the last inner step, each with its reader's `Epochs`."""
+        self._feeding: list[tuple[LoaderPosition, Any]] = []
+        """The position and `Epochs` of each loader that fed the training at the last step."""
         self._bare_count: BareCount | None = None
         """Replaces the record if the checkpoint holds only a number of batches."""
         self._waiting: weakref.WeakValueDictionary[int, Reader[Any]] = weakref.WeakValueDictionary()
-        self._numbers = itertools.count()
+        """The readers that were added since the last resume, in order."""
+        self._reader_ids = itertools.count()
         self._open: list[Reader[Any]] = []
         self._has_stepped = False
 
     def join(self, joined: JoinResult) -> None:
-        """Takes the result of the join. Call it after `load_state_dict`, and before `load_note`."""
+        """Stores the join's result. Call it between `load_state_dict` and `load_from_leader`."""
         self.joined = joined
-        if self._found.shard not in (None, joined.shard) and not joined.is_leased:
-            self._local_step = 0  # A branch has given this id another shard.
+        if self._previous.shard not in (None, joined.shard) and not joined.is_leased:
+            self._record_step = 0  # A branch has given this id another shard.
             self._load(Record([], None, self.trainer))
         self._load_sources()
 
@@ -119,14 +134,14 @@ class DataPosition:
     ) -> Reader[T]:
         """Registers a `Reader`, without starting its loader."""
         reader = Reader(loader, start, shuffle_seed, batches_per_step, self._warn)
-        self._waiting[next(self._numbers)] = reader
+        self._waiting[next(self._reader_ids)] = reader
         return reader
 
     def begin(self, reader: Reader[T]) -> None:
-        """Takes a reader to its ``start``, or to where an earlier process was."""
+        """Skips the reader's ``start`` batches, or else resumes it with all waiting readers."""
         waiting = list(self._waiting.values())
-        for each in waiting:
-            each.epochs.share = list(self.joined.share)
+        for other in waiting:
+            other.epochs.share = list(self.joined.share)
         if reader.start:
             self.skip(reader, reader.start)
         elif reader in waiting and self._may_resume(reader):
@@ -141,140 +156,159 @@ class DataPosition:
         return batch
 
     def close(self, reader: Reader[T]) -> None:
-        """Ends a reader. Idempotent."""
+        """Ends a reader, and frees its claimed position if no step has used it. Idempotent."""
         reader.epochs.close()
         reader.is_closed = True
         # A loader with a state keeps its place from call to call, so it may feed this step.
         if reader in self._open and not loaders.has_state(reader.epochs.loader):
             self._open = [x for x in self._open if x is not reader]
-            if reader.mark is not None and not reader.num_steps:  # It served an evaluation.
-                idle = replace(reader.mark, fewest_per_step=None)
-                self._unclaimed.insert(0, idle if self._has_stepped else reader.mark)
+            if reader.resumed_from is not None and not reader.num_steps:  # It served an evaluation.
+                idle = replace(reader.resumed_from, fewest_per_step=None)
+                self._unclaimed.insert(0, idle if self._has_stepped else reader.resumed_from)
 
     def on_step(self, local_step: int) -> None:
         """Records the data that feeds the training, at the end of the step with this number."""
         if not self._has_stepped:
             self._end_resuming()
-        self._local_step = local_step
-        self._recorded = [(mark, x.epochs) for x in self._open if (mark := x.end_step())]
+        self._record_step = local_step
+        self._feeding = []
+        for reader in self._open:
+            if position := reader.end_step():
+                self._feeding.append((position, reader.epochs))
         self._open = [x for x in self._open if not x.is_closed]
         if not self.joined.is_leased:
             self.sources.on_step()
-        self._take_note()
+        self._encode_record()
 
     @property
     def num_passes(self) -> float | None:
-        """The fewest `Epochs.num_passes` of the loaders that fed the last step, if any did."""
-        return min((epochs.num_passes for _, epochs in self._recorded), default=None)
+        """The epochs, with a fraction, of the least-read loader that feeds the training, if any."""
+        return min((epochs.num_passes for _, epochs in self._feeding), default=None)
 
     # -- saving ----------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the record, with the state of each loader that has one."""
-        self._take_note()
+        self._encode_record()
         states = [
-            (x.loader.state_dict(), x.place) if loaders.has_state(x.loader) else None
-            for _, x in self._recorded
-        ] + [mark.state for mark in self._idle_marks()]
-        state = self.note._asdict() | {
-            "local_step": self._local_step,
+            (epochs.loader.state_dict(), epochs.place) if loaders.has_state(epochs.loader) else None
+            for _, epochs in self._feeding
+        ]
+        states += [position.state for position in self._list_idle_positions()]
+        state = self.encoded._asdict() | {
+            "local_step": self._record_step,
             "states": [x and [x[0], list(x[1])] for x in states],
         }
         opening = {} if self.first_opening is None else {"opening": list(self.first_opening)}
         return (state if self._bare_count is None else self._bare_count.stored) | opening
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Takes the record of a checkpoint."""
+        """Loads the record of a checkpoint. No loader moves before `begin`."""
         if "opening" in state:
             self.first_opening = Opening(*state["opening"])
-        self._local_step = state.get("local_step", 0)
+        self._record_step = state.get("local_step", 0)
         if "starts" not in state:
             self._bare_count = BareCount.read(state)
             return
-        record = Record.read(Note(state["starts"], state["places"]), self._local_step)
-        marks = [
-            replace(mark, state=saved and (saved[0], Place(*saved[1])))
-            for mark, saved in zip(record.marks, state["states"], strict=False)
+        record = Record.read(EncodedPosition(state["starts"], state["places"]), self._record_step)
+        positions = [
+            replace(position, state=saved and (saved[0], Place(*saved[1])))
+            for position, saved in zip(record.positions, state["states"], strict=False)
         ]
-        self._load(record._replace(marks=marks))
+        self._load(record._replace(positions=positions))
 
     def forget_loader_state(self) -> None:
         """Drops the loaders' own states, because another rank saved them."""
-        self._unclaimed = [replace(mark, state=None) for mark in self._unclaimed]
+        self._unclaimed = [replace(position, state=None) for position in self._unclaimed]
         if self._bare_count is not None:
             self._bare_count = self._bare_count.for_other_rank()
 
-    def load_note(self, local_step: int, note: Note) -> None:
-        """Takes the record that the leader kept, if it is newer than the checkpoint's."""
-        if local_step <= self._local_step:
+    def load_from_leader(self, local_step: int, encoded: EncodedPosition) -> None:
+        """Loads the record that the leader kept, if it is newer than the checkpoint's.
+
+        The leader stores no ``state_dict`` of a loader. The checkpoint's is kept unless it is past
+        the newer position, because the loader can read on from there.
+        """
+        if local_step <= self._record_step:
             return
         try:
-            record = Record.read(note, local_step)
+            record = Record.read(encoded, local_step)
         except (ValueError, TypeError, KeyError):  # A later release wrote it.
-            self.is_record_lost = not self._local_step
+            self.is_record_lost = not self._record_step
             return
         older = self._unclaimed
-        marks = []
-        self._local_step = local_step
+        positions = []
+        self._record_step = local_step
         self._bare_count = None
-        for mark in record.marks:
-            same = next((x for x in older if x.start.loader == mark.start.loader), None)
+        for position in record.positions:
+            same = next((x for x in older if x.start.loader == position.start.loader), None)
             older = [x for x in older if x is not same]
-            is_earlier = same and same.state and same.state[1] <= mark.place
-            marks.append(replace(mark, state=same.state) if same and is_earlier else mark)
-        self._load(record._replace(marks=marks))
+            is_earlier = same and same.state and same.state[1] <= position.place
+            positions.append(
+                replace(position, state=same.state) if same and is_earlier else position
+            )
+        self._load(record._replace(positions=positions))
 
     def _load(self, record: Record) -> None:
-        self._found = record._replace(marks=[replace(x, state=None) for x in record.marks])
-        self._unclaimed = record.marks
+        """Makes a record the one to resume from."""
+        self._previous = record._replace(
+            positions=[replace(x, state=None) for x in record.positions]
+        )
+        self._unclaimed = record.positions
         self.trainer = record.trainer
         self._load_sources()
 
     def _load_sources(self) -> None:
+        """Gives `sources` the recorded counts, extrapolated to the local step of the join."""
         local_step = self.joined.local_step
-        counts = self._found.sources
+        counts = self._previous.sources
         self.sources.load(
-            [x.after(local_step - self._local_step) for x in counts or ()],
+            [x.after(local_step - self._record_step) for x in counts or ()],
             unrecorded_steps=local_step if counts is None else 0,
         )
 
-    def _idle_marks(self) -> list[LoaderPosition]:
-        """Returns the marks of earlier processes that no step of this one has replaced."""
-        claimed = [x.mark for x in self._open if x.mark is not None and not self._has_stepped]
+    def _list_idle_positions(self) -> list[LoaderPosition]:
+        """Returns the positions of earlier processes that no step of this one has replaced."""
+        claimed = [
+            x.resumed_from
+            for x in self._open
+            if x.resumed_from is not None and not self._has_stepped
+        ]
         return claimed + self._unclaimed[:_MAX_UNCLAIMED]
 
-    def _take_note(self) -> None:
-        marks = [mark for mark, _ in self._recorded] + self._idle_marks()
+    def _encode_record(self) -> None:
+        """Renews `encoded`. Until the first step, it restates the previous process's record."""
+        positions = [position for position, _ in self._feeding] + self._list_idle_positions()
         joined = self.joined
         record = Record(
-            [] if joined.is_leased else marks,
+            [] if joined.is_leased else positions,
             self.sources.to_record(),
             self.trainer,
             joined.run_uid,
             joined.shard,
         )
         if not self._has_stepped:
-            record = self._found._replace(marks=marks)
-        self.note = self._writer.write(record)
+            record = self._previous._replace(positions=positions)
+        self.encoded = self._encoder.encode(record)
 
     # -- resuming --------------------------------------------------------------------------
 
     @property
     def _is_inherited(self) -> bool:
-        """Whether the record that this process found is not of its own branch."""
-        return self.joined.is_branch and self._found.run_uid != self.joined.run_uid
+        """Whether this run is a branch, and the loaded record is still that of its parent."""
+        return self.joined.is_branch and self._previous.run_uid != self.joined.run_uid
 
     @property
     def _num_later_steps(self) -> int:
-        """The steps that earlier processes took after that record."""
-        return max(self.joined.local_step - self._local_step, 0)
+        """The steps that earlier processes took after the loaded record."""
+        return max(self.joined.local_step - self._record_step, 0)
 
     def _may_resume(self, reader: Reader[Any]) -> bool:
-        """Whether the record positions a reader, and not the script."""
+        """Whether the record may move a reader. If not, the script or the leases position it."""
         joined = self.joined
         if joined.is_leased or reader.start or not joined.resumes:
             return False
-        if reader.batches_per_step:
+        if reader.batches_per_step:  # A trainer reads it.
             return reader.start is None
         if joined.restores_itself:
             return False
@@ -283,54 +317,70 @@ class DataPosition:
             return is_restart and reader.is_restartable
         return joined.has_checkpoints or reader.is_restartable
 
-    def _fits(self, reader: Reader[Any], mark: LoaderPosition) -> bool:
-        if reader.start == 0 and mark.fewest_per_step is None:
+    def _try_match(self, reader: Reader[Any], position: LoaderPosition) -> bool:
+        """Calls `Reader.try_match`, which may start the loader, if the position is eligible."""
+        is_idle = position.fewest_per_step is None
+        if reader.start == 0 and is_idle:
             return False
-        is_counted = self._found.sources is not None
+        is_counted = self._previous.sources is not None
         if is_counted and reader.meter and self.sources.recorded(reader.meter) is None:
-            return False  # The mark's state is that of another source.
-        return reader.fits(mark, self.similarity, is_inherited=self._is_inherited)
+            return False  # The position's state is that of another source.
+        return reader.try_match(position, self.similarity, is_inherited=self._is_inherited)
 
     def _resume(self, readers: Sequence[Reader[Any]]) -> None:
+        """Opens readers, and moves each to the position that it claims."""
         self._open += readers
         if self._bare_count is not None:
             self._resume_by_count(readers, self._bare_count)
             return
-        if self.joined.local_step and not (self._found.marks or self._has_stepped):
+        if self.joined.local_step and not (self._previous.positions or self._has_stepped):
             for reader in readers:
                 if self.without_record is not None and not reader.is_self_positioned:
                     self.without_record(reader)
-        resumed = self._claim_marks(readers)
-        for reader, mark in resumed.items():
+        resumed = self._claim_positions(readers)
+        for reader, position in resumed.items():
             _announce(
-                f"{mark.start.loader} continues after {mark.place.num_batches} batches"
-                + ("" if reader.epochs.is_indexed or mark.state else ", which it loads and drops")
-                + reader.advice("; to begin anew, pass start=0 to batches()")
+                f"{position.start.loader} continues after {position.place.num_batches} batches"
+                + (
+                    ""
+                    if reader.epochs.is_indexed or position.state
+                    else ", which it loads and drops"
+                )
+                + reader.filter_advice("; to begin anew, pass start=0 to batches()")
             )
-            reader.resume(mark, self._num_later_steps)
+            reader.resume(position, self._num_later_steps)
             if self.similarity is not None and reader.match and reader.match.doubt:
                 self.similarity.on_resumed(reader, reader.match)
-        for reader, mark in resumed.items():  # A loader's own state may be past its mark.
-            peers = (x for x in resumed if resumed[x].place.num_batches == mark.place.num_batches)
-            reader.skip_to(max(x.num_skipped for x in peers))
+        # A loaded state may be past its position. Loaders that were read in step must follow it.
+        for reader, position in resumed.items():
+            num_batches = position.place.num_batches
+            in_step = (x for x in resumed if resumed[x].place.num_batches == num_batches)
+            reader.skip_to(max(x.num_skipped for x in in_step))
 
-    def _claim_marks(self, readers: Sequence[Reader[Any]]) -> dict[Reader[Any], LoaderPosition]:
-        """Finds each reader's mark. Loaders that have not changed choose first."""
-        found: dict[Reader[Any], LoaderPosition] = {}
+    def _claim_positions(self, readers: Sequence[Reader[Any]]) -> dict[Reader[Any], LoaderPosition]:
+        """Takes a matching position out of the unclaimed ones for each reader that has one.
+
+        Loaders with the recorded classes, lengths and seeds choose first.
+        """
+        claims: dict[Reader[Any], LoaderPosition] = {}
         for wants_alike, reader in itertools.product((True, False), readers):
-            marks = (x for x in self._unclaimed if is_alike(reader.epochs, x.start) == wants_alike)
-            fitting = (x for x in marks if self._fits(reader, x))
-            if reader not in found and (mark := next(fitting, None)) is not None:
-                found[reader] = mark
-                self._unclaimed = [x for x in self._unclaimed if x is not mark]
-        # Loaders that gave equally many batches were read in step, and must stay so.
-        is_any_new = any(x not in found and not x.is_self_positioned for x in readers)
-        behind = {x.place.num_batches for x in self._unclaimed if is_any_new}
-        for reader, mark in reversed(list(found.items())):
-            if mark.place.num_batches in behind:
+            if reader in claims:
+                continue
+            for position in self._unclaimed:
+                is_in_turn = is_alike(reader.epochs, position.start) == wants_alike
+                if is_in_turn and self._try_match(reader, position):
+                    claims[reader] = position
+                    self._unclaimed = [x for x in self._unclaimed if x is not position]
+                    break
+        # Loaders that gave equally many batches were read in step, as by zip(). If one of them
+        # begins anew, the others must do so too.
+        is_any_new = any(x not in claims and not x.is_self_positioned for x in readers)
+        unclaimed_counts = {x.place.num_batches for x in self._unclaimed if is_any_new}
+        for reader, position in reversed(list(claims.items())):
+            if position.place.num_batches in unclaimed_counts:
                 reader.give_up()
-                self._unclaimed.insert(0, found.pop(reader))
-        return found
+                self._unclaimed.insert(0, claims.pop(reader))
+        return claims
 
     def _resume_by_count(self, readers: Sequence[Reader[Any]], saved: BareCount) -> None:
         """Continues the first loader, and others of its length, without comparing any samples."""
@@ -350,15 +400,21 @@ class DataPosition:
             reader.match = Continuation(reader.epochs.place)
 
     def skip(self, reader: Reader[Any], num_batches: int) -> None:
-        """Skips batches, in the order that their last epoch had before, if that is recorded."""
+        """Starts a reader after ``num_batches``, counted over all epochs.
+
+        If an unclaimed position lies in the epoch that this reaches, it is used up to repeat that
+        epoch's shuffle.
+        """
         epochs = reader.epochs
         epoch, num_left = epochs.epoch_after(num_batches)
         wanted = epochs.kind, epochs.seeds, epoch
-        known = [
-            x for x in self._unclaimed if (x.start.loader, x.start.seeds, x.place[0]) == wanted
-        ]
-        draws = known[0].start.draws if known else {}
-        self._unclaimed = [x for x in self._unclaimed if not known or x is not known[0]]
+        known = None
+        for position in self._unclaimed:
+            if (position.start.loader, position.start.seeds, position.place.epoch) == wanted:
+                known = position
+                break
+        draws = known.start.draws if known else {}
+        self._unclaimed = [x for x in self._unclaimed if x is not known]
         shuffle_seed = reader.shuffle_seed
         if self._bare_count is not None:
             shuffle_seed = self._bare_count.choose_seed(shuffle_seed)
@@ -373,24 +429,25 @@ class DataPosition:
             )
 
     def rewind(self, reader: Reader[Any]) -> None:
-        """Takes a reader that has resumed back to that place. No step may have used it yet."""
+        """Moves a reader back to where it had resumed. No step may have used it yet."""
         reader.epochs.rewind()
         reader.num_given = 0
-        if reader.mark is None:
+        if reader.resumed_from is None:
             self.skip(reader, reader.num_skipped)
-        elif self._fits(reader, reader.mark):
-            reader.resume(reader.mark, self._num_later_steps)
+        elif self._try_match(reader, reader.resumed_from):
+            reader.resume(reader.resumed_from, self._num_later_steps)
 
     def _end_resuming(self) -> None:
-        """Judges the readers at the process's first step."""
+        """At the first step, warns of doubtful readers, and makes all unclaimed positions idle."""
         for reader in self._open if self.joined.local_step else ():
-            if not reader.is_self_positioned and (warning := self._warning_of(reader)):
+            if not reader.is_self_positioned and (warning := self._compose_warning(reader)):
                 self._warn(Reason.DATA_NOT_RESUMED, warning)
         self._unclaimed = [replace(x, fewest_per_step=None) for x in self._unclaimed]
         self._bare_count = None
         self._has_stepped = True
 
-    def _warning_of(self, reader: Reader[Any]) -> str:
+    def _compose_warning(self, reader: Reader[Any]) -> str:
+        """Returns why a reader may repeat or leave out data after this restart, or else ""."""
         if reader.match is None and self._may_miss_skip(reader):
             return (
                 "the run was restored with --skip-data, but the script positions "
@@ -398,7 +455,7 @@ class DataPosition:
                 f"the data of {self.joined.local_step} inner steps"
             )
         if reader.match is None:
-            return self._warning_of_beginning(reader) if reader.num_given else ""
+            return self._explain_fresh_start(reader) if reader.num_given else ""
         if reader.has_skipped_too:
             return (
                 f"the script took {reader.num_given} batches before its first step, although "
@@ -409,17 +466,17 @@ class DataPosition:
                 f"{reader.epochs.kind} continues at its count, but draws random numbers within an "
                 "epoch that cannot be repeated. If those choose the samples, some will come "
                 "twice; draw them from a generator that is seeded for each epoch"
-            ) + reader.advice(", or seed it with learner.seed() and pass start=0")
+            ) + reader.filter_advice(", or seed it with learner.seed() and pass start=0")
         return ""
 
     def _may_miss_skip(self, reader: Reader[Any]) -> bool:
-        """Whether a reader that the script positions is not known to be past skipped data."""
-        if not (self._found.is_skipped_to and reader.num_given) or self._may_resume(reader):
+        """Whether a reader that the script positions may be in data that ``--skip-data`` skips."""
+        if not (self._previous.is_skipped_to and reader.num_given) or self._may_resume(reader):
             return False
-        feeding = (x for x in self._found.marks if x.fewest_per_step is not None)
+        feeding = (x for x in self._previous.positions if x.fewest_per_step is not None)
         return reader.num_skipped < min((x.place.num_batches for x in feeding), default=0)
 
-    def _warning_of_beginning(self, reader: Reader[Any]) -> str:
+    def _explain_fresh_start(self, reader: Reader[Any]) -> str:
         """Returns the warning for a reader that the record has not positioned, if it needs one."""
         epochs = reader.epochs
         local_step = self.joined.local_step
@@ -431,13 +488,8 @@ class DataPosition:
             why = (
                 f"its samples are not known to be those of {found}" if found else "it has no record"
             )
-            return f"{began}, because {why}" + self._remedy(reader)
-        is_repeated = epochs.start is not None and any(
-            x.fewest_per_step
-            and x.start.values == epochs.start.values != []
-            and x.place.num_batches > MANY_STEPS * epochs.place.num_batches
-            for x in self._unclaimed
-        )
+            return f"{began}, because {why}" + self._suggest_remedy(reader)
+        is_repeated = any(_is_repeating(epochs, x) for x in self._unclaimed)
         if is_repeated and not (self._is_inherited or self.joined.restores_itself):
             return (
                 f"{began}, and repeats data. To continue instead, give the learner checkpoints, "
@@ -445,9 +497,9 @@ class DataPosition:
             )
         return ""
 
-    def _remedy(self, reader: Reader[Any]) -> str:
+    def _suggest_remedy(self, reader: Reader[Any]) -> str:
         """Returns the ways to continue a reader that has begun anew."""
-        remedy = reader.advice(
+        remedy = reader.filter_advice(
             ". Pass start=0 to batches() if that is right, or start=learner.local_step times the "
             "batches per step to skip anyway"
         )
@@ -456,6 +508,14 @@ class DataPosition:
         if reader.batches_per_step and not self._unclaimed and self.without_record is None:
             return ". With +data_by_steps in automatic, it continues by the number of steps"
         return remedy
+
+
+def _is_repeating(epochs: Epochs[Any], recorded: LoaderPosition) -> bool:
+    """Whether a loader began with the same batch as one that had been trained far further."""
+    if epochs.start is None or not epochs.start.values or not recorded.fewest_per_step:
+        return False
+    is_far_behind = recorded.place.num_batches > MANY_STEPS * epochs.place.num_batches
+    return is_far_behind and recorded.start.values == epochs.start.values
 
 
 def _announce(message: str) -> None:

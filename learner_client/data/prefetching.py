@@ -4,6 +4,10 @@ A loader with workers asks its sampler for several batches before the loop gets 
 does not tell the sampler so, and the script may never show its loader to the learner. The loader's
 iterator is therefore found on the stack of the call that takes the samples. torchdata's
 ``StatefulDataLoader`` has the same private members as PyTorch's.
+
+
+
+Waiting samples must not be reported as trained, or the leader would never lease them again.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from learner_client.private_names import Warn, private_name
 
 
 class Prefetch:
-    """The samples that one pass of a loader has taken last, with no other taker in between.
+    """Follows the batches that one pass of a loader has requested, until another caller takes any.
 
     Args:
         iterator: a result of `calling_iterator`. It is not kept alive, and neither are its workers.
@@ -35,7 +39,10 @@ class Prefetch:
         return getattr(iterator, "_task_info", None) is self._undelivered
 
     def is_abandoned_for(self, iterator: object) -> bool:
-        """Whether the loop will get no more of this pass, now that another taker has come."""
+        """Whether this pass is over, given that ``iterator`` of another pass now takes samples.
+
+        That is so if the same loader has started again, or this pass's iterator was freed.
+        """
         is_restarted = getattr(iterator, "_index_sampler", None) is self._sampler
         return is_restarted or self._iterator() in (None, iterator)
 
@@ -45,7 +52,7 @@ class Prefetch:
         self._sizes[iterator._send_idx] += num_samples
 
     def count_waiting(self) -> int:
-        """Returns the number of samples from the first batch on that the loop has not received."""
+        """Forgets the batches before the oldest undelivered one, and counts the samples left."""
         for number in list(self._sizes):
             if number in self._undelivered:
                 break

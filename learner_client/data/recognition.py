@@ -1,6 +1,11 @@
-"""Decides whether a loader has the data of a record, and at which place it continues.
+"""Decides whether a loader has the data of a recorded position, and where it continues.
 
-See docs/checkpoints.md#resuming-data for the rule.
+Skipping into other data would leave samples out, and starting the same data anew would repeat some.
+So the loader begins the recorded epoch again, and its first samples are compared with the recorded
+checksums. If they can be neither verified nor ruled out, only an optional `Similarity` lets the
+loader continue.
+
+A ``share`` is the index of a rank's part of the data, and the number of such parts in the run.
 """
 
 from __future__ import annotations
@@ -19,9 +24,9 @@ class Candidate(NamedTuple):
 
     Attributes:
         start: the beginning of the recorded epoch.
-        is_current: whether it fed the last step before this one. Only then is a loader that has
+        is_current: whether its loader fed the last recorded step. Only then is a loader that has
             changed, or that cannot be compared, likely to have the same data.
-        is_inherited: whether the record is that of a branch's parent.
+        is_inherited: whether the record is from the run of which this one is a branch.
     """
 
     start: EpochStart
@@ -31,7 +36,7 @@ class Candidate(NamedTuple):
 
 
 class Continuation(NamedTuple):
-    """The place at which a loader continues. A ``doubt`` says why that is only a count."""
+    """The place at which a loader continues. A ``doubt`` says why its data was not verified."""
 
     place: Place
     doubt: str = ""
@@ -41,15 +46,15 @@ class Similarity(Protocol):
     """A guess about the loaders that can be neither verified nor ruled out."""
 
     def match_share(self, epochs: Epochs[Any], candidate: Candidate) -> Continuation | None:
-        """Like `recognize`, for data that is divided anew."""
+        """Like `recognize`, for data that is divided among other ranks or workers than before."""
 
     def match_unverified(
         self, epochs: Epochs[Any], candidate: Candidate, *, has_grown: bool
     ) -> Continuation | None:
-        """Judges a loader after a ``compare`` that has found no other samples."""
+        """Returns where a loader continues that has grown or cannot be compared, or None."""
 
     def on_resumed(self, reader: Any, match: Continuation) -> None:  # noqa: ANN401 - a Reader
-        """Takes each reader that continues at one of its matches."""
+        """Runs after a reader has continued at a match with a ``doubt``."""
 
 
 def is_alike(epochs: Epochs[Any], start: EpochStart) -> bool:
@@ -57,8 +62,12 @@ def is_alike(epochs: Epochs[Any], start: EpochStart) -> bool:
     return (start.loader, start.seeds) == (epochs.kind, epochs.seeds)
 
 
-def is_dealt(epochs: Epochs[Any], start: EpochStart) -> bool:
-    """Whether whole batches may be dealt out, so that rank 0 has the same first one at any size."""
+def may_deal_batches(epochs: Epochs[Any], start: EpochStart) -> bool:
+    """Whether the ranks may take turns at whole batches.
+
+    Rank 0 then has the same first batch with any number of ranks, so an equal first batch does not
+    prove that the later ones are equal.
+    """
     return loaders.has_own_batches(epochs.loader) or (start.size == 1 and not start.length)
 
 
@@ -67,8 +76,8 @@ def recognize(
 ) -> Continuation | None:
     """Returns where a loader that has not begun continues, or None.
 
-    Unless it is None, ``advance`` or ``give_up`` must follow. Without ``similarity``, only a loader
-    that shows the recorded samples continues.
+    Unless it is None, ``epochs.advance`` or ``epochs.give_up`` must follow.
+    Without ``similarity``, only a loader that shows the recorded samples continues.
     """
     start, place, is_current, _ = candidate
     if not epochs.can_reach(place.epoch):
@@ -77,13 +86,13 @@ def recognize(
         if similarity is not None:
             return similarity.match_share(epochs, candidate)
         is_same_rank = start.share[0] == epochs.share[0] and start.loader == epochs.kind
-        if not is_same_rank or is_dealt(epochs, start):
+        if not is_same_rank or may_deal_batches(epochs, start):
             return None
     if not (is_alike(epochs, start) or (is_current and _may_be_same(epochs, start, place))):
         return None
     if start.seeds != epochs.seeds and not epochs.is_indexed:
         start = replace(start, draws={})  # The new seed may be how the script gets new samples.
-    is_same = epochs.compare(start, place)
+    is_same = epochs.compare(start, place)  # None if the samples cannot be compared.
     has_grown = bool(is_same) and 0 < start.length < epochs.length and start.loader != epochs.kind
     if is_same and not has_grown:
         return Continuation(place)
@@ -98,7 +107,7 @@ def recognize(
 def _may_be_same(epochs: Epochs[Any], start: EpochStart, place: Place) -> bool:
     """Whether a loader with other classes, lengths or seeds is worth a look at its samples."""
     if any(isinstance(x, Iterator) for x in loaders.parts_of(epochs.loader)[1:]):
-        return False  # The look would use them up.
+        return False  # A comparison would use up samples of an iterator.
     if start.seeds != epochs.seeds and 0 < start.length < place.num_samples + start.size:
         return False  # The epoch is over, and the script has seeded the next one.
     if start.loader == epochs.kind or start.length == epochs.length:

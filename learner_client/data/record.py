@@ -1,4 +1,9 @@
-"""One rank's part of a data shard's position, and its form in checkpoints and reports."""
+"""The record of how far one rank has read its data, and its JSON form.
+
+A *data shard* is one learner's part of the data, and a *share* is one rank's part of that. Each
+rank makes a record after every inner (optimizer) step. Checkpoints and the leader store it, so that
+the shard's next process can continue there. The JSON keys are stored, and never change.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +17,13 @@ from learner_client.core.reports import LoaderNotes
 
 _RESTORED: Final = "restored"
 
-Prints = list[list[int]]
-"""For each value of some samples, its checksum followed by its shape."""
+SampleChecksums = list[list[int]]
+"""For each tensor, number or string in some samples, its checksum followed by its shape."""
 
 
 @dataclass(frozen=True, slots=True)
 class LoaderKind:
-    """What a loader shows without being started. The batch size plays no part.
+    """The properties of a loader that are known without starting it, except for its batch size.
 
     Attributes:
         classes: the names of its class, or of those of its data set and sampler.
@@ -36,7 +41,7 @@ class LoaderKind:
         return text if self.num_workers is None else f"{text} and {self.num_workers} workers"
 
     def has_classes_of(self, other: LoaderKind) -> bool:
-        """Whether the two differ at most in their numbers."""
+        """Whether both have the same classes, and know the lengths of the same ones."""
         are_sized_alike = list(map(bool, self.lengths)) == list(map(bool, other.lengths))
         return self.classes == other.classes and are_sized_alike
 
@@ -45,21 +50,25 @@ class LoaderKind:
 class EpochStart:
     """How a loader began an epoch. It serves to recognize the data and to repeat the order.
 
+
+
     Attributes:
         loader: its classes and lengths.
         seeds: the seeds of its generators, and the script's ``shuffle_seed``.
-        shuffle_seed: the one in force for this epoch.
-        draws: see `Draws.states`.
+        shuffle_seed: the seed with which this epoch was shuffled, if the script gave one.
+        draws: by name, the earlier state of each random generator that the shuffle drew from.
         size: samples in the first batch.
-        indices: checksum of their indices, if the loader is indexed.
+        indices: checksum of their indices, if the loader is *indexed*, which means an ordinary
+            ``DataLoader`` over a map-style data set.
         values: checksums of the first batch.
         row: checksums of its first row.
-        samples: the prints of its first samples. Release 0.4.0 lacks this field and those below.
-        share: the rank's ``rank_shard``.
+        samples: checksums of its first samples before collation. A stored record may lack this
+            field and those below.
+        share: the index of the rank's share, and the number of shares in the run.
         length: samples per epoch, or 0 if the loader does not show that.
         batch_size: the samples per batch that the loader states, or else 1.
         global_seed: the seed of PyTorch's global generator.
-        batch: the prints of an indexed loader's first batch. Release 0.5.0 lacks them.
+        batch: checksums and shapes of an indexed loader's first batch.
     """
 
     loader: LoaderKind
@@ -70,16 +79,22 @@ class EpochStart:
     indices: int = 0
     values: list[int] = field(default_factory=list)
     row: list[int] = field(default_factory=list)
-    samples: Prints = field(default_factory=list)
+    samples: SampleChecksums = field(default_factory=list)
     share: list[int] = field(default_factory=list)
     length: int = 0
     batch_size: int = 1
     global_seed: int = 0
-    batch: Prints = field(default_factory=list)
+    batch: SampleChecksums = field(default_factory=list)
 
 
 class Place(NamedTuple):
-    """An epoch from 0, the samples given in it, and the batches given in all epochs."""
+    """How far a loader has been read.
+
+    Attributes:
+        epoch: counted from 0.
+        num_samples: the samples that it has given in this epoch.
+        num_batches: the batches that it has given in all epochs.
+    """
 
     epoch: int = 0
     num_samples: int = 0
@@ -88,7 +103,7 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LoaderPosition:
-    """A place in a loader.
+    """A place in a loader, with all that is needed to recognize the loader and return there.
 
     Attributes:
         most_per_step: the most batches that one inner step has taken from it.
@@ -104,12 +119,12 @@ class LoaderPosition:
 
 
 class SourceCount(NamedTuple):
-    """The samples that one rank has consumed from one of this library's sources.
+    """The samples that one rank has consumed from a sampler or stream of this library.
 
     Attributes:
         name: tells the source from others.
-        contents: a checksum that does so too, or 0 if it is unknown.
-        num_shares: the count of the rank's ``rank_shard``.
+        contents: a checksum of its files or parts, or 0 if they are unknown.
+        num_shares: the number of shares into which the source was divided.
         per_step: the samples that a step usually took; 0 if the last step took none.
     """
 
@@ -120,12 +135,12 @@ class SourceCount(NamedTuple):
     per_step: int
 
     def after(self, num_steps: int) -> Self:
-        """Returns the count that further steps have probably reached."""
+        """Estimates the count after further steps of the usual size."""
         return self._replace(num_samples=max(self.num_samples + num_steps * self.per_step, 0))
 
 
-class Note(NamedTuple):
-    """A record as JSON, in a part that changes per epoch and one that changes per step."""
+class EncodedPosition(NamedTuple):
+    """A `Record` as two JSON texts. ``starts`` changes once per epoch, ``places`` at each step."""
 
     starts: str = "[]"
     places: str = "[]"
@@ -135,15 +150,16 @@ class Record(NamedTuple):
     """The position of one rank after an inner step.
 
     Attributes:
-        marks: the places in the script's loaders.
-        sources: those of this library's sources; None if the release may have left some out.
+        positions: one for each of the script's own loaders.
+        sources: the counts of this library's samplers and streams; None if they were not counted.
         trainer: JSON values that a trainer's callback keeps with the position.
-        run_uid: the run in which the step was taken; empty for release 0.4.0.
-        shard: the data shard; None for that release.
-        is_skipped_to: whether a restore has kept this position, to skip the data before it.
+        run_uid: the run in which the step was taken; empty if that is unknown.
+        shard: the data shard; None if it is unknown.
+        is_skipped_to: whether a restore with ``--skip-data`` has set the model back but kept this
+            position, so that the data in between is not trained again.
     """
 
-    marks: list[LoaderPosition]
+    positions: list[LoaderPosition]
     sources: list[SourceCount] | None
     trainer: dict[str, Any]
     run_uid: str = ""
@@ -151,60 +167,73 @@ class Record(NamedTuple):
     is_skipped_to: bool = False
 
     @classmethod
-    def read(cls, note: Note, local_step: int = 0) -> Self:
-        """Parses the note of a local step.
+    def read(cls, encoded: EncodedPosition, local_step: int = 0) -> Self:
+        """Decodes the record that was taken after the learner's step number ``local_step``.
 
         Raises:
             ValueError, TypeError, KeyError: a later release has written it.
         """
         starts, places = upgrade_record(
-            json.loads(note.starts), json.loads(note.places), local_step
+            json.loads(encoded.starts), json.loads(encoded.places), local_step
         )
-        marks = []
+        positions = []
         for fields, row in zip(starts["marks"], places["marks"], strict=True):
             start = EpochStart(**fields | {"loader": LoaderKind(**fields["loader"])})
-            marks.append(LoaderPosition(start, Place(*row[:3]), *row[3:]))
+            positions.append(LoaderPosition(start, Place(*row[:3]), *row[3:]))
         counts = places["sources"]
         sources = None if counts is None else [SourceCount(*x) for x in counts]
         trainer = places["trainer"]
         if trainer and places.get(_RESTORED):
             trainer |= {_RESTORED: places[_RESTORED]}
-        return cls(marks, sources, trainer, starts["run_uid"], starts["shard"], _RESTORED in places)
+        return cls(
+            positions, sources, trainer, starts["run_uid"], starts["shard"], _RESTORED in places
+        )
 
 
-class NoteWriter:
-    """Turns the record of each step into a note, and encodes the large part only if it changes."""
+class RecordEncoder:
+    """Encodes the record of each step, and reuses the large ``starts`` until they change."""
 
     def __init__(self) -> None:
-        self._encoded: tuple[object, ...] = ()
-        self._text = ""
+        self._starts_key: tuple[object, ...] = ()
+        self._starts_json = ""
 
-    def write(self, record: Record) -> Note:
-        """Returns the note, which lacks the marks' ``state``."""
-        if not (record.marks or record.sources or record.trainer):
-            return Note()
-        starts = [x.start for x in record.marks]
-        if (starts, record.run_uid, record.shard) != self._encoded:
-            self._encoded = starts, record.run_uid, record.shard
-            self._text = _encode_starts(record)
-        rows = [[*x.place, x.most_per_step, x.fewest_per_step] for x in record.marks]
+    def encode(self, record: Record) -> EncodedPosition:
+        """Returns the record as JSON, without the loaders' ``state``."""
+        if not (record.positions or record.sources or record.trainer):
+            return EncodedPosition()
+        starts = [x.start for x in record.positions]
+        if (starts, record.run_uid, record.shard) != self._starts_key:
+            self._starts_key = starts, record.run_uid, record.shard
+            self._starts_json = _encode_starts(record)
+        rows = [[*x.place, x.most_per_step, x.fewest_per_step] for x in record.positions]
         places = {"marks": rows, "sources": record.sources, "trainer": record.trainer}
-        return Note(self._text, json.dumps(places))
+        return EncodedPosition(self._starts_json, json.dumps(places))
 
 
 def _encode_starts(record: Record) -> str:
-    starts = arrange_starts((asdict(x.start), str(x.start.loader)) for x in record.marks)
+    starts = arrange_starts((asdict(x.start), str(x.start.loader)) for x in record.positions)
     return json.dumps(starts | {"run_uid": record.run_uid, "shard": record.shard})
 
 
-def notes_of(local_step: int, notes: Sequence[Note]) -> LoaderNotes | None:
-    """Joins the notes of all ranks for a report. Returns None if all are empty."""
-    starts, places = zip(*notes, strict=True)
-    return LoaderNotes(local_step, starts, places) if any(x != Note() for x in notes) else None
+def combine_ranks(local_step: int, by_rank: Sequence[EncodedPosition]) -> LoaderNotes | None:
+    """Joins the positions of all ranks for a report to the leader; None if all are empty."""
+    starts, places = zip(*by_rank, strict=True)
+    return (
+        LoaderNotes(local_step, starts, places)
+        if any(x != EncodedPosition() for x in by_rank)
+        else None
+    )
 
 
-def with_restored(places: str, at_snapshot: str) -> str:
-    """Marks a rank's places as those after skipped data, and adds the trainer's count before it."""
+def flag_skipped_data(places: str, at_snapshot: str) -> str:
+    """Returns a rank's ``places`` with the flag that becomes `Record.is_skipped_to`.
+
+    The flag's value is the trainer's count at the restored snapshot, to which a trainer may return.
+
+    Args:
+        places: the newest `EncodedPosition.places`, which the restore keeps.
+        at_snapshot: the places that the snapshot holds.
+    """
     if not places.startswith("{"):  # The record is lost, or is a list that cannot hold a flag.
         return places
     before = json.loads(at_snapshot) if at_snapshot.startswith("{") else {}

@@ -1,7 +1,12 @@
-"""Counts the samples that the training has consumed from each of this library's own sources.
+"""Counts the samples that the training has consumed from this library's samplers and streams.
 
-A ``FleetBatchSampler`` or ``ShardedStream`` begins at the count of its source, so a new object
+A *source* is the data behind a ``FleetBatchSampler``, ``ShardedStream`` or ``ShardedDataset``, and
+a *share* is one rank's part of it. Each such object begins at the count of its source, so it
 continues where the last one was, in this process or after a restart.
+
+A sample is *drawn* when it leaves that object, *given* when ``learner.batches`` yields it to the
+script, and *consumed* when an inner (optimizer) step has trained on it. Only consumed samples
+count, because a restart would otherwise leave out those that a loader had prefetched.
 """
 
 from __future__ import annotations
@@ -27,10 +32,15 @@ _MAX_AHEAD_STEPS: Final = 2048
 """No loader prefetches the samples of this many steps."""
 _CHECKSUM_RANGE: Final = 1 << 32
 _MAX_DRAWN_NAMES: Final = 1 << 22
+
+# The layout of a meter's shared tensor: the draws of each worker, and then three single values.
 _NUM_SLOTS: Final = 64
 _ITERATION: Final = _NUM_SLOTS
+"""Rises whenever the stream is iterated anew."""
 _WORKER_PID: Final = _NUM_SLOTS + 1
+"""The process id of one of the loader's workers, or 0 without workers."""
 _COUNT: Final = _NUM_SLOTS + 2
+"""The source's count after the last step."""
 
 # A stream may be made before its callback has a learner, and then be read only by workers.
 _METERS: Final[weakref.WeakSet[SourceMeter]] = weakref.WeakSet()
@@ -38,24 +48,21 @@ _METERS_LOCK: Final = threading.Lock()
 
 
 class SourceMeter:
-    """Measures how much each inner step consumes from one sampler or stream object.
-
-    Loaders and trainers read ahead, so not every drawn sample is consumed. That lead builds up in
-    the first step and then stays, so later steps consume what they draw. Workers and other threads
-    draw at their own pace, and only bound the declared amount. ``batches`` knows what it gave.
+    """Measures how many samples each inner step consumes from one sampler or stream object.
 
     Args:
-        name: see `SourceCount`.
+        name: identifies the source in the stored record.
         per_step: the samples per inner step that the script has declared.
         locate: returns the learner's counts and the number of shares. It raises ``UsageError``
             before the join.
-        contents: see `SourceCount`.
+        contents: a checksum of the source's files or parts, or 0 if they are unknown.
         is_shared: whether a loader's workers may draw the samples.
 
     Attributes:
         num_ahead: samples that ``batches`` has given, but that this step does not train on.
         usual: the smaller amount of the last two steps.
-        is_unobserved: whether the last step's amount was the declared one.
+        is_unobserved: whether only other threads or workers read it, so that the last step's amount
+            is an estimate.
         drawn_names: for a mixture, the source of each drawn sample that is not consumed yet.
     """
 
@@ -72,16 +79,18 @@ class SourceMeter:
         self.contents = contents
         self.per_step = per_step
         self.locate = locate
-        self.num_ahead = self.usual = 0
+        self.num_ahead = 0
+        self.usual = 0
         self.is_unobserved = False
         self.drawn_names: deque[str] = deque(maxlen=_MAX_DRAWN_NAMES)
-        self._slots = torch.zeros(_COUNT + 1, dtype=torch.int64, device="cpu")
-        """The draws of each worker, followed by the three values that the constants name."""
+        self._shared = torch.zeros(_COUNT + 1, dtype=torch.int64, device="cpu")
         if is_shared:
-            self._slots.share_memory_()  # type: ignore[no-untyped-call]
+            self._shared.share_memory_()  # type: ignore[no-untyped-call]
         self._drawing_thread: int | None = None
         self._giving_thread: int | None = None
-        self._num_given = self._num_drawn_here = self._iteration = 0
+        self._num_given = 0
+        self._num_drawn_here = 0
+        self._iteration = 0
         self._begin_iteration()
         with _METERS_LOCK:
             _METERS.add(self)
@@ -95,39 +104,53 @@ class SourceMeter:
         return self
 
     def _begin_iteration(self) -> None:
-        self._num_drawn = self._num_counted = self._num_unsure = self._last = 0
+        self._num_drawn = 0
+        self._num_counted = 0
+        self._num_unsure = 0
+        self._last_amount = 0
 
     def restart(self) -> int:
-        """Forgets the draws of a stream that begins again. Returns the count of the last step.
+        """Resets the draws when a stream is iterated anew. Returns the count from `publish`.
 
         Persistent workers need that count, because their copy of the learner is an old one.
         """
-        slots = self._slots.numpy()
-        slot = _slot()
-        slots[slot] = self._num_drawn_here = 0
-        slots[_ITERATION] += not slot
+        slots = self._shared.numpy()
+        slot = _own_slot()
+        slots[slot] = 0
+        self._num_drawn_here = 0
+        if slot == 0:  # Every worker calls this method, and the first counts for all.
+            slots[_ITERATION] += 1
         slots[_WORKER_PID] = 0 if get_worker_info() is None else os.getpid()
         return int(slots[_COUNT])
 
     def on_drawn(self, num_samples: int) -> None:
-        """Takes samples that have left the source, in any thread or worker."""
-        self._slots.numpy()[_slot()] += num_samples
+        """Counts samples that have left the source, in any thread or worker."""
+        self._shared.numpy()[_own_slot()] += num_samples
         self._num_drawn_here += num_samples
         self._drawing_thread = threading.get_ident()
 
     def on_given(self, num_samples: int) -> None:
-        """Takes samples that ``batches`` has given to the script."""
+        """Counts samples that ``batches`` has given to the script."""
         self._num_given += num_samples
         self._giving_thread = threading.get_ident()
 
     def end_step(self) -> int:
-        """Returns the samples that the step has consumed. Call it on the training thread."""
-        slots = self._slots.numpy()
+        """Returns the samples that the step has consumed. Call it on the training thread.
+
+
+
+        - If other threads or workers draw, their pace says nothing about this step. It counts the
+          declared amount, as far as that many samples were drawn.
+        - The first step also fills the loader's prefetch queue. It counts the given samples, or
+          else at most the declared amount. So does a step in which this process has drawn nothing.
+        - In later steps that queue keeps its length, so they consume as much as they draw.
+        """
+        slots = self._shared.numpy()
         if self._iteration != slots[_ITERATION]:
             self._iteration = int(slots[_ITERATION])
             self._begin_iteration()
             self._giving_thread = self._giving_thread if self._num_given else None
-        before = self._num_drawn
+        drawn_before = self._num_drawn
         self._num_drawn = int(slots[:_NUM_SLOTS].sum())
         num_drawn = self._num_drawn_here
         self._num_drawn_here = 0
@@ -138,17 +161,18 @@ class SourceMeter:
         drawing_thread = None if slots[_WORKER_PID] else self._drawing_thread
         self.is_unobserved = threading.get_ident() not in (drawing_thread, self._giving_thread)
         if self.is_unobserved:
-            is_left = self._num_drawn == before and _has_ended(int(slots[_WORKER_PID]))
-            amount = 0 if is_left else max(min(self.per_step, self.num_uncounted), 0)
+            is_abandoned = self._num_drawn == drawn_before and _has_ended(int(slots[_WORKER_PID]))
+            amount = 0 if is_abandoned else max(min(self.per_step, self.num_uncounted), 0)
         elif is_first or not num_drawn:
             amount = num_given or min(num_drawn, self.per_step)
             self._num_unsure += 0 if num_given else num_drawn - amount
-        else:  # The second step shows how many of the first one's draws were no lead.
+        else:
             amount = num_drawn
+            # If this step exceeds the declared amount, the first one did so too. Add that now.
             num_late = min(self._num_unsure, max(amount - self.per_step, 0))
             self._num_unsure = 0
-        self.usual = amount if is_first else min(amount, self._last)
-        self._last = amount
+        self.usual = amount if is_first else min(amount, self._last_amount)
+        self._last_amount = amount
         self._num_counted += amount + num_late
         return amount + num_late
 
@@ -159,7 +183,7 @@ class SourceMeter:
 
     def publish(self, num_samples: int) -> None:
         """Shows the source's count to the workers."""
-        self._slots.numpy()[_COUNT] = num_samples
+        self._shared.numpy()[_COUNT] = num_samples
 
 
 class SourceCounts:
@@ -181,15 +205,15 @@ class SourceCounts:
         self._is_first_step = True
         self._opened: set[SourceMeter] = set()
         """Keeps the meters of short-lived loaders until the end of the step."""
-        self._outrun: set[str] = set()
+        self._warned_of_excess: set[str] = set()
 
     def load(self, counts: list[SourceCount], *, unrecorded_steps: int) -> None:
-        """Takes the counts at the join.
+        """Loads the counts of the learner's previous process.
 
         Args:
             counts: those of the record.
-            unrecorded_steps: earlier steps of which no counts exist, as after release 0.4.0. Each
-                is taken to have consumed the declared amount from the script's present sources.
+            unrecorded_steps: earlier steps of which no counts exist. Each is taken to have consumed
+                the declared amount from the script's present sources.
         """
         self.counts = self.named.load(counts)
         self._unrecorded_steps = unrecorded_steps
@@ -206,25 +230,27 @@ class SourceCounts:
         return old.num_samples * old.num_shares // num_shares
 
     def recorded(self, meter: SourceMeter) -> SourceCount | None:
-        """Returns the count of a meter's source. Release 0.5.0 kept one for each batch size."""
-        same = [x for x in reversed(self.counts) if _is_of(x, meter)]
+        """Returns the count of a meter's source. Of several, one with its ``per_step`` wins."""
+        same = [x for x in reversed(self.counts) if _is_same_source(x, meter)]
         return min(same, key=lambda x: x.per_step != meter.per_step, default=None)
 
     def on_step(self) -> None:
-        """Adds the samples that an inner step has consumed."""
-        steps = [(x.end_step(), x, num_shares) for x, num_shares in self._own_meters()]
-        earlier = [x for x in self.counts if x.per_step] if self._is_first_step else []
-        left = [x.name for x in earlier if not any(n and _is_of(x, m) for n, m, _ in steps)]
-        new: list[SourceCount] = []
+        """Ends the step of all meters, adds their amounts to `counts`, and publishes those."""
+        steps = [(x.end_step(), x, num_shares) for x, num_shares in self._list_own_meters()]
+        dropped = self._list_dropped([meter for amount, meter, _ in steps if amount])
+        updated: list[SourceCount] = []
         # Several objects of one source all begin at its count, so only the furthest one adds to it.
-        for amount, meter, num_shares in sorted(steps, key=lambda x: -x[0]):
-            if (amount or self._unrecorded_steps) and not any(_is_of(x, meter) for x in new):
+        for amount, meter, num_shares in sorted(steps, key=lambda step: -step[0]):
+            is_updated = any(_is_same_source(x, meter) for x in updated)
+            if (amount or self._unrecorded_steps) and not is_updated:
                 # A new mixture continues the named sources of an earlier one.
-                self._check(meter, num_shares, [] if meter.drawn_names else left)
+                self._warn_of_repeats(meter, num_shares, [] if meter.drawn_names else dropped)
                 count = self.samples_before(meter, num_shares) + amount
-                new.append(SourceCount(meter.name, meter.contents, num_shares, count, meter.usual))
-                self.counts = [x for x in self.counts if not _is_of(x, meter)]
-        self.counts = [*(x._replace(per_step=0) for x in self.counts), *new][-_MAX_SOURCES:]
+                updated.append(
+                    SourceCount(meter.name, meter.contents, num_shares, count, meter.usual)
+                )
+                self.counts = [x for x in self.counts if not _is_same_source(x, meter)]
+        self.counts = [*(x._replace(per_step=0) for x in self.counts), *updated][-_MAX_SOURCES:]
         self._unrecorded_steps = 0
         self._is_first_step = False
         for _, meter, num_shares in steps:
@@ -232,17 +258,29 @@ class SourceCounts:
         self._opened.clear()
         self._count_named(steps)
 
+    def _list_dropped(self, active: Sequence[SourceMeter]) -> list[str]:
+        """At the first step, names the sources that fed the previous process but not this one."""
+        if not self._is_first_step:
+            return []
+        return [
+            count.name
+            for count in self.counts
+            if count.per_step and not any(_is_same_source(count, meter) for meter in active)
+        ]
+
     def _count_named(self, steps: Sequence[tuple[int, SourceMeter, int]]) -> None:
         """Divides what the step has consumed from mixtures among their sources."""
         amounts: Counter[str] = Counter()
         num_shares = 1
         for amount, meter, own_shares in steps:
             if names := meter.drawn_names:
+                # This takes the maximum: as in `on_step`, only the furthest reader counts.
                 amounts |= Counter(names.popleft() for _ in range(min(amount, len(names))))
                 num_shares = own_shares
         self.named.on_step(amounts, num_shares)
 
-    def _own_meters(self) -> list[tuple[SourceMeter, int]]:
+    def _list_own_meters(self) -> list[tuple[SourceMeter, int]]:
+        """Returns the meters that belong to this learner, with their numbers of shares."""
         with _METERS_LOCK:
             meters = list(_METERS)
         own = []
@@ -253,15 +291,15 @@ class SourceCounts:
                     own.append((meter, num_shares))
         return own
 
-    def _check(self, meter: SourceMeter, num_shares: int, left: list[str]) -> None:
-        """Warns if a source may repeat samples. ``left`` names those that a restart has dropped."""
+    def _warn_of_repeats(self, meter: SourceMeter, num_shares: int, dropped: list[str]) -> None:
+        """Warns if a source may repeat samples. ``dropped`` is the result of `_list_dropped`."""
         old = self.recorded(meter)
-        if old is None and left:
+        if old is None and dropped:
             self._warn(
                 Reason.DATA_NOT_RESUMED,
                 f"{meter.name} begins at its first sample, because the earlier process read other "
-                f"data: {', '.join(left)}. To continue that, keep a sampler's length and seed, and "
-                "a stream's files or name",
+                f"data: {', '.join(dropped)}. To continue that, keep a sampler's length and seed, "
+                "and a stream's files or name",
             )
         if old is not None and old.num_shares != num_shares:
             self._warn(
@@ -270,7 +308,8 @@ class SourceCounts:
                 "It continues at its count of samples in another order, so this epoch repeats "
                 "some; data_mode = leases avoids that",
             )
-        if old is not None and meter.contents >= _CHECKSUM_RANGE and old.contents != meter.contents:
+        is_mixture = meter.contents >= _CHECKSUM_RANGE  # See `combine_checksums`.
+        if old is not None and is_mixture and old.contents != meter.contents:
             doubt = (
                 "its parts were mixed differently or had other URLs, so samples may be repeated or "
                 "left out"
@@ -283,8 +322,8 @@ class SourceCounts:
                 "at its first sample, give it a name",
             )
         is_outrun = meter.is_unobserved and meter.num_uncounted > _MAX_AHEAD_STEPS * meter.per_step
-        if is_outrun and meter.name not in self._outrun:
-            self._outrun.add(meter.name)
+        if is_outrun and meter.name not in self._warned_of_excess:
+            self._warned_of_excess.add(meter.name)
             self._warn(
                 Reason.DATA_NOT_RESUMED,
                 f"the steps read far more than the declared {meter.per_step} samples each from "
@@ -302,13 +341,13 @@ def combine_checksums(files: int, mixing: int) -> int:
     return (mixing + 1) * _CHECKSUM_RANGE + files
 
 
-def _is_of(count: SourceCount, meter: SourceMeter) -> bool:
+def _is_same_source(count: SourceCount, meter: SourceMeter) -> bool:
     are_known = count.contents and meter.contents
     has_same_files = count.contents % _CHECKSUM_RANGE == meter.contents % _CHECKSUM_RANGE
     return count.name == meter.name and (has_same_files or not are_known)
 
 
-def _slot() -> int:
+def _own_slot() -> int:
     worker = get_worker_info()
     return 0 if worker is None else worker.id % _NUM_SLOTS
 

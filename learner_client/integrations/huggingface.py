@@ -20,7 +20,7 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.checkpoint.schedulers import plain_scheduler
 from learner_client.core.trainer_count import Count
-from learner_client.data.loaders import follows_local_step, length_of, swapped
+from learner_client.data.loaders import follows_local_step, length_of, swap_attributes
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.huggingface_loop import TrainerLoop
 from learner_client.integrations.huggingface_step import StepMeter
@@ -243,7 +243,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         vars(whole.base_dataloader).update(batch_sampler=self._leased)  # It refuses an assignment.
         _become(loader, whole)
         # The leases hold the position. Batches that the Trainer skipped would never be trained.
-        self.while_joined.enter_context(swapped(args, ignore_data_skip=True))
+        self.while_joined.enter_context(swap_attributes(args, ignore_data_skip=True))
 
     def _continue(self, loader: Any, scheduler: Any, span: Span | None) -> Count:
         """Takes the Trainer and its data to where this data shard was."""
@@ -261,7 +261,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                     batches_per_step=own.step_batches * loop.num_parts,
                     start=start if own.step and self._recorded is None else None,
                 )
-            self._until_first_step.enter_context(swapped(args, ignore_data_skip=True))
+            self._until_first_step.enter_context(swap_attributes(args, ignore_data_skip=True))
             # The Trainer would do this after its own skipping.
             without = "the random generators of the Trainer's checkpoint are not restored"
             if own.batch and has_names(

@@ -87,7 +87,9 @@ class FitLoop:
         self.has_restored_loader = bool(self._fit._combined_loader_states_to_load)
         load_states()
         combined = self._fit._combined_loader
-        stack.enter_context(loaders.swapped(combined, _flattened=[*map(_Held, combined.flattened)]))
+        stack.enter_context(
+            loaders.swap_attributes(combined, _flattened=[*map(_Held, combined.flattened)])
+        )
 
     def _start_epoch(self, start: Callable[[Any], None], fetcher: Any) -> None:
         progress = self._epoch.batch_progress.current
@@ -184,7 +186,8 @@ class FitLoop:
 
     def move_to(self, count: Count) -> None:
         """Sets all counters, in place of those that a checkpoint may have given."""
-        self._fit._restarting = self._epoch.restarting = False
+        self._fit._restarting = False
+        self._epoch.restarting = False
         for loop in (self._fit, self._epoch, self._epoch.val_loop):
             loop.reset_restart_stage()
         self._move_to_epoch(count.epoch)

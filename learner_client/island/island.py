@@ -31,7 +31,7 @@ from learner_client.automatic.bases import IslandGuess, attach_all
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.config.automatic import describe
 from learner_client.core.connection import State
-from learner_client.data.record import Note
+from learner_client.data.record import EncodedPosition
 from learner_client.island.connections import search_of
 from learner_client.island.data import IslandData
 from learner_client.island.data_parallel import combine_steps, find_batch_groups
@@ -208,7 +208,7 @@ class Island(Participant):
             rank=ranks.rank,
         )
         self._versions: dict[int, Version] = {}
-        self._notes = [Note()] * ranks.world_size
+        self._notes = [EncodedPosition()] * ranks.world_size
         with contextlib.ExitStack() as on_failure:
             self._calls = on_failure.enter_context(contextlib.closing(Calls(ranks)))
             self._parameters = IslandParameters(
@@ -346,16 +346,18 @@ class Island(Participant):
         self._after_call()
         return result
 
-    def _send_step(self, step: Step, note: Note, warnings: list[ScriptWarning]) -> bool:
+    def _send_step(
+        self, step: Step, encoded: EncodedPosition, warnings: list[ScriptWarning]
+    ) -> bool:
         """Has rank 0 count all ranks' steps as one. Returns whether SIGTERM stops the island."""
         self._settle()
-        starts = None if note.starts == self._sent_starts else note.starts
-        self._sent_starts = note.starts
+        starts = None if encoded.starts == self._sent_starts else encoded.starts
+        self._sent_starts = encoded.starts
         row = _RankStep(
             step=step,
             is_terminated=termination.is_requested(),
             loader_starts=starts,
-            loader_places=note.places,
+            loader_places=encoded.places,
             warnings=warnings,
             descriptions=[guess.describe_step() for guess in self._island_guesses],
         )
@@ -373,7 +375,7 @@ class Island(Participant):
             guess.judge_step([row.descriptions[index] for row in rows])
         for rank, row in enumerate(rows):
             starts = row.loader_starts or self._notes[rank].starts
-            self._notes[rank] = Note(starts, row.loader_places)
+            self._notes[rank] = EncodedPosition(starts, row.loader_places)
         # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.
         if any(row.is_terminated for row in rows):
             termination.request()

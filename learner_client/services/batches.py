@@ -82,7 +82,8 @@ class Batches(Generator[T, None, None]):
     @property
     def is_latest(self) -> bool:
         """Whether it continues data that fed the last recorded step, and not an earlier stage."""
-        return self._reader.mark is not None and self._reader.mark.fewest_per_step is not None
+        position = self._reader.resumed_from
+        return position is not None and position.fewest_per_step is not None
 
     @property
     def num_ahead(self) -> int:

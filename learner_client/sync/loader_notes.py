@@ -16,7 +16,7 @@ import zstandard
 from decoupled_diloco.protocol import MAX_LOADER_RECORD_BYTES
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.core.reports import LoaderNotes
-from learner_client.data.record import with_restored
+from learner_client.data.record import flag_skipped_data
 
 _MAX_UNPACKED_BYTES: Final = 1 << 26
 _TOO_LARGE: Final = ("too large",)
@@ -50,7 +50,7 @@ def notes_from(record: pb.LoaderRecord) -> LoaderNotes | None:
         places = _unpack(record.places)
         if record.restored_places:
             of_root, *_ = _unpack(record.restored_places)
-            places = tuple(with_restored(x, of_root) for x in places)
+            places = tuple(flag_skipped_data(x, of_root) for x in places)
         return LoaderNotes(record.local_step, _unpack(record.starts), places)
     except (zstandard.ZstdError, ValueError, TypeError):
         return None

@@ -102,7 +102,7 @@ def save_twice(folder, device):
     shares = {}
     for name, between in BETWEEN_STEPS.items():
         loop = Loop(folder / name, device)
-        with loop.learner, mock.patch("learner_client.checkpoint.checksums.SLAB_WORDS", 1500):
+        with loop.learner, mock.patch("learner_client.checkpoint.checksums.PORTION_WORDS", 1500):
             for _ in range(2):
                 with holding_the_copy():
                     shares[name] = loop.step(saves=True) / WEIGHT_BYTES

@@ -12,7 +12,7 @@ import safetensors.numpy
 import safetensors.torch
 
 from decoupled_diloco.v1.synchronizer_pb2 import LoaderRecord
-from learner_client.data.record import Note, Record
+from learner_client.data.record import EncodedPosition, Record
 from learner_client.sync.loader_notes import notes_from
 from synchronizer_server.store.positions import Positions
 from tests.deploy.containers.compose_fleet import (
@@ -58,8 +58,8 @@ def assert_stored_positions(fleet: ComposeFleet, folder: Path, *, is_same_data: 
         assert len(shards) == len(fleet.containers("learner"))
         for position in shards.values():
             notes = notes_from(LoaderRecord(**position._asdict()))
-            for note in map(Note, notes.starts, notes.places):
-                counts = [mark.place.num_batches for mark in Record.read(note).marks]
+            for note in map(EncodedPosition, notes.starts, notes.places):
+                counts = [x.place.num_batches for x in Record.read(note).positions]
                 assert sum(counts) == position.local_step
                 assert len(counts) == 1 or not is_same_data
 

@@ -23,7 +23,7 @@ from torch.utils.data import (
 from learner_client import UsageError, private_names
 from learner_client.automatic import guesses_among
 from learner_client.data.position import DataPosition, JoinResult
-from learner_client.data.record import EpochStart, Note
+from learner_client.data.record import EncodedPosition, EpochStart
 from learner_client.data.sources import SourceMeter
 from learner_client.integrations.loading import FleetBatchSampler
 from tests.support.learner.bare_script import bare_script
@@ -378,7 +378,7 @@ def test_a_flip_that_the_probes_miss_is_not_taken_for_other_data():
 def test_data_that_is_not_known_to_be_other_continues_by_count_and_warns(before, after, why):
     again = Process(before and trained(before), local_step=5)
     if before is None:
-        again.position.load_note(5, Note("of a later release"))
+        again.position.load_from_leader(5, EncodedPosition("of a later release"))
     assert again.train(again.batches(after), 1) == [after[5]]
     [warning] = again.warnings
     assert mentions(warning, "by count", why, "-similar_data" if before else "-data_by_steps")
@@ -493,13 +493,13 @@ def test_row_numbers_are_judged_by_the_rows_that_the_collation_looks_up(look_up,
 
 
 def test_a_record_keeps_the_form_that_0_5_0_reads():
-    starts, places = map(json.loads, trained(DataLoader(Stream(), 4)).position.note)
+    starts, places = map(json.loads, trained(DataLoader(Stream(), 4)).position.encoded)
     [mark] = starts["marks"]
     assert mark.keys() == set(EpochStart.__slots__) - {"batch"}
     assert (starts["tallies"], places["marks"]) == ([], [[0, 20, 5, 1, 1]])
     del starts["details"], places["sources"]
     again = Process(local_step=5)
-    again.position.load_note(5, Note(json.dumps(starts), json.dumps(places)))
+    again.position.load_from_leader(5, EncodedPosition(json.dumps(starts), json.dumps(places)))
     assert samples_of(again, DataLoader(Stream(), 4), 1) == [20, 21, 22, 23]
 
 
@@ -658,6 +658,8 @@ def test_each_source_begins_at_0_and_keeps_its_own_count(tmp_path):
 def test_a_source_continues_where_an_earlier_release_would(tallies, expected):
     name, again = "FleetBatchSampler of 999 with seed 0", Process(local_step=9)
     starts = {"marks": [], "tallies": [[name, *x] for x in tallies], "run_uid": "", "shard": 0}
-    again.position.load_note(7, Note(json.dumps(starts), '{"marks": [], "trainer": {}}'))
+    again.position.load_from_leader(
+        7, EncodedPosition(json.dumps(starts), '{"marks": [], "trainer": {}}')
+    )
     sources = again.position.sources
     assert sources.samples_before(SourceMeter(name, 4, lambda: (sources, 1)), 1) == expected

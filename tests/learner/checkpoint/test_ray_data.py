@@ -81,15 +81,15 @@ def test_other_files_begin_at_their_first_row_with_a_warning(tmp_path, caplog):
 
 @pytest.mark.parametrize("checkpoint_after", [None, 2])
 def test_a_kill_continues_at_the_record_of_the_leader(checkpoint_after):
-    rows, state, note = [], None, None
+    rows, state, encoded = [], None, None
     for local_step in (0, 9, 18):
         learner = rank()
         position = learner._position
         if state is not None:
             position.load_state_dict(state)
         position.join(JoinResult(local_step=local_step))
-        if note is not None:
-            position.load_note(local_step, note)
+        if encoded is not None:
+            position.load_from_leader(local_step, encoded)
         reader = position.add(ShardedDataset(FILES, read, learner, batch_size=5), None, None)
         position.begin(reader)
         for step in range(9):
@@ -97,7 +97,7 @@ def test_a_kill_continues_at_the_record_of_the_leader(checkpoint_after):
             position.on_step(local_step + step + 1)
             if step == checkpoint_after:
                 state = position.state_dict()
-        note = position.note
+        encoded = position.encoded
     assert rows == first_rows(ShardedDataset(FILES, read, rank(), batch_size=len(rows)))
 
 

@@ -6,7 +6,7 @@ from decoupled_diloco.protocol import MAX_LOADER_RECORD_BYTES
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.core.reports import LoaderNotes
 from learner_client.data.position import DataPosition
-from learner_client.data.record import Note
+from learner_client.data.record import EncodedPosition
 from learner_client.sync.loader_notes import NoteSender, notes_from
 
 
@@ -18,5 +18,5 @@ def test_a_record_that_is_too_large_is_known_to_be_lost():
     assert step.ByteSize() < 100
 
     found = notes_from(step.loaders)
-    position.load_note(found.local_step, Note(found.starts[0], found.places[0]))
+    position.load_from_leader(found.local_step, EncodedPosition(found.starts[0], found.places[0]))
     assert position.is_record_lost

@@ -4,7 +4,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.data_sources import DataSource
 from learner_client.data.named_counts import NamedCounts
-from learner_client.data.record import NoteWriter, Record, SourceCount, notes_of
+from learner_client.data.record import Record, RecordEncoder, SourceCount, combine_ranks
 from learner_client.sync.loader_notes import NoteSender
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.leader.source_totals import count_by_source
@@ -18,9 +18,9 @@ def report(num_ranks, num_batches):
     counts.declare([DataSource("web", 100, "0"), DataSource("code", 50, "-1")])
     counts.on_step({"web": 7, "code": 3}, NUM_LEARNERS * num_batches)
     stream = SourceCount("ShardedStream of 2 files", 0, NUM_LEARNERS, 9, 9)
-    note = NoteWriter().write(Record([], [*counts.counts.values(), stream], {}))
+    note = RecordEncoder().encode(Record([], [*counts.counts.values(), stream], {}))
     step = pb.InnerStep()
-    NoteSender().add(step, notes_of(0, [note] * num_ranks))
+    NoteSender().add(step, combine_ranks(0, [note] * num_ranks))
     return ShardPosition(0, step.loaders.starts, step.loaders.places)
 
 
