@@ -315,7 +315,7 @@ class Process:
         if exit_code == EXIT_OK:
             return (
                 "without joining the fleet; it must enter a Learner or Island, use a callback, or "
-                "run the trainer that --integration names"
+                "run the trainer that --integration names (a Fabric loop needs a Learner)"
             )
         if progress.finished:
             return "after the run was complete"

@@ -15,7 +15,6 @@ import importlib
 import inspect
 import logging
 import os
-import sys
 import weakref
 from collections.abc import Callable, Iterator
 from types import ModuleType
@@ -37,9 +36,9 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger(__name__)
 
 _FABRIC_ADVICE: Final = (
-    "the integration `lightning` joins only a Trainer, so this Fabric loop would train alone; put "
-    "the loop inside `with Learner(model, optimizer, ...)`, or give the script's Trainer a "
-    "DilocoCallback, and drop the option `integration`. See docs/integrations.md#fabric-and-litgpt"
+    "the integration `lightning` joins only a Trainer, so this Fabric loop trains alone unless it "
+    "has a Learner. If it is meant to train with the fleet, put it inside `with Learner(model, "
+    "optimizer, ...)`, and drop the option. See docs/integrations.md#fabric-and-litgpt"
 )
 
 _trained: Final[list[weakref.ref[object]]] = []
@@ -139,31 +138,24 @@ def attach_lightning(package: ModuleType) -> None:
 
 
 def attach_fabric(package: ModuleType) -> None:
-    """Tells a Fabric loop how to join when it sets up an optimizer, and refuses its first step.
+    """Tells a Fabric loop how to join, when the script sets up its first optimizer.
 
-    Until that step, the script may still create a learner of its own.
+    The loop may only prepare a later Trainer, so its steps are not refused. The launcher fails a
+    script that ends without having joined.
     """
+    has_advised = False
 
     def advise(setup: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         from torch.optim import Optimizer
 
-        if not _may_join() and any(isinstance(x, Optimizer) for x in args):
+        nonlocal has_advised
+        if not has_advised and any(isinstance(x, Optimizer) for x in args):
+            has_advised = True
             _LOG.warning(_FABRIC_ADVICE)
         return setup(*args, **kwargs)
 
     around(package.Fabric, "setup")(advise)
     around(package.Fabric, "setup_optimizers")(advise)
-
-    @around(package.strategies.Strategy, "optimizer_step")
-    def _(step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if not _may_join():
-            raise UsageError(Reason.CONFIG_CONFLICT, _FABRIC_ADVICE)
-        return step(*args, **kwargs)
-
-
-def _may_join() -> bool:
-    """Whether the script or a Trainer's ``fit`` has imported a learner, an island or a callback."""
-    return "learner_client.participant" in sys.modules
 
 
 def attach_torchtitan(module: ModuleType) -> None:

@@ -94,7 +94,8 @@ def _run_here(
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"the command ended without training with {settings.integration}, so it never joined "
-            "the run; name the library that it uses, and let it keep the inherited PYTHONPATH",
+            "the run; name the library that it uses, and let it keep the inherited PYTHONPATH. "
+            "A Fabric loop needs a Learner",
         )
     if result == EXIT_OK and settings.fail_if_ended_early:
         progress.check_not_early()

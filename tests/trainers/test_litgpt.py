@@ -73,12 +73,12 @@ def fleet(tmp_path):
     return fleet
 
 
-def test_unchanged_litgpt_is_sent_to_the_manual_before_it_trains(fleet, tmp_path):
+def test_unchanged_litgpt_is_sent_to_the_manual_and_fails_the_run(fleet, tmp_path):
     with fleet.running("--learners=1", "--integration=lightning", "--", "litgpt", *PRETRAIN) as run:
         assert run.wait(600) != 0
-        assert "#fabric-and-litgpt" in run.output()
+        assert "a Fabric loop needs a Learner" in run.output()
     assert not fleet.restarts()
-    assert not list(tmp_path.rglob("lit_model.pth"))
+    assert any("#fabric-and-litgpt" in x.read_text() for x in tmp_path.rglob("*.log"))
 
 
 def test_patched_learners_share_the_blocks_and_save_the_exported_model(fleet, tmp_path):
