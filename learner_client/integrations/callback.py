@@ -248,7 +248,8 @@ class LearnerCallback:
         self._is_run_restored = self._trainer_record.is_run_restored()
         self._count: Count | None = None
         self._plateaus: list[Any] = []
-        self._follows_count = self._has_gone_back = False
+        self._follows_count = False
+        self._has_gone_back = False
         self._begin_schedule(is_own=self._branch_schedule == "own")
 
     @property
@@ -632,7 +633,7 @@ class LearnerCallback:
             self._trainer_record.finish_rounds()
         self.learner.adopt_published()
 
-    def saved_to(self, folder: str | os.PathLike[str], *, holds_checkpoints: bool = False) -> None:
+    def saved_to(self, folder: str | os.PathLike[str]) -> None:
         """Declares a folder in which the trainer saves its last weights. Call it after leaving.
 
         The folder gets a file ``NOT_FINAL.txt`` unless they are the run's final model, and ``diloco
@@ -640,11 +641,9 @@ class LearnerCallback:
 
         Args:
             folder: an existing folder on this machine.
-            holds_checkpoints: whether a script may take any file in it for a checkpoint. The mark
-                then lies beside the folder, as ``NOT_FINAL.<folder>.txt``.
         """
         if self._learner is not None:
-            self._trainer_record.ending.claim(folder, holds_checkpoints=holds_checkpoints)
+            self._trainer_record.ending.claim(folder)
 
     def _advance(self) -> None:
         """Advances the schedules by one local step, but never past the next global step."""
