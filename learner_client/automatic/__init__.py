@@ -1,4 +1,4 @@
-"""Guesses about what a script means. Neither the core nor the services import them.
+"""Guesses about what a script means. Neither the session nor the services import them.
 
 Each module that `GUESSES` names has one `Guess` class, such as ``ScriptEnding`` in
 ``script_ending``. It is imported only if it is selected.

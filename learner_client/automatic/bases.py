@@ -1,4 +1,8 @@
-"""The further hooks of the guesses that follow the weights, which exist only after the script."""
+"""Base classes for the guesses that watch the weights, or compare the ranks of an island.
+
+A *guess* is an optional inference about a script. Guesses are created before the learner has
+wrapped the model's parameters, so those that need them get them later, through ``attach``.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +31,8 @@ class WeightGuess(Guess):
         """
 
     @contextmanager
-    def naming_switch(self) -> Iterator[None]:
-        """Adds the name of this guess and its switch to a ``UsageError`` of the block."""
+    def name_in_errors(self) -> Iterator[None]:
+        """Adds this guess's name, and how to turn it off, to a ``UsageError`` of the block."""
         try:
             yield
         except UsageError as error:
@@ -43,7 +47,7 @@ class UpdateGuess(WeightGuess, WeightObserver):
     """None unless it observes them."""
 
     def attach(self, parameters: ModuleParameters, saved: WeightCopies | None) -> None:
-        """Becomes an observer."""
+        """On rank 0, registers for the steps and for the writes of the fleet's updates."""
         # An L-BFGS step is a whole minimization, which may well return to the previous point.
         if not self.script.rank and not any(isinstance(x, LBFGS) for x in parameters.optimizers):
             self.parameters = parameters

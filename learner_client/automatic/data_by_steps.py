@@ -1,4 +1,9 @@
-"""Skips a loader's batches by the local step, if no record says where those steps ended."""
+"""Skips a loader's batches by the local step, if no record says where those steps ended.
+
+
+
+The *local step* counts the optimizer steps of all earlier processes of this learner.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +16,10 @@ from learner_client.services.script import Guess
 
 
 class DataBySteps(Guess):
-    """Takes each earlier step to have read one batch of a loader, or a trainer's accumulation.
+    """Assumes that each earlier step has read one batch, or as many as a trainer accumulates.
 
-    A script's own loader is skipped only if its record is known to be lost. A run without any may
-    come from release 0.4.0, whose scripts then had to position their data by themselves.
+    A script's own loader is skipped only if its record is known to be lost. If the run never had a
+    record, the script may position its data by itself.
     """
 
     name = "data_by_steps"

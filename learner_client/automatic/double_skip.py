@@ -1,4 +1,10 @@
-"""Takes a resumed loader back to its place, if the script seems to skip the trained batches too."""
+"""Takes a resumed loader back to its place, if the script seems to skip the trained batches too.
+
+
+
+After a restart, ``learner.batches`` skips the batches that were trained. A script with resume code
+of its own then drops as many again, and that data would never be trained.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +21,7 @@ from learner_client.services.script import Guess, Script
 
 
 @dataclass
-class _Use:
+class _BatchUse:
     """What the script has done with a loader's batches.
 
     Attributes:
@@ -38,7 +44,7 @@ class DoubleSkip(Guess):
 
     def __init__(self, script: Script) -> None:
         super().__init__(script)
-        self._uses: weakref.WeakKeyDictionary[Reader[Any], _Use] = weakref.WeakKeyDictionary()
+        self._uses: weakref.WeakKeyDictionary[Reader[Any], _BatchUse] = weakref.WeakKeyDictionary()
 
     def on_join(self) -> None:
         """Begins to watch."""
@@ -53,11 +59,12 @@ class DoubleSkip(Guess):
         self._uses.clear()
 
     def _take(self, reader: Reader[Any], *, within_epoch: bool) -> Any:  # noqa: ANN401 - a batch
+        """Returns a reader's next batch, after a rewind if the script has repeated the skip."""
         if reader.match is None or reader.batches_per_step:
             return reader.take(within_epoch=within_epoch)
-        use = self._uses.setdefault(reader, _Use())
+        use = self._uses.setdefault(reader, _BatchUse())
         use.has_dropped |= use.num_nodes is not None and use.num_nodes == self._count_nodes()
-        if not use.is_rewound and _has_taken_the_skipped(reader):
+        if not use.is_rewound and _has_repeated_skip(reader):
             if isinstance(reader.epochs.loader, Iterator):
                 self._warn_of_iterator(reader, use)
             elif use.has_dropped or reader.has_skipped_too:
@@ -74,8 +81,8 @@ class DoubleSkip(Guess):
         use.num_nodes = self._count_nodes()
         return batch
 
-    def _warn_of_iterator(self, reader: Reader[Any], use: _Use) -> None:
-        """An iterator cannot go back, so there is nothing to turn off."""
+    def _warn_of_iterator(self, reader: Reader[Any], use: _BatchUse) -> None:
+        """Warns of dropped batches. An iterator cannot be rewound, so this names no guess."""
         if use.has_dropped:
             self.script.warn(
                 Reason.DATA_NOT_RESUMED,
@@ -104,7 +111,7 @@ class DoubleSkip(Guess):
         return count or (lambda: None)
 
 
-def _has_taken_the_skipped(reader: Reader[Any]) -> bool:
+def _has_repeated_skip(reader: Reader[Any]) -> bool:
     """Whether the script has taken as many batches as were skipped, in all epochs or in this."""
     skipped = reader.num_skipped, reader.epochs.epoch_after(reader.num_skipped)[1]
     most_per_step = MANY_STEPS if reader.resumed_from is None else reader.resumed_from.most_per_step

@@ -1,4 +1,11 @@
-"""Stops an island whose plain tensors of one name behave like shards, and not like replicas."""
+"""Stops an island whose plain tensors of one name behave like shards, and not like replicas.
+
+
+
+An *island* is a group of ranks that trains as one learner. It assumes that a tensor without a
+declared sharding is equal on all ranks. If the script has sharded it by hand, the run's updates
+would overwrite all those shards with the same values.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +42,12 @@ class EqualReplicas(IslandGuess):
         return None if self._check is None else self._check.after_step()
 
     def judge_step(self, descriptions: Sequence[Any]) -> None:
-        """Compares the samples."""
+        """Compares the ranks' samples. While that is undecided, the step is not sent to the run."""
         check = self._check
         session = self.script.session
         assert check is not None, "in an island"
         assert session is not None, "on rank 0"
-        with self.naming_switch():
+        with self.name_in_errors():
             message = check.judge(descriptions)
         if message:
             self.warn(Reason.STATE_NOT_MERGED, message)

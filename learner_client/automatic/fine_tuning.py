@@ -1,4 +1,11 @@
-"""Decides that a branch begins a schedule of its own, under ``branch_schedule = auto``."""
+"""Decides that a branch begins a schedule of its own, under ``branch_schedule = auto``.
+
+
+
+A *branch* is a new run from a snapshot of a parent run. It normally continues the parent's
+learning-rate schedule. A fine-tuning script has a short schedule, which would be over before its
+first step, so that it would train at a rate of 0.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +21,7 @@ from learner_client.core.trainer_count import Count, Start
 from learner_client.services.script import Guess
 
 _NEGLIGIBLE: Final = 1e-3
-"""Of the peak rate. A schedule that ends above this share may be meant to stay there."""
+"""A schedule that ends above this fraction of its peak rate may be meant to stay there."""
 
 
 class FineTuning(Guess):
@@ -48,15 +55,15 @@ class FineTuning(Guess):
 
 def is_spent(scheduler: LRScheduler, step: int) -> bool:
     """Whether a schedule has decayed to nothing by a step, so that it cannot be meant to go on."""
-    if (span := inferred_span(scheduler)) is not None and step < span.length:
+    if (phases := inferred_span(scheduler)) is not None and step < phases.length:
         return False
     match scheduler:
         case schedulers.CosineAnnealingLR():
             return bool(scheduler.eta_min <= _NEGLIGIBLE * max(scheduler.base_lrs))
         case schedulers.LinearLR():
             return scheduler.end_factor <= _NEGLIGIBLE
-        case schedulers.LambdaLR() if span is not None:
-            return all(factor(span.length) <= _NEGLIGIBLE for factor in scheduler.lr_lambdas)
+        case schedulers.LambdaLR() if phases is not None:
+            return all(factor(phases.length) <= _NEGLIGIBLE for factor in scheduler.lr_lambdas)
         case schedulers.LambdaLR():  # A second warm-up would have left 0 after one step.
             return all(factor(x) <= 0 for x in (step, step + 1) for factor in scheduler.lr_lambdas)
         case schedulers.SequentialLR() if parts_of(scheduler):
@@ -66,7 +73,12 @@ def is_spent(scheduler: LRScheduler, step: int) -> bool:
 
 
 def _is_fine_tuning(recorded: Count | None, start: Start) -> bool:
-    """Whether a trainer's decaying schedule is unfit for the run as a whole."""
+    """Whether a new trainer's step limit seems to cover only the branch, and not the whole run.
+
+    Args:
+        recorded: the count of the parent's trainer, if there is one.
+        start: the new trainer's limit and data, and the steps of the parent and of the whole run.
+    """
     limit = start.own.limit
     if start.own.step or not start.decays or not 0 < limit < start.run_steps:
         return False

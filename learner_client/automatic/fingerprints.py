@@ -1,4 +1,10 @@
-"""Takes a fingerprint of each inner step's batch, without ever waiting for a GPU."""
+"""Takes a fingerprint of each inner step's batch, without ever waiting for a GPU.
+
+
+
+The fingerprints of a process's first `OPENING_STEPS` batches are its *opening*. Equal openings show
+that two learners, or a learner before and after a restart, train on the same data.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +94,8 @@ class BatchFingerprints:
 
     def look_ahead(self) -> None:
         """Prepares for the next step's batch. Call it last in a step, since it slows calls down."""
-        # If the opening comes round again, one of its steps is a multiple of their number.
+        # Sample the first N steps, and then every N-th. Any repetition of those N batches
+        # includes a sampled step.
         is_due = self._num_steps <= OPENING_STEPS or not self._num_steps % OPENING_STEPS
         self._is_sampling = bool(self._modules) and is_due
         is_visible = self._module_call and (self._has_seen_inputs or self._num_steps == 1)
@@ -100,6 +107,7 @@ class BatchFingerprints:
             sys.setprofile(_on_event)
 
     def _on_call(self, frame: FrameType) -> None:
+        """Samples the arguments of a module's call, if it is the model or one of its children."""
         call = frame.f_locals
         module = vars(call["self"]).get("_modules", {}).get("_orig_mod", call["self"])
         if id(module) in self._modules and not torch.compiler.is_compiling():
@@ -127,13 +135,14 @@ _thread = _Thread()
 
 
 def _on_event(frame: FrameType, event: str, _argument: object) -> None:
+    """The profile function. It passes on the calls of modules that compute gradients."""
     _thread.num_events += 1
     if _thread.num_events > _MAX_EVENTS:
         sys.setprofile(None)
     # Learners may well evaluate on the same data.
     elif frame.f_code is _thread.module_call and event == "call" and torch.is_grad_enabled():
-        for each in tuple(_thread.looking):
-            each._on_call(frame)
+        for fingerprints in tuple(_thread.looking):
+            fingerprints._on_call(frame)
 
 
 def _hide_from_compiler() -> None:

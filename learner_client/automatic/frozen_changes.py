@@ -1,4 +1,10 @@
-"""Warns of frozen parameters that change although the run does not hold them."""
+"""Warns of frozen parameters that change although the run does not hold them.
+
+
+
+The run merges and exports only the tensors in its *layout*, which usually omits frozen ones.
+Whatever a learner learns in the others is lost.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +38,8 @@ class FrozenChanges(Guess):
         super().__init__(script)
         self._model: nn.Module | None = None
         self._names: set[str] = set()
-        self._first: dict[str, Tensor] = {}
-        self._unread: tuple[list[str], LateCopy] | None = None
+        self._first_samples: dict[str, Tensor] = {}
+        self._pending: tuple[list[str], LateCopy] | None = None
         self._num_steps = 0
 
     def on_join(self) -> None:
@@ -49,24 +55,28 @@ class FrozenChanges(Guess):
         """Warns, at most once, if one of them has changed."""
         self._num_steps += 1
         self._compare()
-        is_first = self._num_steps == 1
-        if is_first or (self._num_steps >= _FIRST_CHECK and self._num_steps.bit_count() == 1):
-            samples = self._samples()
+        is_power_of_two = self._num_steps.bit_count() == 1
+        if self._num_steps == 1 or (self._num_steps >= _FIRST_CHECK and is_power_of_two):
+            samples = self._take_samples()
             copy = LateCopy(samples.values())
-            self._unread = list(samples), copy
+            self._pending = list(samples), copy
             if not copy.is_late:
                 self._compare()
 
     def _compare(self) -> None:
-        """Compares the unread samples, if there are any, with the first of their names."""
-        if self._unread is None:
+        """Compares pending samples with each parameter's first. After a warning, the checks end."""
+        if self._pending is None:
             return
-        names, copy = self._unread
-        self._unread = None
-        now = {name: x.float() for name, x in zip(names, copy.result(), strict=True)}
-        if changed := [k for k, x in now.items() if _differ(self._first.setdefault(k, x), x)]:
+        names, copy = self._pending
+        self._pending = None
+        changed = []
+        for name, sample in zip(names, copy.result(), strict=True):
+            now = sample.float()
+            if _differ(self._first_samples.setdefault(name, now), now):
+                changed.append(name)
+        if changed:
             self._names = set()
-            self._first = {}
+            self._first_samples = {}
             self.warn(
                 Reason.STATE_NOT_MERGED,
                 f"the frozen parameters {some_of(changed)} change in training, but the run does "
@@ -74,7 +84,7 @@ class FrozenChanges(Guess):
                 'frozen_weights="shared", or make them buffers and name them in merged_buffers',
             )
 
-    def _samples(self) -> dict[str, Tensor]:
+    def _take_samples(self) -> dict[str, Tensor]:
         if self._model is None or not self._names:
             return {}
         return {
@@ -85,7 +95,7 @@ class FrozenChanges(Guess):
 
 
 def _is_readable(parameter: Tensor) -> bool:
-    """Quantized, sparse and offloaded weights are not."""
+    """Whether a parameter can be sampled, unlike quantized, sparse and offloaded ones."""
     if not parameter.is_floating_point() or parameter.is_meta or parameter.dtype.itemsize < 2:
         return False
     local = local_tensor(parameter)

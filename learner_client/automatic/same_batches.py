@@ -1,4 +1,10 @@
-"""Samples the model's inputs, so that the leader can warn of equal or replayed batches."""
+"""Samples the model's inputs, so that the leader can warn of equal or replayed batches.
+
+
+
+An *opening* is a fingerprint of a process's first batches, and ``recurs`` if they came again in a
+later epoch. The leader compares the openings of all learners, and each with that learner's first.
+"""
 
 from __future__ import annotations
 
@@ -43,13 +49,13 @@ class SameBatches(Guess):
         if recorder.is_done:
             self._fingerprints.stop()
         position = self.script.position
-        own = recorder.opening
-        if own is not None and position.first_opening in (None, own._replace(recurs=False)):
-            position.first_opening = own
-        self.script.probe.opening = own
+        opening = recorder.opening
+        if opening is not None and position.first_opening in (None, opening._replace(recurs=False)):
+            position.first_opening = opening
+        self.script.probe.opening = opening
 
     def after_step(self) -> None:
-        """Waits for the next forward pass."""
+        """Prepares to sample the next forward pass."""
         self._fingerprints.look_ahead()
 
     def on_leave(self) -> None:

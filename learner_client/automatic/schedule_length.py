@@ -1,4 +1,7 @@
-"""Infers where a schedule ends that is a function of the script's own."""
+"""Infers where a learning-rate schedule ends, if the script has written it as a function.
+
+A schedule is stretched to end with the run, which needs its length and warm-up: its `Span`.
+"""
 
 from __future__ import annotations
 
@@ -36,19 +39,22 @@ class ScheduleLength(Guess):
 
 def inferred_span(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | None:
     """Returns the stated phases of a schedule, or else those that its function seems to have."""
-    return stated_span(scheduler, trainer_steps, _infer)
+    return stated_span(scheduler, trainer_steps, _infer_phases)
 
 
-def _infer(factor: Factor, trainer_steps: int | None) -> Span | None:
-    if span := span_in_keywords(factor):  # Scripts copy the functions of transformers.
-        return span
+def _infer_phases(factor: Factor, trainer_steps: int | None) -> Span | None:
+    if phases := span_in_keywords(factor):  # Scripts copy the functions of transformers.
+        return phases
     if trainer_steps is None or trainer_steps < 1:
         return None
     # Assume that any other function ends at the trainer's limit if it is still high halfway there
     # and has decayed at the limit. This excludes shorter schedules and inverse square roots.
     end = trainer_steps - 1
-    early, middle, late, last = (factor(int(share * end)) for share in (0.1, 0.5, 0.75, 1.0))
-    if not (0.2 * early <= middle >= late >= last and last < 0.5 * middle):
+    early, middle, late, last = (factor(int(part * end)) for part in (0.1, 0.5, 0.75, 1.0))
+    is_high_halfway = middle >= 0.2 * early
+    has_decayed = middle >= late >= last and last < 0.5 * middle
+    if not (is_high_halfway and has_decayed):
         return None
-    peak = bisect.bisect(range(end // 2), False, key=lambda x: factor(x + 1) <= factor(x))
+    # The warm-up ends at the first step after which the rate no longer rises.
+    peak = bisect.bisect(range(end // 2), False, key=lambda step: factor(step + 1) <= factor(step))
     return Span(end, peak)

@@ -62,7 +62,7 @@ class ScriptEnding(Guess):
 
 
 def _frame_handles_stop(frame: FrameType, source: str, learner: object) -> bool:
-    """False if the source is not available."""
+    """Applies `handles_stop` to a running function. False if its source is not available."""
     if {*_STATES, "state_dict"}.isdisjoint(frame.f_code.co_names):
         return False
     try:
@@ -97,21 +97,22 @@ def handles_stop(source: str, line: int, variables: Mapping[str, object], learne
     """
     nodes, later = _nodes_of_scope(source, line)
 
-    def holders_of(*members: str) -> set[ast.AST]:
+    def find_uses(*members: str) -> set[ast.AST]:
+        """Returns the reads of these members of the learner, and later uses of their results."""
         reads: set[ast.AST] = {
-            x
-            for x in nodes
-            if isinstance(x, ast.Attribute)
-            and x.attr in members
-            and _value_of(x.value, variables) is learner
+            node
+            for node in nodes
+            if isinstance(node, ast.Attribute)
+            and node.attr in members
+            and _value_of(node.value, variables) is learner
         }
         names = {name for name, value in _assignments(nodes) if reads & set(ast.walk(value))}
-        uses = (x for x in later if isinstance(x, ast.Name | ast.Attribute))
-        return reads | {x for x in uses if ast.unparse(x) in names}
+        uses = (node for node in later if isinstance(node, ast.Name | ast.Attribute))
+        return reads | {node for node in uses if ast.unparse(node) in names}
 
     tests = (x.test for x in later if isinstance(x, ast.If | ast.IfExp))
     tested = {node for test in tests for node in ast.walk(test)}
-    return bool(tested & holders_of(*_STATES) or set(later) & holders_of("state_dict"))
+    return bool(tested & find_uses(*_STATES) or set(later) & find_uses("state_dict"))
 
 
 def _nodes_of_scope(source: str, line: int) -> tuple[list[ast.AST], list[ast.AST]]:

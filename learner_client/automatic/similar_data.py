@@ -1,4 +1,12 @@
-"""Continues a loader by the recorded count, although its samples cannot be verified."""
+"""Continues a loader by the recorded count, although its samples cannot be verified.
+
+
+
+After a restart, a loader normally continues only if its first samples are the recorded ones. This
+guess accepts more, and gives each match a *doubt*, which becomes a warning. A ``share`` is the
+index of a rank's part of the data, and the number of such parts in the run. A candidate
+``is_inherited`` if it was recorded in the run of which this one is a branch.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +49,11 @@ class SimilarData(Guess):
         return None
 
     def match_share(self, epochs: Epochs[Any], candidate: Candidate) -> Continuation | None:
-        """Matches a share whose samples the record cannot know, by the count of all ranks."""
+        """Returns where a loader continues whose data is now divided differently, or None.
+
+        The recorded count is scaled so that all ranks together skip as many samples as before. A
+        loader whose length has changed by another ratio has other data.
+        """
         start = candidate.start
         place = candidate.place
         doubt = "the data is divided among other learners, ranks or workers than before"
@@ -55,8 +67,8 @@ class SimilarData(Guess):
             if is_same and not may_deal_batches(epochs, start):
                 return Continuation(place, doubt)
             epochs.give_up()
-            is_linked = is_same or (start.length and may_deal_batches(epochs, start))
-            if candidate.is_inherited and not is_linked:
+            may_be_same_data = is_same or (start.length and may_deal_batches(epochs, start))
+            if candidate.is_inherited and not may_be_same_data:
                 return None  # Branches often change their data.
             if start.length and not isinstance(epochs.loader, DataLoader):
                 ratio = Fraction(1)  # Its length counts batches.
@@ -78,6 +90,7 @@ class SimilarData(Guess):
 
 
 def _has_same_seeds(epochs: Epochs[Any], start: EpochStart) -> bool:
+    """Whether every generator that shuffled the recorded epoch has the same seed now."""
     is_global = any(name in GLOBAL for name in start.draws)
     has_other_global = is_global and start.global_seed != torch.initial_seed()
     return start.seeds == epochs.seeds and not has_other_global

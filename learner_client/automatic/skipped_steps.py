@@ -38,15 +38,21 @@ class SkippedSteps(Guess):
         self._model = script.model if isinstance(script.model, nn.Module) else None
         self._parameters: list[Tensor] = []
         self._was_training = False
-        self._steps_s: deque[float] = deque(maxlen=3)
+        self._step_times_s: deque[float] = deque(maxlen=3)
         self._has_begun = False
         self._begin_step()
 
     def _begin_step(self) -> None:
-        self._signs: tuple[int, dict[int, int]] = -1, {}
-        self._since_step_s = self._trained_at_s = self._longest_gap_s = self._read_at_s = 0.0
+        self._num_trained = -1
+        self._gradient_versions: dict[int, int] = {}
+        """By the id of each gradient at the last poll, PyTorch's count of its in-place changes."""
+        self._since_step_s = 0.0
+        self._trained_at_s = 0.0
+        self._longest_gap_s = 0.0
+        self._read_at_s = 0.0
         self._num_discards = 0
-        self._has_grown = self._has_overflowed = False
+        self._has_grown = False
+        self._has_overflowed = False
 
     def on_join(self) -> None:
         """Lets the watchdog time the skipped steps."""
@@ -60,20 +66,21 @@ class SkippedSteps(Guess):
         self._was_training = self._model is not None and self._model.training
 
     def on_tick(self, tick_s: float, *, has_stepped: bool) -> None:
-        """Takes time that has passed outside an intended pause. The first tick is the start."""
+        """Adds time that has passed outside an intended pause. The first tick is the start."""
         self._since_step_s += tick_s
         if has_stepped:
             if self._has_begun:
-                self._steps_s.append(self._since_step_s)
+                self._step_times_s.append(self._since_step_s)
             self._has_begun = True
             self._begin_step()
-        elif self._is_overdue() and self._has_trained():
+        elif self._is_overdue() and self._poll_training():
             gap_s = self._since_step_s - self._trained_at_s
             self._trained_at_s = self._since_step_s
             self._longest_gap_s = max(self._longest_gap_s, gap_s)
             # A loop that zeroes its gradients in place seems to accumulate them too.
             if self.is_accumulating and self.seconds >= self._read_at_s + _READ_EVERY_S:
-                self._read_at_s, self._has_overflowed = self.seconds, not self._are_finite()
+                self._read_at_s = self.seconds
+                self._has_overflowed = not self._are_finite()
 
     @property
     def seconds(self) -> float:
@@ -82,7 +89,10 @@ class SkippedSteps(Guess):
 
     @property
     def is_accumulating(self) -> bool:
-        """Whether finite gradients grow in place. Only those of the last step were discarded."""
+        """Whether the loop seems to accumulate gradients rather than to skip steps.
+
+        They then change in place, stay finite, and were freed at most once, after the last step.
+        """
         return self._has_grown and self._num_discards <= 1 and not self._has_overflowed
 
     def are_hopeless(self) -> bool:
@@ -90,7 +100,7 @@ class SkippedSteps(Guess):
 
         It is False before the first step, because a restart would change nothing then.
         """
-        if not self._steps_s or self.seconds < _HOPELESS_STEPS * min(self._steps_s):
+        if not self._step_times_s or self.seconds < _HOPELESS_STEPS * min(self._step_times_s):
             return False
         return not self._are_finite()
 
@@ -110,17 +120,25 @@ class SkippedSteps(Guess):
         return math.isfinite(self._activity.loss) and all(x.sum().isfinite() for x in gradients)
 
     def _is_overdue(self) -> bool:
-        due_s = _LOOK_AFTER_STEPS * min(self._steps_s) if self._steps_s else _LOOK_AFTER_START_S
+        due_s = (
+            _LOOK_AFTER_STEPS * min(self._step_times_s)
+            if self._step_times_s
+            else _LOOK_AFTER_START_S
+        )
         return self._since_step_s >= due_s
 
-    def _has_trained(self) -> bool:
+    def _poll_training(self) -> bool:
+        """Returns whether the loop has trained since the last poll. Notes how gradients changed."""
         if self._was_training and self._model is not None and not self._model.training:
             return False
         gradients = (x for p in self._parameters if (x := p.grad) is not None)
         versions = {id(x): local_tensor(x)._version for x in gradients}
-        before = self._signs
-        self._signs = (self._activity.num_trained, versions)
-        changes = [versions.get(key, -1) - version for key, version in before[1].items()]
+        num_trained = self._activity.num_trained
+        before = self._gradient_versions
+        has_trained = num_trained != self._num_trained or versions != before
+        self._num_trained = num_trained
+        self._gradient_versions = versions
+        changes = [versions.get(key, -1) - version for key, version in before.items()]
         self._has_grown |= any(x > 0 for x in changes)
         self._num_discards += any(x < 0 for x in changes)
-        return before != self._signs
+        return has_trained

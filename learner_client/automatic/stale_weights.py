@@ -1,4 +1,15 @@
-"""Notices that the script has replaced the weights, and recognizes a stale checkpoint."""
+"""Notices that the script has replaced the weights, and recognizes a stale checkpoint.
+
+
+
+A learner *pushes* the difference between its weights and the run's *published* ones. If the script
+loads an old checkpoint after joining, that difference undoes the training of the whole fleet.
+
+So a few weights are sampled before and after each optimizer step, and around each write of
+published values. That gives the *expected* weights, with which the next step should begin. Any
+difference is the script's doing. A *boundary* is the end of a step, where the learner copies and
+writes weights.
+"""
 
 from __future__ import annotations
 
@@ -40,17 +51,17 @@ _NUM_AT_JOIN: Final = 4096
 """Elements of a tensor that are compared before the first step. Few change sign in fine-tuning."""
 _POLL_S: Final = 0.002
 
-_UNDONE: Final = (
+_UNDONE_WARNING: Final = (
     "the script replaced the weights after joining, which would set the fleet back, so the "
     "published copy was restored; load checkpoints before entering the learner, or pass "
     "check_updates=False if the change is intended"
 )
-_KEPT: Final = (
+_KEPT_WARNING: Final = (
     "the script changed the weights between two steps; this change and later ones are kept, and "
     "reach the fleet. If it loaded a checkpoint, that sets the fleet back: load it before entering "
     'the learner, or pass check_updates="strict" to have such changes undone'
 )
-_NOT_SAVED: Final = (
+_NOT_SAVED_WARNING: Final = (
     "the weights have changed since the last optimizer step, as when averaged ones are swapped in, "
     "so a restart discards the local progress in the last checkpoint; change them after the with "
     "block, or pass check_updates=False if they are to reach the fleet"
@@ -93,7 +104,7 @@ class StaleWeights(UpdateGuess):
     def around_write(
         self, fragment: int, regions: Regions
     ) -> contextlib.AbstractContextManager[None]:
-        """Accepts the published values."""
+        """Keeps the learner's own write from counting as a change by the script."""
         return self._check.own_write(regions.parameters)
 
     def on_step(self) -> None:
@@ -102,7 +113,7 @@ class StaleWeights(UpdateGuess):
             self.script.session.discard_progress()
 
     def pending_veto(self) -> Veto | None:
-        """Keeps weights that the next boundary undoes from leaving the learner."""
+        """Returns a test of whether a copy made now is stale and must not be pushed, or None."""
         return self._check.doubt()
 
     def distrusts_weights(self) -> bool:
@@ -110,7 +121,7 @@ class StaleWeights(UpdateGuess):
         have_changed = self._check.have_changed()
         session = self.script.session
         if have_changed and session is not None and not session.view.finished:
-            self.warn(Reason.WEIGHTS_REPLACED, _NOT_SAVED)
+            self.warn(Reason.WEIGHTS_REPLACED, _NOT_SAVED_WARNING)
         return have_changed
 
     def on_leave(self) -> None:
@@ -198,13 +209,13 @@ class ReplacementCheck:
         held = [x for x in trained if local_tensor(x).numel()]
         held = [x for x in held if x.device == held[0].device]
         # An odd stride meets both weights and biases, which tend to alternate.
-        self._sampled = held[: -1 : math.ceil(len(held) / _NUM_TENSORS) | 1] + held[-1:]
+        self._followed = held[: -1 : math.ceil(len(held) / _NUM_TENSORS) | 1] + held[-1:]
         self._frozen = frozen
         self._frozen_at_join = b""
         self._master_of = master_of
         self._is_strict = is_strict
         self._history = _History()
-        self._steps_sample: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
+        self._steps_followed: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
         self._expected: Tensor | None = None
         self._before_step: _Sample | None = None
         self._step: _Step | None = None
@@ -212,7 +223,7 @@ class ReplacementCheck:
         self._at_join: _Sample | None = None
         self._at_first_step: _Sample | None = None
         self._warn = warn
-        self._has_kept = False
+        self._has_warned_of_change = False
 
     @contextlib.contextmanager
     def watching(self, *, is_trained: bool = False) -> Iterator[None]:
@@ -221,20 +232,20 @@ class ReplacementCheck:
         Args:
             is_trained: whether the run has learned something that a checkpoint could set back.
         """
-        if self._sampled:
+        if self._followed:
             self._expected = self._sample().values
             self._frozen_at_join = self._sample_frozen()
             self._at_join = self._sample(_NUM_AT_JOIN) if is_trained else None
             self._history.begin(self._expected)
-        with _ALL_OPTIMIZERS.calling(self.before_step):
+        with _ALL_OPTIMIZERS.register(self.before_step):
             yield
 
     @contextlib.contextmanager
     def own_write(self, parameters: Iterable[Tensor]) -> Iterator[None]:
         """Accepts the published values that the block writes, but no earlier changes."""
-        if self._sampled and self._expected is None and not self._history:
+        if self._followed and self._expected is None and not self._history:
             self._history.add(self._sample().values)  # The weights that the join overwrites.
-        if self._expected is None or set(map(id, self._sampled)).isdisjoint(map(id, parameters)):
+        if self._expected is None or set(map(id, self._followed)).isdisjoint(map(id, parameters)):
             yield
             return
         before = self._sample()
@@ -250,11 +261,11 @@ class ReplacementCheck:
         """Samples the weights if this is the first optimizer to step any of them."""
         if self._expected is None or self._before_step is not None:
             return
-        if optimizer not in self._steps_sample:
+        if optimizer not in self._steps_followed:
             held = (x for group in optimizer.param_groups for x in group["params"])
-            pairs = itertools.product(held, {*self._sampled, *self._sources()})
-            self._steps_sample[optimizer] = any(itertools.starmap(_holds, pairs))
-        if self._steps_sample[optimizer] and not is_capturing():
+            pairs = itertools.product(held, {*self._followed, *self._list_stepped()})
+            self._steps_followed[optimizer] = any(itertools.starmap(_holds, pairs))
+        if self._steps_followed[optimizer] and not is_capturing():
             self._before_step = self._sample()
             if self._at_join is not None and self._at_first_step is None:
                 self._at_first_step = self._sample(_NUM_AT_JOIN)
@@ -273,7 +284,7 @@ class ReplacementCheck:
         return must_restore
 
     def doubt(self) -> Veto | None:
-        """Returns the veto on a copy that is made now; None if its step is judged."""
+        """Returns a test of whether the last step was stale; None if that is settled."""
         return None if self._step is None else self._step.is_stale
 
     def have_changed(self) -> bool:
@@ -290,7 +301,9 @@ class ReplacementCheck:
         if self._step is not None:
             must_restore = self._conclude(self._step, self._expected)
             self._expected = self._step.after.values
-            self._step = self._at_join = self._at_first_step = None
+            self._step = None
+            self._at_join = None
+            self._at_first_step = None
         for before, after in self._writes:
             is_written = after.values != before.values
             self._expected = torch.where(is_written, after.values, self._expected)
@@ -299,22 +312,27 @@ class ReplacementCheck:
         return must_restore
 
     def _conclude(self, step: _Step, expected: Tensor) -> bool:
+        """Warns of a step's change. Returns True to undo it, or else adds it to the history."""
         change = step.change()
         if change is _Change.STALE and (
             self._is_strict or self._sample_frozen() == self._frozen_at_join
         ):
-            self._warn(_UNDONE)
+            self._warn(_UNDONE_WARNING)
             return True
-        if change is not _Change.SMALL and not self._has_kept:
-            self._has_kept = True
-            self._warn(_KEPT)
+        if change is not _Change.SMALL and not self._has_warned_of_change:
+            self._has_warned_of_change = True
+            self._warn(_KEPT_WARNING)
         if not torch.equal(step.before.values, expected):
             self._history.add(step.before.values)
         self._history.add(step.after.values)
         return False
 
     def _judge(self, expected: Tensor, step: _Step, *, follows_stale: bool) -> _Change:
-        """Any thread may call it: it reads no model, and the history rests until `_catch_up`."""
+        """Classifies the difference between the expected weights and those before a step.
+
+        Any thread may call it, because it reads no model, and the history does not change until
+        `_catch_up`. ``follows_stale`` says that the previous step was stale.
+        """
         before = step.before.values
         if torch.equal(before, expected):
             return _Change.SMALL
@@ -332,13 +350,14 @@ class ReplacementCheck:
         is_loaded = _is_another_model(self._at_join, self._at_first_step)
         return _Change.STALE if is_loaded else _Change.REPLACED
 
-    def _sources(self) -> list[Tensor]:
-        return [x if (master := self._master_of(x)) is None else master for x in self._sampled]
+    def _list_stepped(self) -> list[Tensor]:
+        """Returns each followed parameter's master weights, or itself if it has none."""
+        return [x if (master := self._master_of(x)) is None else master for x in self._followed]
 
     def _sample(self, count: int = NUM_SPREAD) -> _Sample:
         """Copies the followed weights in the model's precision, which a checkpoint has too."""
         parts = []
-        for parameter, source in zip(self._sampled, self._sources(), strict=True):
+        for parameter, source in zip(self._followed, self._list_stepped(), strict=True):
             part = spread_elements(source, count)
             parts.append(part if source is parameter else part.to(parameter.dtype))
         return _Sample(parts)
@@ -397,7 +416,7 @@ class _History:
         self.add(sample)
 
     def is_outdated(self, sample: Tensor) -> bool:
-        """Whether this state was added, and most elements were updated since the last time."""
+        """Whether the weights once had this state, and the fleet has since updated most of them."""
         self._hash_all()
         found = np.flatnonzero(np.frombuffer(self._hashes, np.int64) == _hashes_of([sample])[0])
         return len(found) > 0 and int(self._updated_at.median()) > int(found[-1])
@@ -436,7 +455,7 @@ class _GlobalHook:
         self._installed = contextlib.ExitStack()
 
     @contextlib.contextmanager
-    def calling(self, callback: Callable[[Optimizer], None]) -> Iterator[None]:
+    def register(self, callback: Callable[[Optimizer], None]) -> Iterator[None]:
         """Calls a function before each optimizer's step, until the block ends."""
         with self._lock:
             if not self._callbacks:

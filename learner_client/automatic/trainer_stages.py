@@ -1,4 +1,13 @@
-"""Decides which of a script's trainers a record belongs to, where their data does not prove it."""
+"""Decides which of a script's trainers a record belongs to, where their data does not prove it.
+
+
+
+A script may run several trainers in turn, and each is a *stage*. After a restart it begins with the
+first again, while the run has recorded the step count of the last that trained. A starting
+trainer's *role* is ``SAME`` if it continues that count, ``PASSED`` if it came earlier and takes no
+step, and ``OTHER`` if it counts from 0. Its data fed the last recorded step (``LATEST``), only
+earlier ones (``EARLIER``), or none (``NEW``).
+"""
 
 from __future__ import annotations
 
@@ -21,7 +30,7 @@ class TrainerStages(Guess):
 
     def revise(self, recorded: Count, start: Start, proven: Finding) -> Finding:
         """Returns the trainer's role, and warns if that is not the proven one."""
-        guessed = guessed_role(recorded, start, proven.role)
+        guessed = guess_role(recorded, start, proven.role)
         if guessed.role is proven.role:
             return proven
         if guessed.doubt:
@@ -29,7 +38,7 @@ class TrainerStages(Guess):
         return Finding(guessed.role)
 
     def count_without_record(self, start: Start, local_step: int) -> Count:
-        """Credits a trainer with the steps that an earlier release or another loop has taken."""
+        """Credits a trainer with the steps that this learner took without recording a count."""
         self.warn(
             Reason.TRAINER_LENGTH,
             f"the data shard has {local_step:,} steps but no record of a trainer, so they count as "
@@ -38,10 +47,10 @@ class TrainerStages(Guess):
         return replace(start.own, branch_step=0).after(local_step)
 
 
-def guessed_role(recorded: Count, start: Start, proven: Role) -> Finding:
+def guess_role(recorded: Count, start: Start, proven: Role) -> Finding:
     """Returns the likeliest role of a trainer whose stage the script has not stated."""
     own = start.own
-    if recorded.is_past(own):
+    if recorded.is_past(own):  # The record is of a later stage of the same script.
         is_recorded_one = start.data is Data.LATEST and not recorded.is_shifted
         is_untrained = start.data is Data.NEW and recorded.stage - own.stage <= _KNOWN_STAGES
         if is_recorded_one or is_untrained:

@@ -1,4 +1,11 @@
-"""Detects a training loop that undoes the fleet's updates."""
+"""Detects a training loop that undoes the fleet's updates.
+
+
+
+The learner writes each *update* of the merged model into the parameters, one *fragment* at a time.
+An optimizer with a hidden copy of the weights overwrites them at its next step, so the learner
+would train alone without any sign.
+"""
 
 from __future__ import annotations
 
@@ -40,11 +47,13 @@ class UndoneUpdates(UpdateGuess):
 
     @contextlib.contextmanager
     def around_write(self, fragment: int, regions: Regions) -> Iterator[None]:
-        """Samples that tensor before and after the write, if a check is due."""
+        """Samples the largest trained tensor before and after the write, if a check is due."""
         assert self.parameters is not None, "attached"
         named = self.parameters.named
         held = ((region, named[region[0]]) for region in regions.by_size)
-        largest = next((region for region, x in held if x.requires_grad and is_source(x)), None)
+        largest = next(
+            (region for region, tensor in held if tensor.requires_grad and is_source(tensor)), None
+        )
         if largest is not None:
             name, index = largest
             self._check.before_write(
@@ -55,7 +64,7 @@ class UndoneUpdates(UpdateGuess):
 
     def on_step(self) -> None:
         """Continues the check."""
-        with self.naming_switch():
+        with self.name_in_errors():
             self._check.on_step()
 
     def _warn_once(self, message: str) -> None:
@@ -103,10 +112,10 @@ class SurvivalCheck:
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
         self._probe: _Probe | None = None
-        self._late: _Probe | None = None
+        self._pending: _Probe | None = None
         self._streaks: dict[tuple[int, str], _Streak] = {}
         self._pause_steps = 0
-        self._steps_left = 0
+        self._steps_to_next_check = 0
 
     def before_write(
         self, fragment: int, names: set[str], name: str, read: Callable[[], Tensor]
@@ -121,7 +130,11 @@ class SurvivalCheck:
         """
         if self._probe is not None and self._probe.name in names:
             self._probe = None
-        if self._probe is None and self._steps_left <= 0 and read().numel() >= _MIN_ELEMENTS:
+        if (
+            self._probe is None
+            and self._steps_to_next_check <= 0
+            and read().numel() >= _MIN_ELEMENTS
+        ):
             self._probe = _Probe(fragment, name, read, [])
             self._probe.take_sample()
 
@@ -136,9 +149,9 @@ class SurvivalCheck:
         Raises:
             UsageError: ``CONFIG_CONFLICT`` once several updates of one tensor were undone in a row.
         """
-        self._steps_left -= 1
-        if (late := self._late) is not None:
-            self._late = None
+        self._steps_to_next_check -= 1
+        if (late := self._pending) is not None:
+            self._pending = None
             self._judge(late)
         if (probe := self._probe) is None:
             return
@@ -147,15 +160,16 @@ class SurvivalCheck:
             return
         self._probe = None
         if probe.samples[-1].is_late:
-            self._late = probe
-            self._steps_left = self._pause_steps
+            self._pending = probe
+            self._steps_to_next_check = self._pause_steps
         else:
             self._judge(probe)
 
     def _judge(self, probe: _Probe) -> None:
+        """Extends or ends the streak of a complete probe's tensor. A long one warns or raises."""
         samples = torch.stack([x.result()[0].float() for x in probe.samples])
         old, new, first, second = samples
-        update, from_old, next_step = _lengths(new - old, first - old, second - first)
+        update, from_old, next_step = _norms(new - old, first - old, second - first)
         streak = self._streaks.get(key := (probe.fragment, probe.name))
         if from_old < _SMALL * update and next_step < _SMALL * update:
             streak = self._streaks.setdefault(key, _Streak(new - old))
@@ -166,7 +180,7 @@ class SurvivalCheck:
             self._streaks.pop(key, None)
             streak = None
         self._pause_steps = 0 if self._streaks else min(self._pause_steps + 1, _MAX_PAUSE_STEPS)
-        self._steps_left = self._pause_steps
+        self._steps_to_next_check = self._pause_steps
         if streak is None or streak.length < _MAX_UNDONE:
             return
         if streak.num_proofs >= _MIN_PROOFS:
@@ -200,23 +214,27 @@ def _were_remembered(samples: Tensor, earlier: Tensor) -> bool:
     old, _, first, second = samples
     step = (second - first).abs()
     reach = _FEW_STEPS * torch.maximum(step, step.square().mean().sqrt())
+    # Only elements away from zero and from both extremes can be free of a constraint.
     is_free = torch.stack([old, old - old.min(), old - old.max()]).abs().amin(dim=0) > reach
     old, new, first, second = samples * is_free
-    rows = [dim for dim, size in enumerate(old.shape) if size > 1]
-    rests = [_without(new - old, earlier * is_free), *(_without(old, new, dim) for dim in rows)]
-    from_old, next_step = _lengths(first - old, second - first)
+    axes = [dim for dim, size in enumerate(old.shape) if size > 1]
+    unexplained = [
+        _project_out(new - old, earlier * is_free),
+        *(_project_out(old, new, dim) for dim in axes),
+    ]
+    from_old, next_step = _norms(first - old, second - first)
     return (
         int(is_free.sum()) >= _MIN_ELEMENTS
         and from_old <= _FEW_STEPS * next_step
-        and 2 * max(from_old, next_step) < min(_lengths(*rests))
+        and 2 * max(from_old, next_step) < min(_norms(*unexplained))
     )
 
 
-def _without(tensor: Tensor, direction: Tensor, dim: int | None = None) -> Tensor:
+def _project_out(tensor: Tensor, direction: Tensor, dim: int | None = None) -> Tensor:
     """Subtracts the closest multiple of a direction, separately for each row along ``dim``."""
     scale = (tensor * direction).sum(dim, keepdim=True) / direction.square().sum(dim, keepdim=True)
     return tensor - scale.nan_to_num() * direction
 
 
-def _lengths(*moves: Tensor) -> list[float]:
+def _norms(*moves: Tensor) -> list[float]:
     return [float(x.norm()) for x in moves]

@@ -1,4 +1,11 @@
-"""Takes optimizer state that is close to the weights for a copy of them, which updates move."""
+"""Takes optimizer state that is close to the weights for a copy of them, which updates move.
+
+
+
+Some optimizers keep such a copy, and compute the parameters from it. If the fleet's updates reached
+only the parameters, the next step would undo them. A *master* is a copy in higher precision that
+rounds exactly to the weights.
+"""
 
 from __future__ import annotations
 
@@ -60,44 +67,48 @@ class _CloseState:
         self._layers = layers
         self._on_first_use = on_first_use
         self._is_master: dict[tuple[int, str], bool] = {}
-        self._unread: dict[tuple[int, str], LateCopy] = {}
-        self._used: set[tuple[type, str]] = set()
+        """Has an item for each copy that was found, by the optimizer's index and the state key."""
+        self._pending: dict[tuple[int, str], LateCopy] = {}
+        self._reported: set[tuple[type, str]] = set()
 
     def search(self, *, has_grown: bool) -> None:
+        """Samples state that may be a copy. If the state ``has_grown``, it is judged at once."""
         for index, layer in enumerate(self._layers):
             if has_unknown_keys(layer):
-                for key, pairs in _candidates(layer).items():
+                for key, pairs in _sample_state(layer).items():
                     if (index, key) not in self._is_master:
-                        self._unread[index, key] = LateCopy(x for pair in pairs for x in pair)
+                        self._pending[index, key] = LateCopy(x for pair in pairs for x in pair)
         # New state may be a copy that this very update must reach, which is worth a wait.
         if has_grown:
-            self._judge(list(self._unread))
+            self._judge(list(self._pending))
 
     def refresh(self) -> None:
-        self._judge([key for key, x in self._unread.items() if x.is_ready()])
+        """Judges the samples that have reached the host, without waiting for the others."""
+        self._judge([key for key, x in self._pending.items() if x.is_ready()])
 
     def has_found(self) -> bool:
         return bool(self._is_master)
 
     def copies_of(self, parameter: Tensor, known: Container[int]) -> Iterator[tuple[Tensor, bool]]:
+        """Yields each copy whose address is not ``known``, and whether it is a master."""
         for index, layer in enumerate(self._layers):
             for key, value in state_of(layer).get(parameter, {}).items():
                 is_copy = (index, key) in self._is_master and fits(value, parameter)
                 if is_copy and local_tensor(value).data_ptr() not in known:
-                    if (type(layer), key) not in self._used:
-                        self._used.add((type(layer), key))
+                    if (type(layer), key) not in self._reported:
+                        self._reported.add((type(layer), key))
                         self._on_first_use(layer, key)
                     yield value, self._is_master[index, key]
 
     def _judge(self, keys: Sequence[tuple[int, str]]) -> None:
         for key in keys:
-            samples = self._unread.pop(key).result()
+            samples = self._pending.pop(key).result()
             pairs = list(zip(samples[::2], samples[1::2], strict=True))
             if _are_close(pairs):
                 self._is_master[key] = _are_masters(pairs)
 
 
-def _candidates(optimizer: Optimizer) -> dict[str, list[tuple[Tensor, Tensor]]]:
+def _sample_state(optimizer: Optimizer) -> dict[str, list[tuple[Tensor, Tensor]]]:
     """Returns, by state key, samples of state and weights of the largest parameters."""
     state = state_of(optimizer)
     parameters = [key for key in state if isinstance(key, Tensor) and local_tensor(key).numel()]
@@ -116,12 +127,16 @@ def _candidates(optimizer: Optimizer) -> dict[str, list[tuple[Tensor, Tensor]]]:
 
 def _are_close(pairs: Sequence[tuple[Tensor, Tensor]]) -> bool:
     # Against the variance, not the norm: constant state must not pass for constant weights.
-    distance = sum(float((x.float() - w.float()).square().sum()) for x, w in pairs)
-    variance = sum(float((w.float() - w.float().mean()).square().sum()) for _, w in pairs)
+    distance = sum(
+        float((state.float() - weights.float()).square().sum()) for state, weights in pairs
+    )
+    variance = sum(
+        float((weights.float() - weights.float().mean()).square().sum()) for _, weights in pairs
+    )
     return distance < _MAX_DISTANCE * variance
 
 
 def _are_masters(pairs: Sequence[tuple[Tensor, Tensor]]) -> bool:
-    return any(is_more_precise(x, w) for x, w in pairs) and all(
-        torch.equal(x.to(w.dtype), w) for x, w in pairs
+    return any(is_more_precise(state, weights) for state, weights in pairs) and all(
+        torch.equal(state.to(weights.dtype), weights) for state, weights in pairs
     )

@@ -2,6 +2,11 @@
 
 The ``attach_`` functions run while the library is still being imported. The modules of the
 callbacks import the library in turn, so they are imported only when training starts.
+
+
+
+All learners run the same script, and would overwrite each other's files. To *separate* a folder is
+to replace it by a subfolder with the learner's id.
 """
 
 # ruff: noqa: ANN401, PLC0415 - wrappers take whatever the library does, and import late
@@ -22,10 +27,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.integrations.unchanged import (
-    around,
     own_folder,
+    patch_method,
     splits_data,
-    wrapped,
+    wrap_method,
     writable_folder,
 )
 from learner_client.private_names import has_names
@@ -41,11 +46,11 @@ _FABRIC_ADVICE: Final = (
     "optimizer, ...)`, and drop the option. See docs/integrations.md#fabric-and-litgpt"
 )
 
-_trained: Final[list[weakref.ref[object]]] = []
+_trained_model: Final[list[weakref.ref[object]]] = []
 """The model that this process has trained in the run, once there is one."""
 
 _endings: Final[weakref.WeakKeyDictionary[object, Ending]] = weakref.WeakKeyDictionary()
-"""The ending of each Hugging Face Trainer that has left the run."""
+"""For each Hugging Face Trainer that has left the run, the object that marks unfinished models."""
 
 _locked_folders: Final[set[str]] = set()
 """The folders whose lock this process holds."""
@@ -54,7 +59,7 @@ _locked_folders: Final[set[str]] = set()
 def attach_training_arguments(module: ModuleType) -> None:
     """Separates ``output_dir``, before the script can search it for a checkpoint."""
 
-    @around(module.TrainingArguments, "__post_init__")
+    @patch_method(module.TrainingArguments, "__post_init__")
     def _(post_init: Callable[..., None], args: Any) -> None:
         post_init(args)
         if args.push_to_hub and args.hub_model_id is None:  # The folder names the repository.
@@ -65,7 +70,7 @@ def attach_training_arguments(module: ModuleType) -> None:
 def attach_hugging_face(module: ModuleType) -> None:
     """Gives a Hugging Face ``Trainer``, or a subclass such as TRL's, a callback while it trains."""
 
-    @around(module.Trainer, "train")
+    @patch_method(module.Trainer, "train")
     def _(train: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
         from learner_client.integrations.huggingface import DilocoCallback
 
@@ -83,14 +88,14 @@ def attach_hugging_face(module: ModuleType) -> None:
     if not has_names(module, ["Trainer._save"], "transformers", without=without):
         return
 
-    @around(module.Trainer, "_save")
+    @patch_method(module.Trainer, "_save")
     def _(save: Callable[..., None], trainer: Any, *args: Any, **kwargs: Any) -> None:
         _save_in_turn(functools.partial(save, trainer), trainer, *args, **kwargs)
 
-    @around(module.Trainer, "save_model")
+    @patch_method(module.Trainer, "save_model")
     def _(save_model: Callable[..., None], trainer: Any, *args: Any, **kwargs: Any) -> None:
         # A subclass, such as that of sentence-transformers, may replace `_save` altogether.
-        with wrapped(trainer, "_save", _save_in_turn, trainer):
+        with wrap_method(trainer, "_save", _save_in_turn, trainer):
             save_model(trainer, *args, **kwargs)
 
 
@@ -104,7 +109,7 @@ def _save_in_turn(
     """Saves under a lock, because all learners write to a folder that the script names itself."""
     is_writer = trainer.args.should_save
     output_dir = output_dir and writable_folder(os.fspath(output_dir))
-    with _locked(output_dir) if output_dir and is_writer else contextlib.nullcontext():
+    with _lock_folder(output_dir) if output_dir and is_writer else contextlib.nullcontext():
         save(output_dir, *args, **kwargs)
         if trainer in _endings:
             _endings[trainer].claim(output_dir or trainer.args.output_dir)
@@ -112,14 +117,14 @@ def _save_in_turn(
 
 def attach_lightning(package: ModuleType) -> None:
     """Gives a Lightning ``Trainer`` a callback while it fits, and separates its folders."""
-    _separate(package.Trainer, "default_root_dir", default=os.getcwd)
-    _separate(package.callbacks.ModelCheckpoint, "dirpath")
-    _separate(package.callbacks.OnExceptionCheckpoint, "dirpath")
-    _separate(package.loggers.CSVLogger, "save_dir")
-    _separate(package.loggers.TensorBoardLogger, "save_dir")
+    _separate_folder(package.Trainer, "default_root_dir", default=os.getcwd)
+    _separate_folder(package.callbacks.ModelCheckpoint, "dirpath")
+    _separate_folder(package.callbacks.OnExceptionCheckpoint, "dirpath")
+    _separate_folder(package.loggers.CSVLogger, "save_dir")
+    _separate_folder(package.loggers.TensorBoardLogger, "save_dir")
     tuners = package.callbacks.LearningRateFinder, package.callbacks.BatchSizeFinder
 
-    @around(package.Trainer, "fit")
+    @patch_method(package.Trainer, "fit")
     def _(fit: Callable[..., None], trainer: Any, model: Any, *args: Any, **kwargs: Any) -> None:
         name = package.__name__.partition(".")[0]
         callback = importlib.import_module(f"{__package__}.{name}").DilocoCallback
@@ -154,14 +159,14 @@ def attach_fabric(package: ModuleType) -> None:
             _LOG.warning(_FABRIC_ADVICE)
         return setup(*args, **kwargs)
 
-    around(package.Fabric, "setup")(advise)
-    around(package.Fabric, "setup_optimizers")(advise)
+    patch_method(package.Fabric, "setup")(advise)
+    patch_method(package.Fabric, "setup_optimizers")(advise)
 
 
 def attach_torchtitan(module: ModuleType) -> None:
     """Makes every config that torchtitan reads from the command line build a learner."""
 
-    @around(module.ConfigManager, "parse_args")
+    @patch_method(module.ConfigManager, "parse_args")
     def _(parse_args: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         from learner_client.integrations.torchtitan import as_learner
 
@@ -169,14 +174,17 @@ def attach_torchtitan(module: ModuleType) -> None:
 
 
 def _only_searches(finder: Any) -> bool:
+    """Whether a ``Tuner`` has added this callback, so that ``fit`` ends after the search."""
     without = "the search of a Tuner joins the run as if it were training"
     return has_names(finder, ["_early_exit"], "lightning", without=without) and finder._early_exit
 
 
-def _separate(owner: type, argument: str, default: Callable[[], str | None] = lambda: None) -> None:
+def _separate_folder(
+    owner: type, argument: str, default: Callable[[], str | None] = lambda: None
+) -> None:
     """Replaces a constructor's folder by this learner's subfolder."""
 
-    @around(owner, "__init__")
+    @patch_method(owner, "__init__")
     def _(init: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         bound = inspect.signature(init).bind(*args, **kwargs)
         if folder := bound.arguments.get(argument) or default():
@@ -186,9 +194,9 @@ def _separate(owner: type, argument: str, default: Callable[[], str | None] = la
 
 def _check_one_model(model: object) -> None:
     """Refuses a second model, which the run would overwrite with the weights of the first."""
-    if not _trained:
-        _trained.append(weakref.ref(model))
-    elif _trained[0]() is not model:
+    if not _trained_model:
+        _trained_model.append(weakref.ref(model))
+    elif _trained_model[0]() is not model:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             "the script trains a second model, and a run holds only one; train each in a run of "
@@ -197,7 +205,7 @@ def _check_one_model(model: object) -> None:
 
 
 @contextlib.contextmanager
-def _locked(folder: str) -> Iterator[None]:
+def _lock_folder(folder: str) -> Iterator[None]:
     """Lets the learners of one machine write to a folder in turn. Blocks may nest."""
     if (folder := os.path.realpath(folder)) in _locked_folders:
         yield

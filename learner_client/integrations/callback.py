@@ -1,4 +1,22 @@
-"""The adapter between a trainer and a run, on which all trainer integrations are built."""
+"""The adapter between a trainer and a run, on which all trainer integrations are built.
+
+
+
+A trainer, such as Lightning's, counts its own steps and schedules its learning rate by them. In a
+run, learners restart and differ in speed, so the callback takes over both:
+
+- Schedulers follow the progress of the whole *fleet* of learners, so that all use the same rate. A
+  *global step* merges one fragment of the model, and a *sync* merges all, in ``sync_interval``
+  inner (optimizer) steps. A schedule's phases, its `Span`, are stretched to end with the run.
+- The trainer's step, epoch and batch, its `Count`, are recorded with the data position at every
+  step. A restarted trainer continues at the *recorded* count, which is usually newer than its
+  *own*, from its checkpoint. Rank 0 decides, so that all ranks agree.
+
+A script may run several trainers in turn, and each is a *stage*. A *restore* sets the run back to a
+snapshot, and discards the later steps. A *branch* is a new run from a snapshot of a parent run. The
+*published* parameters are the run's merged model. A *guess* is an optional inference about the
+script, and is None if it is turned off.
+"""
 
 from __future__ import annotations
 
@@ -57,12 +75,13 @@ _LOG = logging.getLogger(__name__)
 
 _SETTLING_SYNCS: Final = 2
 """Full syncs after which the estimate of a run's length is good enough for a warning."""
-_LEAST_SHARE: Final = 0.95
-"""A run that ends before this share of a trainer's steps cuts it short."""
-_FAR_FACTOR: Final = 100
-"""A power of ten this far beyond the run is likely meant as no limit, and is only logged."""
+_LEAST_FRACTION: Final = 0.95
+"""A run that ends before this fraction of a trainer's steps cuts it short."""
+_UNLIMITED_FACTOR: Final = 100
+"""Scripts write ``max_steps=10**9`` to mean unlimited. A limit that is a power of ten, and at least
+so many times the run's length, is therefore only logged and raises no warning in the run."""
 
-_stages: Final[weakref.WeakKeyDictionary[object, list[int]]] = weakref.WeakKeyDictionary()
+_ended_stages: Final[weakref.WeakKeyDictionary[object, list[int]]] = weakref.WeakKeyDictionary()
 """For each model, the `Count.first_limit` of each trainer that has ended in this process."""
 
 
@@ -220,7 +239,7 @@ class LearnerCallback:
         self.while_joined.enter_context(learner)
         self._learner = learner
         self.figures = Figures(self._learner)
-        self._stages = _stages.setdefault(getattr(parts[0], "module", parts[0]), [])
+        self._ended_stages = _ended_stages.setdefault(getattr(parts[0], "module", parts[0]), [])
         self._begin_progress()
 
     def _add_tokenizer(self, options: dict[str, Any]) -> None:
@@ -231,6 +250,7 @@ class LearnerCallback:
             options.setdefault("tokenizer", self.tokenizer)
 
     def _begin_progress(self) -> None:
+        """Resets the state of schedules and counts for a new join, and reads the recorded count."""
         run = self.learner.settings
         # Progress is counted in inner steps of a typical learner: H / P per global step.
         self._round_steps = run.sync_interval / len(self.learner.status.versions)
@@ -240,27 +260,30 @@ class LearnerCallback:
         self._schedules: list[tuple[FleetSchedule, float]] = []
         self._followers: list[Callable[[float], None]] = []
         self._has_finished_rounds = False
-        is_kept = (
+        uses_record = (
             "data_position" in self._trainer_record.options.behaviors
             or self._stated_stage is not None
         )
-        self._recorded = self._trainer_record.read() if is_kept else None
+        self._recorded_count = self._trainer_record.read() if uses_record else None
         self._is_run_restored = self._trainer_record.is_run_restored()
         self._count: Count | None = None
         self._plateaus: list[Any] = []
         self._follows_count = False
+        """Whether a schedule that ends at the trainer's limit goes by the trainer's own steps."""
         self._has_gone_back = False
+        """Whether the trainer continues before its checkpoint, because of a restore."""
         self._begin_schedule(is_own=self._branch_schedule == "own")
 
     @property
     def _branch_schedule(self) -> str:
-        """Only a leader that names the branch step also sends this setting."""
+        """The setting ``branch_schedule`` in a branch, and "parent" in any other run."""
         return self.learner.settings.branch_schedule if self.learner.branch_step else "parent"
 
     def _begin_schedule(self, *, is_own: bool) -> None:
+        """Restarts the schedules' clock. With ``is_own``, it counts from the branch's start."""
         self._has_own_schedule = is_own
         self._schedule_clock = ScheduleClock(1, self._round_steps, self._round_steps)
-        self._advance()
+        self._advance_schedules()
 
     @property
     def _progress(self) -> RunProgress:
@@ -332,10 +355,10 @@ class LearnerCallback:
         If it precedes the end of the run, schedules end there. A warning says if the two differ.
         """
         self._max_steps = min(self._max_steps, max_steps)
-        self._fit_run()
+        self._update_run_steps()
 
-    def _fit_run(self) -> None:
-        """Renews ``run_steps``."""
+    def _update_run_steps(self) -> None:
+        """Sets ``run_steps`` to the run's estimated length, capped by the trainer's limit."""
         run = self.learner.settings
         reached = position_of(self._progress, round_steps=self._round_steps)
         length = length_of_run(self._progress, self._round_steps, run.total_tokens)
@@ -348,6 +371,7 @@ class LearnerCallback:
             self.run_steps = self._max_steps
 
     def _warn_of_limit(self, length: float) -> None:
+        """Warns if the trainer's limit lies before the run's ``length``, or well beyond it."""
         setting = "total_tokens" if self.learner.settings.total_tokens else "total_global_steps"
         # In local mode, the script itself gives both lengths.
         is_local = self._options.get("mode") == "local"
@@ -360,37 +384,39 @@ class LearnerCallback:
                 length,
                 setting,
             )
-        elif length < _LEAST_SHARE * self._max_steps < math.inf and not is_local:
+        elif length < _LEAST_FRACTION * self._max_steps < math.inf and not is_local:
             self._has_warned_of_limit = True
-            self._warn_of_cut(length, self._max_steps)
+            self._warn_of_short_run(length, self._max_steps)
 
-    def _warn_of_cut(self, length: float, limit: float) -> None:
+    def _warn_of_short_run(self, length: float, limit: float) -> None:
         message = (
             f"the run ends after about {length:,.0f} of the trainer's {limit:,.0f} steps. To train "
             "all of them, give the run no length: total_global_steps = 0, and no total_tokens"
         )
-        if limit >= _FAR_FACTOR * length and math.log10(limit).is_integer():
+        if limit >= _UNLIMITED_FACTOR * length and math.log10(limit).is_integer():
             _LOG.warning(message)
         else:
             self._trainer_record.warn(Reason.TRAINER_LENGTH, message)
 
     # -- a trainer's own schedulers --------------------------------------------------------
 
-    def _span_of(self, scheduler: LRScheduler, trainer_steps: int | None) -> Span | None:
+    def _find_phases(self, scheduler: LRScheduler, trainer_steps: int | None) -> Span | None:
         """Returns the phases that the scheduler states, or that the script lets us infer."""
         is_declared = self._is_stretch_stated and self.stretch_schedule
         if is_declared or self._trainer_record.guess(ScheduleLength):
             return span_of(scheduler, trainer_steps)
         return stated_span(plain_scheduler(scheduler))
 
-    def _drive(self, scheduler: LRScheduler, span: Span | None, *, period: float = 1) -> None:
+    def _drive_and_warn(
+        self, scheduler: LRScheduler, span: Span | None, *, period: float = 1
+    ) -> None:
         """Like `drive_scheduler`, and warns if the rates depend on a length that is not stated."""
         ends_with_run = self.learner.settings.has_end and not self._ends_at_limit
-        is_open = not (self._is_stretch_stated or stated_span(scheduler))
+        is_length_unstated = not (self._is_stretch_stated or stated_span(scheduler))
         if (
             self._trainer_record.is_root
             and ends_with_run
-            and is_open
+            and is_length_unstated
             and has_own_function(scheduler)
         ):
             remedy = (
@@ -407,9 +433,13 @@ class LearnerCallback:
         self.drive_scheduler(scheduler, span, period=period)
 
     def _continue_plateaus(self, schedulers: Sequence[object], own: Count) -> None:
-        """Restores and records the schedulers that follow a metric. Drive the others first."""
+        """Restores the schedulers that follow a metric, and has later counts include their state.
+
+        Call it after `drive_scheduler` for the others. ``own`` is the count of the trainer's
+        checkpoint.
+        """
         self._plateaus = [x for x in schedulers if is_plateau(x)]
-        # A trainer saves after the evaluation, which the record of the same step precedes.
+        # At equal steps the checkpoint is newer: it includes the evaluation that followed the step.
         if self._count is not None and self._count.step != own.step:
             for scheduler, state in zip(self._plateaus, self._count.plateaus, strict=False):
                 load_plateau_state(scheduler, state)
@@ -425,7 +455,7 @@ class LearnerCallback:
 
     @property
     def _trainer_stage(self) -> int:
-        return len(self._stages) if self._stated_stage is None else self._stated_stage
+        return len(self._ended_stages) if self._stated_stage is None else self._stated_stage
 
     def _open_feed(self, loader: Iterable[Any], **options: Any) -> Feed:  # noqa: ANN401
         """Continues a loader until the run is left. Arguments: ``Learner.resume_loader``."""
@@ -458,15 +488,17 @@ class LearnerCallback:
         Raises:
             UsageError: ``CONFIG_CONFLICT`` if it cannot, and a restore has discarded those steps.
         """
-        if self._recorded is not None:
+        if self._recorded_count is not None:
             # Without a feed or a loader, the script chooses the data by the trainer's epoch.
             follows_data = counts_epochs or not can_go_back or (feed is None and loader is None)
-            self._recorded = self._recorded.after_skip(follows_data=follows_data)
-        learner, run, recorded = self.learner, self.learner.settings, self._recorded
+            self._recorded_count = self._recorded_count.after_skip(follows_data=follows_data)
+        learner = self.learner
+        run = learner.settings
+        recorded = self._recorded_count
         own = replace(
             own,
             stage=self._trainer_stage,
-            first_limit=next(iter(self._stages), own.limit),
+            first_limit=next(iter(self._ended_stages), own.limit),
             branch_step=learner.branch_step,
         )
         is_fitted = self.stretch_schedule and (run.has_end or self.is_script_unchanged)
@@ -477,7 +509,7 @@ class LearnerCallback:
         start = Start(
             own=own,
             counts_epochs=counts_epochs,
-            data=_data_of_source(loader) if feed is None else _data_of(feed),
+            data=_classify_source(loader) if feed is None else _classify_feed(feed),
             is_stage_stated=self._stated_stage is not None,
             may_go_back=self._is_run_restored and (can_go_back or self._is_discarded(own.step)),
             decays=decays,
@@ -486,7 +518,7 @@ class LearnerCallback:
             fleet_steps=self.fleet_steps,
             run_steps=self.run_steps or math.inf,
         )
-        self._count = count = self._trainer_record.decide(lambda: self._decide(start))
+        self._count = count = self._trainer_record.decide(lambda: self._decide_count(start))
         self._has_gone_back = recorded is not None and max(count.step, recorded.step) < own.step
         if self._has_gone_back:
             self._go_back(own.step, count.step, schedulers, is_able=can_go_back)
@@ -494,12 +526,14 @@ class LearnerCallback:
         self._begin_schedule(is_own=self._has_own_schedule or count.has_own_schedule)
         return count
 
-    def _decide(self, start: Start) -> Count:
+    def _decide_count(self, start: Start) -> Count:
+        """On rank 0, chooses between continuing the recorded count and beginning another."""
         learner = self.learner
         own = start.own
-        recorded = self._recorded
+        recorded = self._recorded_count
         stages = None if start.is_stage_stated else self._trainer_record.guess(TrainerStages)
-        if stages and not (recorded or own.step or learner.finished) and learner.local_step:
+        lacks_count = recorded is None and not own.step
+        if stages and lacks_count and learner.local_step and not learner.finished:
             recorded = stages.count_without_record(start, learner.local_step)
         if recorded is not None and recorded.branch_step == own.branch_step:
             finding = role_of(recorded, start)
@@ -533,13 +567,17 @@ class LearnerCallback:
         return count
 
     def _is_discarded(self, step: int) -> bool:
-        """Whether a checkpoint is further ahead of a restored run than lost reports explain."""
-        recorded = self._recorded
+        """Whether a restore has discarded the step at which the trainer saved its checkpoint.
+
+        The recorded count may lag by up to a sync anyway, so only a larger lead proves that.
+        """
+        recorded = self._recorded_count
         if recorded is None or recorded.stage != self._trainer_stage or not self._is_run_restored:
             return False
         return step > recorded.step + self.learner.settings.sync_interval
 
-    def _discarded_checkpoint(self, step: int) -> UsageError:
+    def _leave_for_discarded(self, step: int) -> UsageError:
+        """Leaves the run, and returns the error for a checkpoint that a restore has discarded."""
         self.leave()
         return UsageError(
             Reason.CONFIG_CONFLICT,
@@ -551,9 +589,9 @@ class LearnerCallback:
     def _go_back(
         self, own_step: int, step: int, schedulers: Sequence[LRScheduler], *, is_able: bool
     ) -> None:
-        """Takes the schedulers back from the trainer's checkpoint, and says so."""
+        """Rewinds the checkpoint's schedulers and warns, or raises if not ``is_able``."""
         if not is_able:
-            raise self._discarded_checkpoint(own_step)
+            raise self._leave_for_discarded(own_step)
         rewind(schedulers)
         went_back = (
             f"the run was restored from a snapshot, so the trainer continues at step {step:,} and "
@@ -570,11 +608,13 @@ class LearnerCallback:
 
     def _end_stage(self) -> None:
         """Notes that the trainer has ended without an error, so a further one is no restart."""
-        count = self._count or self._recorded or Count()  # A complete trainer may never begin.
-        self._stages.append(count.first_limit)
+        count = (
+            self._count or self._recorded_count or Count()
+        )  # A complete trainer may never begin.
+        self._ended_stages.append(count.first_limit)
 
-    def _placed(self, count: Count) -> Count:
-        """Returns a count with the trainer's epoch and batch at the end of the current step."""
+    def _update_place(self, count: Count) -> Count:
+        """A subclass returns the count with its trainer's epoch and batch after this step."""
         return count
 
     # -- stepping --------------------------------------------------------------------------
@@ -605,7 +645,7 @@ class LearnerCallback:
         learner = self.learner
         if self._count is not None:
             self._count = replace(
-                self._placed(self._count),
+                self._update_place(self._count),
                 step=self._count.step + 1,
                 local_step=learner.local_step + 1,
                 is_complete=is_last,
@@ -617,7 +657,7 @@ class LearnerCallback:
         is_over = learner.finished or learner.status.state is State.DRAINING
         if is_over or is_last:  # Adopt before the trainer's final evaluation and checkpoint.
             self._adopt_last()
-        self._advance()
+        self._advance_schedules()
         return is_over
 
     def _trainer_steps_left(self) -> int | None:
@@ -627,7 +667,12 @@ class LearnerCallback:
         return max(round(self._max_steps - done), 0)
 
     def _adopt_last(self) -> None:
-        """Writes the published parameters into the model, after the trainer's last step."""
+        """Writes the published parameters into the model, after the trainer's last step.
+
+
+
+        Unless the learner is told to stop, it may first wait for merges that include its work.
+        """
         if not self._has_finished_rounds and self.learner.status.state is not State.DRAINING:
             self._has_finished_rounds = True
             self._trainer_record.finish_rounds()
@@ -645,14 +690,15 @@ class LearnerCallback:
         if self._learner is not None:
             self._trainer_record.ending.claim(folder)
 
-    def _advance(self) -> None:
+    def _advance_schedules(self) -> None:
         """Advances the schedules by one local step, but never past the next global step."""
         global_step = self._progress.global_step
         if not self._schedule_clock.is_at(global_step):
-            self._fit_run()
+            self._update_run_steps()
         self.fleet_steps: float = self._schedule_clock.read(global_step)
         count = self._count
-        # By the fleet's steps, a delayed trainer would end at a rate of 0.
+        # A trainer that lags behind the fleet would take its last steps at a rate of 0. So its own
+        # steps are spread over the part of the schedule that was left when it began.
         is_by_count = self._ends_at_limit and self._follows_count
         if count and is_by_count and (num_left := count.limit - count.late_steps) > 0:
             self.fleet_steps = count.late_steps + count.step * num_left / count.limit
@@ -665,8 +711,12 @@ class LearnerCallback:
             follow(self.fleet_steps)
 
 
-def _data_of_source(loader: object) -> Data:
-    """Looks up a loader's ``FleetBatchSampler`` or ``ShardedStream`` among the recorded sources."""
+def _classify_source(loader: object) -> Data:
+    """Tells how a loader's ``FleetBatchSampler`` or ``ShardedStream`` relates to the record.
+
+    It fed the last recorded step (``LATEST``), only earlier steps (``EARLIER``), or none (``NEW``).
+    The result is ``UNSEEN`` without such a source, or without any recorded one.
+    """
     parts = (x for part in loaders.parts_of(loader) for x in loaders.parts_of(part))
     meters = (getattr(x, "_meter", None) for x in parts)
     meter = next((x for x in meters if isinstance(x, SourceMeter)), None)
@@ -681,7 +731,8 @@ def _data_of_source(loader: object) -> Data:
     return Data.LATEST if count.per_step else Data.EARLIER
 
 
-def _data_of(feed: Feed) -> Data:
+def _classify_feed(feed: Feed) -> Data:
+    """Like `_classify_source`. ``COUNTED`` data has resumed without a comparison of its samples."""
     if feed.batches.is_verified:
         return Data.LATEST if feed.batches.is_latest else Data.EARLIER
     return Data.COUNTED if feed.batches.is_resumed else Data.NEW

@@ -64,16 +64,16 @@ def save_checkpoint(
     """
     if folder.exists():
         raise UsageError(Reason.CONFIG_CONFLICT, f"{folder} exists; name a new folder")
-    with _unstepped(optimizer):
+    with _prevent_step(optimizer):
         states = _shared_states(model, optimizer)
-    states |= {_own(name): other.state_dict() for name, other in others.items()}
+    states |= {_own_key(name): other.state_dict() for name, other in others.items()}
     tensors: _Tensors = {}
     for name, state in states.items():
         tensors |= flatten(name, state)
     tensors = {key: decoded(tensor) for key, tensor in tensors.items()}
     _untie(tensors)
     partial = folder.with_name(f".{folder.name}.partial")
-    with _dcp_errors(folder, "writing"):
+    with _convert_errors(folder, "writing"):
         if _rank() == 0:
             shutil.rmtree(partial, ignore_errors=True)
         _barrier()
@@ -97,16 +97,16 @@ def load_checkpoint(
             is in DCP's default format, ``LAYOUT_MISMATCH`` if it belongs to another model.
         DilocoError: ``STORAGE_FAILED``. The model may then be partly overwritten.
     """
-    names = {"model", "optimizer", *map(_own, others)}
+    names = {"model", "optimizer", *map(_own_key, others)}
     reader = HuggingFaceStorageReader(str(folder))
-    with _dcp_errors(folder, "reading"):
-        entries = reader.read_metadata().state_dict_metadata
+    with _convert_errors(folder, "reading"):
+        all_metadata = reader.read_metadata().state_dict_metadata
         stored = {
-            key: entry
-            for key, entry in entries.items()
-            if isinstance(entry, TensorStorageMetadata) and key.partition("/")[0] in names
+            key: metadata
+            for key, metadata in all_metadata.items()
+            if isinstance(metadata, TensorStorageMetadata) and key.partition("/")[0] in names
         }
-    _check_ranks(folder, others, entries)
+    _check_ranks(folder, others, all_metadata)
     if missing := sorted(names - stored.keys()):
         raise UsageError(
             Reason.CONFIG_INVALID,
@@ -120,10 +120,10 @@ def load_checkpoint(
     tensors = {
         key: decoded(live[key])
         if key in live
-        else torch.empty(entry.size, dtype=entry.properties.dtype, device="cpu")
-        for key, entry in stored.items()
+        else torch.empty(metadata.size, dtype=metadata.properties.dtype, device="cpu")
+        for key, metadata in stored.items()
     }
-    with _dcp_errors(folder, "reading"):
+    with _convert_errors(folder, "reading"):
         load(tensors, storage_reader=reader)
     for key in tensors.keys() & live:
         if is_encoded(live[key]):
@@ -138,7 +138,7 @@ def load_checkpoint(
         options=StateDictOptions(strict=False),  # A parameter that was never trained has no state.
     )
     for name, other in others.items():
-        other.load_state_dict(states[_own(name)])
+        other.load_state_dict(states[_own_key(name)])
 
 
 def _shared_states(model: nn.Module, optimizer: Optimizer) -> dict[str, object]:
@@ -146,7 +146,7 @@ def _shared_states(model: nn.Module, optimizer: Optimizer) -> dict[str, object]:
 
 
 @contextlib.contextmanager
-def _unstepped(optimizer: Optimizer) -> Iterator[None]:
+def _prevent_step(optimizer: Optimizer) -> Iterator[None]:
     """Stops DCP from stepping a stateless optimizer, which it does unless it finds a gradient.
 
     The learner's hook would count that step. With plain SGD this would happen at every checkpoint.
@@ -175,18 +175,19 @@ def _untie(tensors: _Tensors) -> None:
 
 def _check_ranks(folder: Path, others: Collection[str], keys: Collection[str]) -> None:
     """Raises on every rank if added ranks have no saved state, so that no rank hangs."""
-    last = dist.get_world_size() - 1 if dist.is_initialized() else 0
-    if short := [name for name in others if _of(name, 0) in keys and _of(name, last) not in keys]:
+    last_rank = dist.get_world_size() - 1 if dist.is_initialized() else 0
+    saved = [name for name in others if _key_of_rank(name, 0) in keys]
+    if incomplete := [name for name in saved if _key_of_rank(name, last_rank) not in keys]:
         raise UsageError(
             Reason.CONFIG_INVALID,
-            f"{folder} has {', '.join(short)} for fewer than {last + 1} ranks; load model and "
-            "optimizer alone",
+            f"{folder} has {', '.join(incomplete)} for fewer than {last_rank + 1} ranks; load "
+            "model and optimizer alone",
         )
 
 
 def _check_model(folder: Path, live: _Tensors, stored: Mapping[str, TensorStorageMetadata]) -> None:
     ours = {(key, tensor.shape) for key, tensor in live.items()}
-    theirs = {(key, entry.size) for key, entry in stored.items()}
+    theirs = {(key, metadata.size) for key, metadata in stored.items()}
     if differing := sorted({key for key, _ in ours ^ theirs if key.startswith("model/")}):
         raise UsageError(
             Reason.LAYOUT_MISMATCH,
@@ -196,7 +197,7 @@ def _check_model(folder: Path, live: _Tensors, stored: Mapping[str, TensorStorag
 
 
 @contextlib.contextmanager
-def _dcp_errors(folder: Path, doing: str) -> Iterator[None]:
+def _convert_errors(folder: Path, doing: str) -> Iterator[None]:
     """Converts DCP's errors to ``DilocoError``. DCP's own do not derive from ``Exception``."""
     with storage_errors(folder, doing), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "torch.distributed is disabled")
@@ -208,12 +209,12 @@ def _dcp_errors(folder: Path, doing: str) -> Iterator[None]:
             ) from error
 
 
-def _own(name: str) -> str:
+def _own_key(name: str) -> str:
     """Returns a name unique to this rank, because DCP deduplicates equal names."""
-    return _of(name, _rank())
+    return _key_of_rank(name, _rank())
 
 
-def _of(name: str, rank: int) -> str:
+def _key_of_rank(name: str, rank: int) -> str:
     return f"{name}@rank{rank}"
 
 

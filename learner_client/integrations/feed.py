@@ -1,4 +1,11 @@
-"""Gives a trainer its loader's epochs through the learner, which records the position."""
+"""Gives a trainer its loader's epochs through the learner, which records the position.
+
+
+
+The trainer's epochs and the data's usually coincide. They are *shifted* if the trainer began to
+count in the middle of the data, as when a second trainer reads on where the first stopped. Each of
+the trainer's epochs is then a window of the usual length, which runs on into the data's next epoch.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +30,15 @@ class Feed:
         self.loader = loader
         self.batches = batches
         self._window = 0
-        """The batches of one iteration, if that may span two epochs of the data."""
+        """The batches in each of the trainer's epochs if those are shifted, and otherwise 0."""
         self._num_done = 0
         self._is_mid_epoch = False
 
     def align(self, count: Count, *, num_done: int) -> None:
-        """Fits the epochs to a trainer's count. The first is shorter by ``num_done`` batches."""
+        """Makes the next iteration continue at a trainer's count.
+
+        If the epochs are shifted, the first window is shorter by ``num_done`` batches.
+        """
         self._is_mid_epoch = count.batch > 0 or (count.is_shifted and not count.epoch_batches)
         # The trainer has planned with whole epochs, and would stop short of its limit.
         if count.is_shifted and count.epoch_batches == length_of(self.loader):
@@ -49,6 +59,7 @@ class Feed:
             yield batch
 
     def _next_epoch(self) -> Iterator[Any]:
+        """Returns a window, or the rest of a resumed epoch, or else the data's next whole epoch."""
         if self._window:
             num_left = self._window - self._num_done
             self._num_done = 0

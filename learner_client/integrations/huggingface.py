@@ -1,4 +1,16 @@
-"""Runs a Hugging Face ``Trainer`` as a learner. Needs the extra `huggingface`."""
+"""Runs a Hugging Face ``Trainer`` as a learner. Needs the extra `huggingface`.
+
+
+
+The Trainer creates its loader and plans its epochs before the callback can join the run, and only
+the join tells which *shard* of the data is this learner's. With ``split_data``, the Trainer
+therefore plans with shard 0, which is as long as any other, and that loader is changed in place
+after the join. If the run *leases* its data instead, the leader assigns the samples as training
+goes on.
+
+After a restart, the run's record of the Trainer's step, epoch and batch (a `Count`) replaces the
+Trainer's *own* count, and the learner skips the trained batches in place of the Trainer.
+"""
 
 # ruff: noqa: ANN401 - the Trainer hands its objects to every hook as keywords
 
@@ -29,7 +41,7 @@ from learner_client.integrations.loading import ShardedStream
 from learner_client.integrations.schedule import Span, can_follow
 from learner_client.integrations.splitting import share_of
 from learner_client.integrations.tokens import CountTokens
-from learner_client.integrations.unchanged import wrapped
+from learner_client.integrations.unchanged import wrap_method
 from learner_client.model.deepspeed import inner_optimizer, is_engine
 from learner_client.private_names import has_names
 
@@ -55,11 +67,11 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
     """
 
     splits_batches = True
-    _loader_of: Callable[[int, int], Any] | None = None
+    _make_shard_loader: Callable[[int, int], Any] | None = None
 
     def __init__(self, *, count_tokens: CountTokens | None = None, **options: Any) -> None:
         super().__init__(**options)
-        self._given_count = count_tokens
+        self._given_count_tokens = count_tokens
 
     def on_init_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -97,7 +109,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 "the Trainer's FSDP1 and Megatron-LM are not supported, whether its arguments or "
                 "`accelerate launch` turn them on; use DDP, FSDP2 or DeepSpeed"
             )
-        if self.split_data and self._loader_of is None:
+        if self.split_data and self._make_shard_loader is None:
             raise _conflict(
                 "split_data needs the callback before training starts; pass it to the Trainer's "
                 "constructor, or use `with diloco.added_to(trainer)` instead of add_callback"
@@ -118,19 +130,19 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         else:
             self._take_shard(loader, has_own_order=is_stream or args.data_seed is not None)
         scheduler = plain_scheduler(kwargs["lr_scheduler"])  # That of DeepSpeed is wrapped.
-        span = self._span_of(scheduler, state.max_steps) if can_follow(scheduler) else None
+        span = self._find_phases(scheduler, state.max_steps) if can_follow(scheduler) else None
         if span is not None and 0 < args.warmup_steps < 1:
             # A fractional warm-up stretches with the schedule.
             span = dataclasses.replace(span, warmup=0)
-        control.should_training_stop |= self._continue(loader, scheduler, span).is_complete
+        control.should_training_stop |= self._continue_trainer(loader, scheduler, span).is_complete
         self._measure_steps()
         if can_follow(scheduler):
-            self._drive(scheduler, span)
+            self._drive_and_warn(scheduler, span)
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Undoes what kept the Trainer from skipping batches that the learner had skipped."""
+        """At the first step, restores ``ignore_data_skip`` and the checkpoint's random state."""
         self._until_first_step.close()
 
     def on_substep_end(
@@ -183,30 +195,31 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
 
     def _measure_steps(self) -> None:
         trainer = _calling_trainer()
-        self._meter = meter = StepMeter(trainer, self.learner, self._given_count)
-        self.while_joined.enter_context(wrapped(trainer, "get_batch_samples", meter.fetch))
-        self.while_joined.enter_context(wrapped(trainer, "training_step", meter.train))
+        self._meter = meter = StepMeter(trainer, self.learner, self._given_count_tokens)
+        self.while_joined.enter_context(wrap_method(trainer, "get_batch_samples", meter.fetch))
+        self.while_joined.enter_context(wrap_method(trainer, "training_step", meter.train))
 
     def _join_with(self, model: Any, optimizer: Any, *, is_resumed: bool) -> None:
+        """Joins with DeepSpeed's engine if there is one, or else with model and optimizer."""
         trainer = _calling_trainer()
         engine: Any = getattr(trainer, "model_wrapped", None)
         # The Trainer saves its collator's tokenizer if it has no other.
-        collated = getattr(getattr(trainer, "data_collator", None), "tokenizer", None)
-        is_saved = self.tokenizer is None and hasattr(collated, "save_pretrained")
-        usual: dict[str, Any] = {"tokenizer": collated} if is_saved else {}
+        collator_tokenizer = getattr(getattr(trainer, "data_collator", None), "tokenizer", None)
+        is_saved = self.tokenizer is None and hasattr(collator_tokenizer, "save_pretrained")
+        defaults: dict[str, Any] = {"tokenizer": collator_tokenizer} if is_saved else {}
         # With save_only_model, a checkpoint has no optimizer state.
         if is_engine(engine):
             self.join(
-                engine, is_resumed=is_resumed and bool(inner_optimizer(engine).state), **usual
+                engine, is_resumed=is_resumed and bool(inner_optimizer(engine).state), **defaults
             )
         else:
-            self.join(model, optimizer, is_resumed=is_resumed and bool(optimizer.state), **usual)
+            self.join(model, optimizer, is_resumed=is_resumed and bool(optimizer.state), **defaults)
 
     def _split_loader_of(self, trainer: Trainer) -> None:
         """Gives the Trainer the loader of shard 0, until the join tells the learner's shard."""
         make_loader = trainer.get_train_dataloader
 
-        def loader_of(shard: int, num_shards: int) -> Any:
+        def make_shard_loader(shard: int, num_shards: int) -> Any:
             whole = trainer.train_dataset
             trainer.train_dataset = share_of(whole, shard, num_shards)
             try:
@@ -215,13 +228,14 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 trainer.train_dataset = whole
 
         num_learners = functools.cache(self.fetch_num_learners)
-        trainer.get_train_dataloader = lambda: loader_of(0, num_learners())
-        self._loader_of = loader_of
+        trainer.get_train_dataloader = lambda: make_shard_loader(0, num_learners())
+        self._make_shard_loader = make_shard_loader
 
     def _take_shard(self, loader: Any, *, has_own_order: bool) -> None:
+        """Points the loader at this learner's shard, or warns if all learners may read alike."""
         num_learners = self.learner.settings.num_learners
-        if self._loader_of is not None:
-            _become(loader, self._loader_of(self.learner.shard, num_learners))
+        if self._make_shard_loader is not None:
+            _overwrite_loader(loader, self._make_shard_loader(self.learner.shard, num_learners))
         elif num_learners > 1 and not has_own_order:
             _LOG.warning(
                 "Trainers with the same data and seed train on the same batches; pass "
@@ -232,47 +246,38 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         """Makes the loader read leased samples of the whole data set, in epochs of one share."""
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(self.leave)
-            if self._loader_of is None:
+            if self._make_shard_loader is None:
                 raise _conflict(
                     "the run leases one data set to all learners; pass split_data=True and leave "
                     "DILOCO_SPLIT_DATA unset, or serve data_mode = shards"
                 )
-            whole = self._loader_of(0, 1)
+            whole = self._make_shard_loader(0, 1)
             self._leased = LeasedEpochs(self.learner, whole, length_of(loader))
             on_failure.pop_all()
         vars(whole.base_dataloader).update(batch_sampler=self._leased)  # It refuses an assignment.
-        _become(loader, whole)
+        _overwrite_loader(loader, whole)
         # The leases hold the position. Batches that the Trainer skipped would never be trained.
         self.while_joined.enter_context(swap_attributes(args, ignore_data_skip=True))
 
-    def _continue(self, loader: Any, scheduler: Any, span: Span | None) -> Count:
-        """Takes the Trainer and its data to where this data shard was."""
+    def _continue_trainer(self, loader: Any, scheduler: Any, span: Span | None) -> Count:
+        """Moves the Trainer and its data to the recorded position, and returns its count."""
         trainer = _calling_trainer()
         args = trainer.args
         self._loop = loop = TrainerLoop(trainer, loader)
         self._until_first_step = self.while_joined.enter_context(contextlib.ExitStack())
-        self.while_joined.enter_context(wrapped(trainer, "get_batch_samples", loop.fetch))
-        own = loop.count()
+        self.while_joined.enter_context(wrap_method(trainer, "get_batch_samples", loop.fetch))
+        own = loop.read_count()
         if not (args.ignore_data_skip or follows_local_step(loader)):
             if loop.source is not None:
                 start = own.epoch * length_of(loop.source) + own.batch * loop.num_parts
                 loop.feed = self._open_feed(
                     loop.source,
                     batches_per_step=own.step_batches * loop.num_parts,
-                    start=start if own.step and self._recorded is None else None,
+                    start=start if own.step and self._recorded_count is None else None,
                 )
             self._until_first_step.enter_context(swap_attributes(args, ignore_data_skip=True))
-            # The Trainer would do this after its own skipping.
-            without = "the random generators of the Trainer's checkpoint are not restored"
-            if own.batch and has_names(
-                trainer,
-                ["_load_rng_state"],
-                "transformers",
-                without=without,
-                warn=self._trainer_record.warn,
-            ):
-                checkpoint = _calling_variables().get("resume_from_checkpoint")
-                self._until_first_step.callback(trainer._load_rng_state, checkpoint)
+            if own.batch:
+                self._restore_random_state_later(trainer)
         count = self._continue_count(
             own,
             loop.feed,
@@ -286,7 +291,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         loop.move_to(count)
         first_epoch = count.epoch if self._has_gone_back else own.epoch
         if first_epoch < own.epoch:
-            self.while_joined.enter_context(loop.adding_epochs(own.epoch - first_epoch))
+            self.while_joined.enter_context(loop.add_epochs(own.epoch - first_epoch))
         if loop.feed is not None:
             # The Trainer's planned epochs must still hold all the steps that remain.
             num_done = min(
@@ -295,8 +300,16 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             loop.feed.align(count, num_done=max(num_done, 0))
         return count
 
-    def _placed(self, count: Count) -> Count:
-        return self._loop.placed(count)
+    def _restore_random_state_later(self, trainer: Any) -> None:
+        """Loads the checkpoint's generators at the first step, as the Trainer's own skip would."""
+        without = "the random generators of the Trainer's checkpoint are not restored"
+        warn = self._trainer_record.warn
+        if has_names(trainer, ["_load_rng_state"], "transformers", without=without, warn=warn):
+            checkpoint = _calling_variables().get("resume_from_checkpoint")
+            self._until_first_step.callback(trainer._load_rng_state, checkpoint)
+
+    def _update_place(self, count: Count) -> Count:
+        return self._loop.update_place(count)
 
 
 def _calling_trainer() -> Any:
@@ -312,7 +325,7 @@ def _calling_variables() -> dict[str, Any]:
     return {} if frame is None else frame.f_locals
 
 
-def _become(loader: Any, other: Any) -> None:
+def _overwrite_loader(loader: Any, other: Any) -> None:
     """Turns the loader that the Trainer already holds into another of the same kind and length."""
     vars(loader).update(vars(other))
 

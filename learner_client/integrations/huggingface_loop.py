@@ -1,4 +1,11 @@
-"""Follows and moves the counters and the data of a Hugging Face ``Trainer`` while it trains."""
+"""Follows and moves the counters and the data of a Hugging Face ``Trainer`` while it trains.
+
+
+
+The Trainer keeps its epoch and batch in local variables, which no callback can set. `TrainerLoop`
+therefore counts both itself, and takes each new iterator that the Trainer fetches from for a new
+epoch. A `Count` holds these counters with the step and the step limit.
+"""
 
 # ruff: noqa: ANN401 - Accelerate's loaders pose as the class that they wrap
 
@@ -14,7 +21,7 @@ from accelerate.data_loader import DataLoaderDispatcher
 from learner_client.core.trainer_count import Count
 from learner_client.data import loaders
 from learner_client.integrations.feed import Feed
-from learner_client.integrations.unchanged import wrapped
+from learner_client.integrations.unchanged import wrap_method
 
 
 class TrainerLoop:
@@ -23,7 +30,7 @@ class TrainerLoop:
     Attributes:
         source: the script's loader, inside Accelerate's. None on a rank that is sent its batches.
         num_parts: batches of that loader in each of the Trainer's.
-        feed: replaces its iteration, if it is set.
+        feed: if it is set, the batches come from it, so that the learner records their position.
     """
 
     def __init__(self, trainer: Any, loader: Any) -> None:
@@ -36,13 +43,15 @@ class TrainerLoop:
             if not (loader.split_batches or getattr(loader, "submesh_tp", None)):
                 self.num_parts = trainer.args.world_size
         self.feed: Feed | None = None
-        self._theirs: object = None
+        self._trainer_iterator: object = None
         self._batches: Iterator[Any] = iter(())
-        self._epoch = self._batch = 0
-        self._is_moved = self._is_complete = False
+        self._epoch = 0
+        self._batch = 0
+        self._is_moved = False
+        self._is_complete = False
 
-    def count(self) -> Count:
-        """Returns the Trainer's plan and place before its first step."""
+    def read_count(self) -> Count:
+        """Returns the Trainer's limit, and the counters that its checkpoint has given it."""
         trainer = self._trainer
         plan = Count(
             limit=trainer.state.max_steps,
@@ -64,14 +73,14 @@ class TrainerLoop:
         state.num_input_tokens_seen = count.totals.get("tokens", 0)
         trainer._globalstep_last_logged = trainer._initial_global_step = count.step
         trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen
-        self._show_epoch(count)
+        self._correct_epoch(count)
 
     def can_add_epochs(self, own: Count) -> bool:
-        """Whether `adding_epochs` works. It needs one that the Trainer has planned by itself."""
+        """Whether `add_epochs` works. It extends an epoch, so the Trainer must have one left."""
         trainer = self._trainer
         return own.epoch < trainer.state.num_train_epochs and hasattr(trainer, "_run_epoch")
 
-    def adding_epochs(self, num_epochs: int) -> contextlib.AbstractContextManager[None]:
+    def add_epochs(self, num_epochs: int) -> contextlib.AbstractContextManager[None]:
         """Makes the Trainer run epochs that it has left out because of its checkpoint."""
         trainer = self._trainer
         extra = iter(range(num_epochs))
@@ -83,11 +92,11 @@ class TrainerLoop:
                 trainer.control = begin(trainer.args, trainer.state, trainer.control)
                 run_epoch(**arguments | {"resume_from_checkpoint": None})
 
-        return wrapped(trainer, "_run_epoch", run_epochs)
+        return wrap_method(trainer, "_run_epoch", run_epochs)
 
-    def placed(self, count: Count) -> Count:
-        """Returns a count with the place at the end of the current step."""
-        self._show_epoch(count)
+    def update_place(self, count: Count) -> Count:
+        """Returns the count with the epoch, batch and tokens after the current step."""
+        self._correct_epoch(count)
         is_last = getattr(self._loader, "end_of_dataloader", self._batch == count.epoch_batches)
         return replace(
             count,
@@ -96,22 +105,27 @@ class TrainerLoop:
             totals={"tokens": int(self._trainer.state.num_input_tokens_seen)},
         )
 
-    def _show_epoch(self, count: Count) -> None:
+    def _correct_epoch(self, count: Count) -> None:
         """Corrects the Trainer's epoch, which it computes from the variables of its own loops."""
         if self._is_moved:
             length = count.epoch_batches or count.limit * count.step_batches
             self._trainer.state.epoch = self._epoch + min(self._batch / length, 1)
 
     def fetch(self, get_batch_samples: Callable[..., Any], iterator: Any, *args: Any) -> Any:
-        """Wraps the Trainer's method that takes the batches of one step."""
+        """Wraps the Trainer's method that takes the batches of one step.
+
+
+
+        It gives no batches to a Trainer that had reached its limit before the restart.
+        """
         if self._is_complete:
             return [], None
-        if iterator is not self._theirs:
+        if iterator is not self._trainer_iterator:
             self._begin_epoch(iterator)
         if self.feed is None or self.source is self._loader:
             batches, num_items = get_batch_samples(self._batches, *args)
         else:  # Accelerate calls this method by name, when it is first asked for a batch.
-            with wrapped(self.source, "__iter__", lambda _: self._batches):
+            with wrap_method(self.source, "__iter__", lambda _: self._batches):
                 batches, num_items = get_batch_samples(iterator, *args)
         self._batch += len(batches)
         if self.feed is not None:
@@ -119,10 +133,10 @@ class TrainerLoop:
         return batches, num_items
 
     def _begin_epoch(self, iterator: Iterator[Any]) -> None:
-        if self._theirs is not None:
+        if self._trainer_iterator is not None:
             self._epoch += 1
             self._batch = 0
-        self._theirs = iterator
+        self._trainer_iterator = iterator
         self._batches = iterator if self.feed is None else iter(self.feed)
         if self._is_moved and hasattr(self._loader, "set_epoch"):
             self._loader.set_epoch(self._epoch)

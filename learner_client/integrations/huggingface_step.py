@@ -30,21 +30,21 @@ class StepMeter:
     ) -> None:
         self._trainer = trainer
         self._learner = learner
-        self._given_count = count_tokens
+        self._given_count_tokens = count_tokens
         self._tokens_seen = int(trainer.state.num_input_tokens_seen)
-        self._counts: list[int | Tensor] = []
+        self._token_counts: list[int | Tensor] = []
         self._unknown_batches: list[Any] = []
         self._losses: list[Tensor] = []
 
     def fetch(self, get_batch_samples: Callable[..., Any], *args: Any) -> Any:
-        """Wraps the Trainer's method that takes the batches of one step."""
+        """Wraps the Trainer's method that takes one step's batches, and counts their tokens."""
         batches, num_items = get_batch_samples(*args)
-        self._counts = []
+        self._token_counts = []
         self._unknown_batches = []
         for batch in batches:
-            if (count := (self._given_count or self._count_main_input)(batch)) is not None:
-                self._counts.append(count)
-            else:  # The step may take entries out of its batch.
+            if (count := (self._given_count_tokens or self._count_main_input)(batch)) is not None:
+                self._token_counts.append(count)
+            else:  # The step may remove keys from its batch.
                 self._unknown_batches.append(dict(batch) if isinstance(batch, Mapping) else batch)
         return batches, num_items
 
@@ -73,13 +73,17 @@ class StepMeter:
         """
         num_seen = int(self._trainer.state.num_input_tokens_seen) - self._tokens_seen
         self._tokens_seen += num_seen
-        if num_seen > 0 and self._given_count is None:
+        if num_seen > 0 and self._given_count_tokens is None:
             # The Trainer has summed over all ranks, also over those that share a batch. An island
             # sums again over its data-parallel ranks, so only the first passes the tokens.
             learner = self._learner
-            index, count = learner.data_parallel if isinstance(learner, Island) else (0, 1)
-            return 0 if index else int(num_seen * count // self._trainer.args.world_size)
-        return sum([*self._counts, *(self._count_unknown(x) for x in self._unknown_batches)])
+            data_rank, num_data_ranks = (
+                learner.data_parallel if isinstance(learner, Island) else (0, 1)
+            )
+            return (
+                0 if data_rank else int(num_seen * num_data_ranks // self._trainer.args.world_size)
+            )
+        return sum([*self._token_counts, *(self._count_unknown(x) for x in self._unknown_batches)])
 
     def _count_main_input(self, batch: Any) -> int | Tensor | None:
         """Counts the tokens without padding. The Trainer's own count would wait for the device."""
@@ -97,7 +101,11 @@ class StepMeter:
 
     @functools.cached_property
     def _count_unknown(self) -> CountTokens:
-        """Is chosen late, so that a subclass that counts its own tokens gets no warning."""
+        """The function that counts batches without the model's main input.
+
+        Choosing it may warn. That waits for its first use, since a subclass of the Trainer may
+        count such batches itself.
+        """
         return choose_count(self._learner, self._count_samples)
 
     def _count_samples(self, batch: Any) -> int:

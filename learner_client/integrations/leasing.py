@@ -1,4 +1,11 @@
-"""Feeds leased samples to the loader that Accelerate has prepared for a Hugging Face Trainer."""
+"""Feeds leased samples to the loader that Accelerate has prepared for a Hugging Face Trainer.
+
+
+
+In a run that leases its data, the leader decides which samples each learner trains on. The loader
+reads ahead, so a batch is reported only once it is trained, and the leader can lease the rest
+again.
+"""
 
 # ruff: noqa: ANN401 - Accelerate's loaders pose as the class that they wrap
 
@@ -81,7 +88,7 @@ class LeasedEpochs:
             yield self._indices
 
     def on_batch_trained(self) -> None:
-        """Counts the oldest batch for the current inner step."""
+        """Reports the oldest batch as trained in this step. A repeated last batch counts as 0."""
         is_leased = self._num_untrained > 0
         self._num_untrained -= is_leased
         self._learner.record_samples(self.batch_size if is_leased else 0)

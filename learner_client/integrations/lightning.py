@@ -1,4 +1,12 @@
-"""Runs a Lightning ``Trainer`` as a learner. Needs the extra `lightning`."""
+"""Runs a Lightning ``Trainer`` as a learner. Needs the extra `lightning`.
+
+
+
+The run records the trainer's step, epoch and batch (a `Count`) with the position of its data. After
+a restart, that *recorded* count replaces the trainer's *own*, which is 0 or comes from Lightning's
+checkpoint. The loop reads its loader through a `Feed`, by which the learner follows the position.
+The *published* parameters are the run's merged model.
+"""
 
 # ruff: noqa: ANN401 - a batch is whatever the user's loader gives
 
@@ -7,7 +15,7 @@ from __future__ import annotations
 import importlib
 import math
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
@@ -57,7 +65,7 @@ class DilocoCallback(LearnerCallback, Callback):
         **options: Any,
     ) -> None:
         super().__init__(learner_id=learner_id, **options)
-        self._given_count = count_tokens
+        self._given_count_tokens = count_tokens
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Rejects strategies that keep the parameters outside the module.
@@ -66,7 +74,7 @@ class DilocoCallback(LearnerCallback, Callback):
             UsageError: ``CONFIG_CONFLICT``.
         """
         strategy = trainer.strategy
-        kinds = self._module("strategies")
+        kinds = self._import("strategies")
         supported = kinds.SingleDeviceStrategy, kinds.DDPStrategy, kinds.ModelParallelStrategy
         is_supported = isinstance(strategy, supported)
         if stage == "fit" and (not is_supported or isinstance(strategy, kinds.DeepSpeedStrategy)):
@@ -78,31 +86,32 @@ class DilocoCallback(LearnerCallback, Callback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Joins the run and writes the published parameters into the module."""
-        finetuning = self._module("callbacks").BaseFinetuning
+        finetuning = self._import("callbacks").BaseFinetuning
         unfreezes = any(isinstance(callback, finetuning) for callback in trainer.callbacks)
-        usual: dict[str, Any] = {"frozen_weights": "shared"} if unfreezes else {}
-        if isinstance(trainer.strategy, self._module("strategies").ModelParallelStrategy):
-            place = trainer.strategy.distributed_sampler_kwargs
-            usual["data_parallel"] = place["rank"], place["num_replicas"]
+        defaults: dict[str, Any] = {"frozen_weights": "shared"} if unfreezes else {}
+        if isinstance(trainer.strategy, self._import("strategies").ModelParallelStrategy):
+            sampler_options = trainer.strategy.distributed_sampler_kwargs
+            defaults["data_parallel"] = sampler_options["rank"], sampler_options["num_replicas"]
         is_resumed = trainer.ckpt_path is not None
-        self.join(trainer.model, trainer.optimizers, is_resumed=is_resumed, **usual)
-        self._count_tokens = self._given_count or choose_count(self.learner, extract_batch_size)
+        self.join(trainer.model, trainer.optimizers, is_resumed=is_resumed, **defaults)
+        self._count_tokens = self._given_count_tokens or choose_count(
+            self.learner, extract_batch_size
+        )
         # In a restored run, the join may have found a better state than Lightning is about to load.
         is_replaced = is_resumed and self.learner.status.state_source != "script"
-        inner_state = self._inner_state if is_replaced else None
-        self._restore_optimizers = inner_state and partial(
-            inner_state.restore, inner_state.capture()
-        )
+        self._restore_optimizers: Callable[[], None] | None = None
+        if is_replaced and (inner_state := self._inner_state):
+            self._restore_optimizers = partial(inner_state.restore, inner_state.capture())
         self._loop = FitLoop(
-            trainer, self._module("utilities").CombinedLoader, self._trainer_record.warn
+            trainer, self._import("utilities").CombinedLoader, self._trainer_record.warn
         )
         if self.split_data:
             self._split_loaders_of(trainer)
         self._feed: Feed | None = None
         self._is_training = False
-        if self._loop.is_known:
+        if self._loop.is_movable:
             on_loader = partial(self._on_loader, trainer)
-            self.while_joined.enter_context(self._loop.controlled(on_loader))
+            self.while_joined.enter_context(self._loop.take_control(on_loader))
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Continues the count and the data, and takes control of the restored schedulers."""
@@ -111,21 +120,21 @@ class DilocoCallback(LearnerCallback, Callback):
         if self._restore_optimizers is not None:
             self._restore_optimizers()
             self._restore_optimizers = None
-        own = self._loop.count()
-        schedules = list(self._schedules_of(trainer, own))
-        if self._loop.is_known:
-            lengths = [span.length * period for _, span, period in schedules if span]
-            self._continue(trainer, own, lengths)
+        own = self._loop.read_count()
+        schedules = list(self._list_schedules(trainer, own))
+        if self._loop.is_movable:
+            lengths = [phases.length * period for _, phases, period in schedules if phases]
+            self._continue_trainer(trainer, own, lengths)
         else:
             self.limit_run(own.limit or math.inf)
         self._is_training = True
-        for config, span, period in schedules:
+        for config, phases, period in schedules:
             if config.interval == "step":
-                self._drive(config.scheduler, span, period=period)
-            elif self.run_steps and self.stretch_schedule and span and span.length:
+                self._drive_and_warn(config.scheduler, phases, period=period)
+            elif self.run_steps and self.stretch_schedule and phases and phases.length:
                 # Epochs differ between learners and may never end, so divide the run evenly.
-                even = Span(span.length)
-                self._drive(config.scheduler, even, period=self.run_steps / span.length)
+                even = Span(phases.length)
+                self._drive_and_warn(config.scheduler, even, period=self.run_steps / phases.length)
             elif trainer.current_epoch > own.epoch or self._has_gone_back:
                 move(config.scheduler, trainer.current_epoch // config.frequency)
         self._continue_plateaus(_schedulers_of(trainer), own)
@@ -151,7 +160,7 @@ class DilocoCallback(LearnerCallback, Callback):
         if isinstance(outputs, Mapping) and (loss := outputs.get("loss")) is not None:
             # Undo Lightning's division for gradient accumulation.
             self._losses.append(loss.detach() * trainer.accumulate_grad_batches)
-        if trainer.global_step == self._began_at:
+        if trainer.global_step == self._step_began_at:  # The batch was only accumulated.
             return
         mean = torch.stack(self._losses).mean() if self._losses else None
         # With a limit on its batches, an epoch is no pass over the data.
@@ -182,33 +191,34 @@ class DilocoCallback(LearnerCallback, Callback):
 
         Raises:
             SIGTERMException: after a SIGTERM in the last batch, which Lightning would swallow.
-            UsageError: ``CONFIG_CONFLICT`` if a checkpoint that the run has discarded was the last.
+            UsageError: ``CONFIG_CONFLICT`` if the trainer took no step because its checkpoint was
+                complete, although the run has been restored to an earlier snapshot.
         """
         if not self._is_training and self._is_discarded(step := self._loop.num_steps):
-            raise self._discarded_checkpoint(step)
+            raise self._leave_for_discarded(step)
         self._end_stage()
         self.leave()
         self._claim_folders(trainer)
         if trainer.received_sigterm:
-            raise self._module("utilities.exceptions").SIGTERMException(EXIT_TERMINATED)
+            raise self._import("utilities.exceptions").SIGTERMException(EXIT_TERMINATED)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Leaves the run with the exception as the reason. SIGTERM ends with exit code 143."""
-        if isinstance(exception, self._module("utilities.exceptions").SIGTERMException):
+        if isinstance(exception, self._import("utilities.exceptions").SIGTERMException):
             # Lightning's exit code is 0, which a launcher would take for a completed training.
             exception.code = EXIT_TERMINATED
             if isinstance(self._learner, Island):  # All ranks are between batches, and can save.
                 self._learner.close("SIGTERM")
         self.__exit__(type(exception), exception, exception.__traceback__)
 
-    def _module(self, name: str) -> Any:
+    def _import(self, name: str) -> Any:
         """Returns a module of the package that the trainer comes from."""
         return importlib.import_module(f"{self._package}.{name}")
 
     def _claim_folders(self, trainer: Trainer) -> None:
-        """Declares the checkpoint folders and the root, which get a mark unless they are final."""
+        """Declares the folders with weights, which get ``NOT_FINAL.txt`` unless those are final."""
         paths = (getattr(x, "dirpath", None) for x in trainer.checkpoint_callbacks)
         folders = [path for path in paths if path and os.path.isdir(path)]
         for folder in folders:
@@ -222,7 +232,11 @@ class DilocoCallback(LearnerCallback, Callback):
             self._trainer_record.ending.claim(root, may_create=is_named)
 
     def _split_loaders_of(self, trainer: Trainer) -> None:
-        """Splits each training loader last, because Lightning rebuilds it for several ranks."""
+        """Makes the trainer read only this learner's part of each training loader.
+
+        It hooks the last step of a loader's preparation, because Lightning rebuilds the loader for
+        several ranks before that.
+        """
         learner = self.learner
         strategy = trainer.strategy
         if learner.settings.data_mode == "leases":
@@ -242,10 +256,16 @@ class DilocoCallback(LearnerCallback, Callback):
         self.while_joined.callback(delattr, strategy, "process_dataloader")
         self._loop.drop_loader()  # `estimated_stepping_batches` may have created it already.
 
-    def _continue(self, trainer: Trainer, own: Count, lengths: Sequence[float]) -> None:
-        """Takes the trainer and its data to where this data shard was."""
+    def _continue_trainer(self, trainer: Trainer, own: Count, lengths: Sequence[float]) -> None:
+        """Moves the trainer and its data to where this data shard's last process was.
+
+        Args:
+            trainer: a trainer that has yet to take its first batch.
+            own: its count so far.
+            lengths: the inner steps of each of its schedules that has an end.
+        """
         loop = self._loop
-        recorded = self._recorded
+        recorded = self._recorded_count
         is_reloaded = trainer.reload_dataloaders_every_n_epochs > 0
         counts_epochs = own.limit != trainer.max_steps
         if recorded is not None:
@@ -267,7 +287,8 @@ class DilocoCallback(LearnerCallback, Callback):
                 f"Lightning's checkpoint has set the loader back by {count.step - own.step} steps, "
                 "whose data is trained again; save more often, or start without ckpt_path",
             )
-        if count.totals or count.step != own.step:  # Otherwise the place is the trainer's own.
+        is_from_record = bool(count.totals) or count.step != own.step
+        if is_from_record:
             loop.move_to(count)
         if count.is_complete:
             _stop(trainer)
@@ -283,7 +304,12 @@ class DilocoCallback(LearnerCallback, Callback):
             self._feed_loop(trainer, is_anew=True)
 
     def _feed_loop(self, trainer: Trainer, *, is_anew: bool) -> None:
-        """Passes the current loader through the learner, which records its position."""
+        """Passes the current loader through the learner, which records its position.
+
+
+
+        With ``is_anew``, the loader begins at its first batch instead of a recorded position.
+        """
         loop = self._loop
         if self._feed is not None:
             self._feed.batches.close()
@@ -298,23 +324,27 @@ class DilocoCallback(LearnerCallback, Callback):
             loop.read_from(self._feed)
 
     def _set_epoch(self, epoch_of_data: int) -> None:
-        """Sets the samplers' epoch to resume them, and whenever it is not the trainer's."""
-        count = self._count if self._is_training else self._recorded
+        """Sets the samplers' epoch where Lightning's own call would give the wrong order.
+
+        If the data's epochs are not the trainer's, they get the data's. Otherwise they need it only
+        while resuming, and get the epoch of the last trained batch.
+        """
+        count = self._count if self._is_training else self._recorded_count
         if count is None or count.is_shifted:
             self._loop.set_sampler_epoch(epoch_of_data)
-        elif not self._is_training:  # The position of the data is that of its last batch.
+        elif not self._is_training:
             self._loop.set_sampler_epoch(count.epoch - (count.batch == 0))
 
-    def _placed(self, count: Count) -> Count:
-        return self._loop.placed(count)
+    def _update_place(self, count: Count) -> Count:
+        return self._loop.update_place(count)
 
     def _begin_step(self, trainer: Trainer) -> None:
-        self._began_at: int = trainer.global_step
+        self._step_began_at: int = trainer.global_step
         self._num_tokens: int | torch.Tensor = 0
         self._num_samples: int = 0
         self._losses: list[torch.Tensor] = []
 
-    def _schedules_of(
+    def _list_schedules(
         self, trainer: Trainer, plan: Count
     ) -> Iterator[tuple[Any, Span | None, int]]:
         """Yields the config, phases and inner steps per step of each scheduler without a metric."""
@@ -324,10 +354,14 @@ class DilocoCallback(LearnerCallback, Callback):
             if config.interval == "step":
                 # The frequency counts batches, but Lightning checks it only on optimizer steps.
                 period = math.lcm(config.frequency, plan.step_batches) // plan.step_batches
-                yield config, self._span_of(config.scheduler, plan.limit // period or None), period
+                yield (
+                    config,
+                    self._find_phases(config.scheduler, plan.limit // period or None),
+                    period,
+                )
             else:
                 period = config.frequency * plan.epoch_steps
-                yield config, self._span_of(config.scheduler, trainer.max_epochs), period
+                yield config, self._find_phases(config.scheduler, trainer.max_epochs), period
 
 
 def _schedulers_of(trainer: Trainer) -> list[Any]:

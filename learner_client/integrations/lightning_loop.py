@@ -1,4 +1,11 @@
-"""Reads and moves the counters and the data of Lightning's fit loop, which has no public way."""
+"""Reads and moves the counters and the data of Lightning's fit loop, which has no public way.
+
+
+
+Lightning starts a loader as soon as it has set it up, which would draw a shuffle and fetch batches
+before the learner has moved the loader to its recorded position. During the set-up, empty stand-ins
+therefore replace the loaders, and the real ones start with their epoch.
+"""
 
 # ruff: noqa: ANN401 - the loops are private, and come from either of Lightning's two packages
 
@@ -14,7 +21,7 @@ from typing import Any, Final
 from learner_client.core.trainer_count import Count
 from learner_client.data import loaders
 from learner_client.integrations.feed import Feed
-from learner_client.integrations.unchanged import wrapped
+from learner_client.integrations.unchanged import wrap_method
 from learner_client.private_names import Warn, has_names
 
 _NAMES: Final = (
@@ -48,51 +55,55 @@ class FitLoop:
         warn: raises a warning in the run.
 
     Attributes:
-        is_known: whether this release of Lightning lets the loop be moved. If not, only `count`,
-            `num_steps` and `drop_loader` work.
+        is_movable: whether this release of Lightning has all of `_NAMES`. If not, only
+            `read_count`, `num_steps` and `drop_loader` work.
         has_restored_loader: whether Lightning's checkpoint has given a loader its state.
     """
 
     def __init__(self, trainer: Any, combine: Callable[[Any], object], warn: Warn) -> None:
         owners = SimpleNamespace(fit_loop=trainer.fit_loop, CombinedLoader=combine([range(1)]))
         without = "a restarted trainer continues its steps and data only from its own checkpoint"
-        self.is_known = has_names(owners, _NAMES, "lightning", without=without, warn=warn)
+        self.is_movable = has_names(owners, _NAMES, "lightning", without=without, warn=warn)
         self._trainer = trainer
-        self._fit = trainer.fit_loop
-        self._epoch = trainer.fit_loop.epoch_loop
+        self._fit_loop = trainer.fit_loop
+        self._epoch_loop = trainer.fit_loop.epoch_loop
         self._first_batch = 0
         self.has_restored_loader = False
 
     @contextlib.contextmanager
-    def controlled(self, on_loader: Callable[[], None]) -> Iterator[None]:
+    def take_control(self, on_loader: Callable[[], None]) -> Iterator[None]:
         """Keeps a new loader from starting before its epoch, and calls ``on_loader`` for it."""
 
         def setup_data(original: Callable[[], None]) -> None:
-            before = self._fit._combined_loader
+            before = self._fit_loop._combined_loader
             with contextlib.ExitStack() as stack:
-                hold = wrapped(self._fit, "_load_combined_loader_states", self._hold, stack)
+                hold = wrap_method(
+                    self._fit_loop, "_load_combined_loader_states", self._hide_batches, stack
+                )
                 stack.enter_context(hold)
                 original()
-            if self._fit._combined_loader is not before:
-                self._fit._data_fetcher.iterator = None
+            if self._fit_loop._combined_loader is not before:
+                self._fit_loop._data_fetcher.iterator = None
                 on_loader()
 
         with (
-            wrapped(self._fit, "setup_data", setup_data),
-            wrapped(self._epoch, "on_run_start", self._start_epoch),
+            wrap_method(self._fit_loop, "setup_data", setup_data),
+            wrap_method(self._epoch_loop, "on_run_start", self._start_epoch),
         ):
             yield
 
-    def _hold(self, load_states: Callable[[], None], stack: contextlib.ExitStack) -> None:
-        self.has_restored_loader = bool(self._fit._combined_loader_states_to_load)
+    def _hide_batches(self, load_states: Callable[[], None], stack: contextlib.ExitStack) -> None:
+        """Lets Lightning load the loaders' states, and then hides them until ``stack`` closes."""
+        self.has_restored_loader = bool(self._fit_loop._combined_loader_states_to_load)
         load_states()
-        combined = self._fit._combined_loader
+        combined = self._fit_loop._combined_loader
         stack.enter_context(
-            loaders.swap_attributes(combined, _flattened=[*map(_Held, combined.flattened)])
+            loaders.swap_attributes(combined, _flattened=[*map(_EmptyLoader, combined.flattened)])
         )
 
     def _start_epoch(self, start: Callable[[Any], None], fetcher: Any) -> None:
-        progress = self._epoch.batch_progress.current
+        """Starts an epoch at the batch from `move_to`, and starts a loader that was held back."""
+        progress = self._epoch_loop.batch_progress.current
         progress.increment_by(self._first_batch)
         self._first_batch = 0
         start(fetcher)
@@ -105,33 +116,39 @@ class FitLoop:
     @property
     def loader(self) -> Any:
         """The training data as one iterable; None if it keeps its position by itself."""
-        parts = self._fit._combined_loader.flattened
+        parts = self._fit_loop._combined_loader.flattened
         if self.has_restored_loader or any(map(loaders.follows_local_step, parts)):
             return None
-        return parts[0] if parts[0] is self._trainer.train_dataloader else SeveralLoaders(self._fit)
+        return (
+            parts[0]
+            if parts[0] is self._trainer.train_dataloader
+            else SeveralLoaders(self._fit_loop)
+        )
 
     def drop_loader(self) -> None:
         """Makes Lightning ask the script for its loader again."""
-        self._fit._combined_loader = None
+        self._fit_loop._combined_loader = None
 
     def reload(self) -> None:
         """Replaces the loader by that of the current epoch, or of the last one that reloads."""
         epoch = self._trainer.current_epoch
         self._move_to_epoch(epoch - epoch % self._trainer.reload_dataloaders_every_n_epochs)
         self.drop_loader()
-        self._fit.setup_data()
+        self._fit_loop.setup_data()
         self._move_to_epoch(epoch)
 
     def read_from(self, feed: Feed) -> None:
         """Makes the loop fetch from a feed. Others still see the loader, as for a validation."""
-        combined = type(self._fit._combined_loader)(feed)
+        combined = type(self._fit_loop._combined_loader)(feed)
         combined.limits = self._trainer.num_training_batches
-        self._fit._data_fetcher.setup(iter(combined))  # It has no length before it is iterated.
-        self._fit._data_fetcher.iterator = None
+        self._fit_loop._data_fetcher.setup(
+            iter(combined)
+        )  # It has no length before it is iterated.
+        self._fit_loop._data_fetcher.iterator = None
 
     def set_sampler_epoch(self, epoch: int) -> None:
-        """Does what Lightning does before an epoch. It leaves the data set's to the script."""
-        for loader in self._fit._combined_loader.flattened:
+        """Calls ``set_epoch`` on the samplers but not on the data set, as Lightning does."""
+        for loader in self._fit_loop._combined_loader.flattened:
             for owner in (loader, getattr(loader, "batch_sampler", None)):
                 if set_epoch := getattr(getattr(owner, "sampler", None), "set_epoch", None):
                     set_epoch(epoch)
@@ -143,8 +160,8 @@ class FitLoop:
         """The inner steps so far. Lightning counts the steps of each optimizer."""
         return int(self._trainer.global_step) // max(len(self._trainer.optimizers), 1)
 
-    def count(self) -> Count:
-        """Returns the loop's plan and place before its first batch."""
+    def read_count(self) -> Count:
+        """Returns the loop's limit and counters before its first batch."""
         trainer = self._trainer
         limit = trainer.estimated_stepping_batches
         length = trainer.num_training_batches
@@ -156,10 +173,10 @@ class FitLoop:
             step_batches=trainer.accumulate_grad_batches,
         )
 
-    def placed(self, count: Count) -> Count:
-        """Returns a count with the loop's place at the end of the current batch."""
-        progress = self._epoch.batch_progress
-        is_last = self._epoch._num_ready_batches_reached()
+    def update_place(self, count: Count) -> Count:
+        """Returns the count with the loop's epoch, batch and totals after the current batch."""
+        progress = self._epoch_loop.batch_progress
+        is_last = self._epoch_loop._num_ready_batches_reached()
         totals = {
             "further_optimizer_steps": self._trainer.global_step - count.step - 1,
             "batches": progress.total.ready,
@@ -181,31 +198,31 @@ class FitLoop:
 
     def _move_to_epoch(self, epoch: int) -> None:
         """Sets ``current_epoch``."""
-        self._fit.epoch_progress.reset()
-        self._fit.epoch_progress.increment_by(epoch)
+        self._fit_loop.epoch_progress.reset()
+        self._fit_loop.epoch_progress.increment_by(epoch)
 
     def move_to(self, count: Count) -> None:
         """Sets all counters, in place of those that a checkpoint may have given."""
-        self._fit._restarting = False
-        self._epoch.restarting = False
-        for loop in (self._fit, self._epoch, self._epoch.val_loop):
+        self._fit_loop._restarting = False
+        self._epoch_loop.restarting = False
+        for loop in (self._fit_loop, self._epoch_loop, self._epoch_loop.val_loop):
             loop.reset_restart_stage()
         self._move_to_epoch(count.epoch)
         self._first_batch = count.batch
-        self._epoch._batches_that_stepped = count.step
-        steps = self._epoch.manual_optimization.optim_step_progress
+        self._epoch_loop._batches_that_stepped = count.step
+        steps = self._epoch_loop.manual_optimization.optim_step_progress
         if self._trainer.lightning_module.automatic_optimization:
-            steps = self._epoch.automatic_optimization.optim_progress.optimizer.step
+            steps = self._epoch_loop.automatic_optimization.optim_progress.optimizer.step
         steps.reset()
         steps.total.increment_by(count.step + count.totals.get("further_optimizer_steps", 0))
-        batches = self._epoch.batch_progress
+        batches = self._epoch_loop.batch_progress
         batches.reset()
         batches.total.increment_by(count.totals.get("batches", count.step * count.step_batches))
         for callback in self._trainer.checkpoint_callbacks:  # They would save this step again.
             callback._last_global_step_saved = self._trainer.global_step
 
 
-class _Held:
+class _EmptyLoader:
     """Has a loader's length, but no batches."""
 
     def __init__(self, loader: Any) -> None:
@@ -219,7 +236,12 @@ class _Held:
 
 
 class SeveralLoaders:
-    """The batches of several loaders, as Lightning combines them."""
+    """The batches of several loaders, as Lightning combines them.
+
+
+
+    Stored data positions contain the name of this class, so it must stay.
+    """
 
     def __init__(self, fit_loop: Any) -> None:
         self._combined = fit_loop._combined_loader

@@ -1,6 +1,13 @@
 """Gives a learner its share of the data, for ``DataLoader`` and ``StatefulDataLoader``.
 
 Neither torchdata nor ``datasets`` is imported. Both find ``state_dict`` by name.
+
+
+
+With *data leases*, the leader assigns ranges of samples as training goes on. With fixed *shards*,
+each of n ranks reads every n-th sample or file. Each object then tells a `SourceMeter` what it
+yields, and the run records how much of that was trained, so that a restart continues there. The
+attribute ``follows_local_step`` tells the learner that such an object resumes by itself.
 """
 
 from __future__ import annotations
@@ -109,11 +116,11 @@ class FleetBatchSampler(Sampler[list[int]]):
 
     def __iter__(self) -> Iterator[list[int]]:
         if self._learner.settings.data_mode == "leases":
-            yield from self._leased()
+            yield from self._draw_leased()
         elif self._mixture is None:
-            yield from self._sharded()
+            yield from self._draw_from_shard()
         else:
-            yield from self._mix_shards(self._mixture)
+            yield from self._draw_mixture_from_shard(self._mixture)
 
     def state_dict(self) -> dict[str, int | None]:
         """Returns the number of samples taken from the shard, or None with leased data.
@@ -127,20 +134,22 @@ class FleetBatchSampler(Sampler[list[int]]):
     def load_state_dict(self, state: Mapping[str, int | None]) -> None:
         """Resumes from the position that `state_dict` returned."""
         self._position = state["position"]
-        names = [] if self._mixture is None else [x.name for x in self._mixture.sources]
+        names = [] if self._mixture is None else [source.name for source in self._mixture.sources]
         self._named_positions = {
-            x: at for x in names if (at := state.get(f"position of {x}")) is not None
+            name: position
+            for name in names
+            if (position := state.get(f"position of {name}")) is not None
         }
         self._is_loaded = True
 
-    def _follow_progress(self) -> None:
+    def _update_weights(self) -> None:
         if self._mixture is not None and callable(self._weights):
             self._mixture.set_weights(self._weights(self._learner.progress))
 
-    def _leased(self) -> Iterator[list[int]]:
+    def _draw_leased(self) -> Iterator[list[int]]:
         check_support(self._learner._script.warn)
         while True:
-            self._follow_progress()
+            self._update_weights()
             batch = self._learner.data.batch(
                 self._batch_size,
                 length=self._length,
@@ -151,7 +160,8 @@ class FleetBatchSampler(Sampler[list[int]]):
                 return
             yield [index for _, index in batch]
 
-    def _mix_shards(self, mixture: Mixture) -> Iterator[list[int]]:
+    def _draw_mixture_from_shard(self, mixture: Mixture) -> Iterator[list[int]]:
+        """Yields batches endlessly. The mixture picks the source of each sample."""
         counts, num_shares = counts_of(self._learner)
         sources = counts.named.declare(mixture.sources)
         shortest = min(sources, key=lambda source: source.length)
@@ -165,33 +175,41 @@ class FleetBatchSampler(Sampler[list[int]]):
         while True:
             place = place_of(self._learner, self._meter)
             check_enough(shortest.length, f"samples of {shortest.name!r}", place)
-            self._follow_progress()
+            self._update_weights()
             batch = []
-            for number in mixture.choose(sum(positions.values()), self._batch_size):
-                source = sources[number]
-                own = range(place.shard, source.length, place.num_shards)
-                epoch, at = divmod(positions[source.name], len(own))
+            for source_index in mixture.choose(sum(positions.values()), self._batch_size):
+                source = sources[source_index]
+                own_indices = range(place.shard, source.length, place.num_shards)
+                epoch, position = divmod(positions[source.name], len(own_indices))
                 positions[source.name] += 1
-                index = own[order(source.name, len(own), source.seed, epoch)[at]]
-                batch.append(mixture.offsets[number] + index)
+                index = own_indices[
+                    order(source.name, len(own_indices), source.seed, epoch)[position]
+                ]
+                batch.append(mixture.offsets[source_index] + index)
                 self._meter.drawn_names.append(source.name)
             self._meter.on_drawn(self._batch_size)
             self._learner.record_epochs(sum(positions.values()) * place.num_shards / self._length)
             yield batch
 
-    def _sharded(self) -> Iterator[list[int]]:
+    def _draw_from_shard(self) -> Iterator[list[int]]:
+        """Yields batches endlessly. A batch may run on into the next epoch's order."""
         order = functools.lru_cache(maxsize=1)(SampleOrder)
         while True:  # A new leader may assign a different shard.
             place = place_of(self._learner, self._meter)
             check_enough(self._length, "samples", place)
-            own = range(place.shard, self._length, place.num_shards)
+            own_indices = range(place.shard, self._length, place.num_shards)
             if self._position is None:
                 self._position = place.num_trained
-            spots = [divmod(self._position + i, len(own)) for i in range(self._batch_size)]
+            positions = [
+                divmod(self._position + i, len(own_indices)) for i in range(self._batch_size)
+            ]
             self._position += self._batch_size
             self._meter.on_drawn(self._batch_size)
-            self._learner.record_epochs(self._position / len(own))
-            yield [own[order(len(own), epoch=epoch, seed=self._seed)[at]] for epoch, at in spots]
+            self._learner.record_epochs(self._position / len(own_indices))
+            yield [
+                own_indices[order(len(own_indices), epoch=epoch, seed=self._seed)[at]]
+                for epoch, at in positions
+            ]
 
 
 class ShardedStream(IterableDataset[Any]):
@@ -242,8 +260,8 @@ class ShardedStream(IterableDataset[Any]):
         self._source = source
         self._reader: Learner | Island | LearnerCallback | SharePlace = learner
         self._shuffle_buffer = shuffle_buffer
-        self._pass: datasets.IterableDataset | None = None
-        self._loaded: dict[str, Any] = {}
+        self._epoch_stream: datasets.IterableDataset | None = None
+        self._loaded_state: dict[str, Any] = {}
         self._meter = SourceMeter(
             f"ShardedStream {name}" if name else f"ShardedStream of {source.num_shards} files",
             samples_per_step,
@@ -253,53 +271,61 @@ class ShardedStream(IterableDataset[Any]):
         )
 
     def __iter__(self) -> Iterator[Any]:
-        place = self._place()
+        place = self._find_place()
         worker = get_worker_info()
         check_enough(self._source.num_shards, "files", place)
-        loaded = self._loaded
-        self._loaded = {}
+        loaded = self._loaded_state
+        self._loaded_state = {}
         num_trained = place.num_trained
-        newest = self._meter.restart()
+        latest_count = self._meter.restart()
         if worker is not None:  # Workers beyond the number of files get no data.
-            num_readers = min(worker.num_workers, self._files(place).num_shards)
-            num_trained = max(num_trained, newest) // num_readers
-        samples = self._passes(place, loaded)
+            num_readers = min(worker.num_workers, self._select_files(place).num_shards)
+            # A persistent worker's copy of the learner is old, but the meter's memory is shared.
+            num_trained = max(num_trained, latest_count) // num_readers
+        samples = self._read_epochs(place, loaded)
         for sample in itertools.islice(samples, 0 if loaded else num_trained, None):
             self._meter.on_drawn(1)
             yield sample
 
     def __getstate__(self) -> dict[str, Any]:
         """Replaces the learner with its position, because threads cannot go to a spawned worker."""
-        return vars(self) | {"_reader": self._place(), "_pass": None}
+        return vars(self) | {"_reader": self._find_place(), "_epoch_stream": None}
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the epoch, file and position, in the format of ``datasets``."""
-        return self._loaded if self._pass is None else dict(self._pass.state_dict())
+        return (
+            self._loaded_state
+            if self._epoch_stream is None
+            else dict(self._epoch_stream.state_dict())
+        )
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Makes the next iteration resume from the position that `state_dict` returned."""
-        self._loaded = dict(state)
-        self._pass = None
+        self._loaded_state = dict(state)
+        self._epoch_stream = None
 
-    def _place(self) -> SharePlace:
+    def _find_place(self) -> SharePlace:
         if isinstance(self._reader, SharePlace):
             return self._reader
         return place_of(self._reader, self._meter)
 
-    def _files(self, place: SharePlace) -> datasets.IterableDataset:
+    def _select_files(self, place: SharePlace) -> datasets.IterableDataset:
         # Strided, so that islands of different sizes do not overlap.
         return self._source.shard(place.num_shards, place.shard, contiguous=False)
 
-    def _passes(self, place: SharePlace, loaded: dict[str, Any]) -> Iterator[Any]:
+    def _read_epochs(self, place: SharePlace, loaded: dict[str, Any]) -> Iterator[Any]:
+        """Yields this rank's samples, from a ``loaded`` state on, until a whole epoch is empty."""
         for epoch in itertools.count(loaded.get("epoch", 0)):
             # Split before shuffling. Learners are in different epochs and must not share files.
-            stream = self._files(place)
+            stream = self._select_files(place)
             if self._shuffle_buffer:
                 stream = stream.shuffle(seed=place.shard, buffer_size=self._shuffle_buffer)
             stream.set_epoch(epoch)
             if loaded:
                 stream.load_state_dict(loaded)
-            self._pass, has_data, loaded = stream, bool(loaded), {}
+            self._epoch_stream = stream
+            has_data = bool(loaded)  # A resumed epoch may have nothing left.
+            loaded = {}
             for sample in stream:
                 has_data = True
                 yield sample

@@ -1,4 +1,9 @@
-"""Makes a training loop of Megatron-Core an island. It needs the ``megatron`` extra."""
+"""Makes a training loop of Megatron-Core an island. It needs the ``megatron`` extra.
+
+
+
+An *island* is a group of ranks that the run sees as one learner.
+"""
 
 from __future__ import annotations
 
@@ -85,11 +90,14 @@ class MegatronCallback(LearnerCallback):
             merged_buffers=_ROUTING_BIAS if has_bias else None,
         )
         if scheduler is not None and increment is not None:
-            self.follow_progress(partial(self._move, scheduler, increment))
+            self.follow_progress(partial(self._move_scheduler, scheduler, increment))
 
-    def _move(self, scheduler: OptimizerParamScheduler, increment: int, steps: float) -> None:
+    def _move_scheduler(
+        self, scheduler: OptimizerParamScheduler, increment: int, fleet_steps: float
+    ) -> None:
+        """Sets the scheduler to the run's progress, converted from steps to Megatron's unit."""
         cooldown = scheduler.wsd_decay_steps if scheduler.lr_decay_style == "WSD" else 0
-        span = Span(scheduler.lr_decay_steps, scheduler.lr_warmup_steps, cooldown)
+        phases = Span(scheduler.lr_decay_steps, scheduler.lr_warmup_steps, cooldown)
         run_length = self.run_steps * increment if self.stretch_schedule else 0
-        scheduler.num_steps = int(stretched(steps * increment, span, run_length))
+        scheduler.num_steps = int(stretched(fleet_steps * increment, phases, run_length))
         scheduler.step(0)

@@ -1,4 +1,12 @@
-"""Describes where the parameters and master weights of Megatron-Core lie on a rank."""
+"""Describes where the parameters and master weights of Megatron-Core lie on a rank.
+
+
+
+Learners may use different parallelisms, so the run knows only the whole model. A `Placement` names
+the whole tensor that a local parameter belongs to, and the blocks of it that the parameter holds.
+It also names the *master* weights that the optimizer steps. An update must reach those too, or the
+next step would undo it.
+"""
 
 from __future__ import annotations
 
@@ -63,13 +71,13 @@ class MegatronPlacement:
     def __init__(
         self, chunks: Sequence[DistributedDataParallel], optimizer: MegatronOptimizer
     ) -> None:
-        own = list(_unchained(optimizer))
-        _check_supported(chunks, own)
+        optimizers = list(_flatten_chain(optimizer))
+        _check_supported(chunks, optimizers)
         self._chunks = chunks
-        own = [x for x in own if not x.is_stub_optimizer]
-        self.optimizers = [x.optimizer for x in own]
+        optimizers = [x for x in optimizers if not x.is_stub_optimizer]
+        self.optimizers = [x.optimizer for x in optimizers]
         self.data_parallel = chunks[0].dp_group.rank(), chunks[0].dp_group.size()
-        masters = {parameter: x for each in own for parameter, x in _masters_in(each)}
+        masters = dict(pair for each in optimizers for pair in _masters_in(each))
         self._placements: dict[tuple[str, nn.Parameter], Placement] = {}
         self.embedding_names: set[str] = set()
         for chunk in chunks:
@@ -81,6 +89,7 @@ class MegatronPlacement:
             for name, parameter in model.named_parameters(remove_duplicate=False):
                 master = masters.get(parameter)
                 if master is None and chunk.ddp_config.use_distributed_optimizer:
+                    # Other ranks step all of this parameter, so this rank's range is empty.
                     master = FlatRange(parameter, 0, 0) if parameter.requires_grad else None
                 placement = _placement_of(name, parameter, sharded.get(name), master)
                 self._placements[plain_name(name), parameter] = placement
@@ -88,7 +97,7 @@ class MegatronPlacement:
                     self.embedding_names.add(placement.name)
 
     def __call__(self, name: str, parameter: nn.Parameter) -> Placement:
-        """See ``PlacementProvider``."""
+        """Returns the placement of one of this rank's parameters."""
         return self._placements[name, parameter]
 
     def settle(self) -> None:
@@ -102,11 +111,11 @@ class MegatronPlacement:
                     group.param_gather_handle.wait()
 
 
-def _unchained(optimizer: MegatronOptimizer) -> Iterator[MegatronOptimizer]:
+def _flatten_chain(optimizer: MegatronOptimizer) -> Iterator[MegatronOptimizer]:
     # A subclass, such as the layer-wise optimizer, divides the parameters in a way of its own.
     if type(optimizer) is ChainedOptimizer:
         for each in optimizer.chained_optimizers:
-            yield from _unchained(each)
+            yield from _flatten_chain(each)
     else:
         yield optimizer
 
@@ -140,14 +149,14 @@ def _masters_in(
         # The shard of an fp32 parameter is a view of it.
         groups = optimizer.model_float16_groups + optimizer.model_fp32_groups
         shards = optimizer.shard_fp32_from_float16_groups + optimizer.shard_fp32_groups
-        for parameter, shard in _pairs(groups, shards):
-            span = optimizer._get_model_param_range_map(parameter)["param"]
-            yield parameter, FlatRange(shard, span.start, span.end)
+        for parameter, shard in _zip_groups(groups, shards):
+            elements = optimizer._get_model_param_range_map(parameter)["param"]
+            yield parameter, FlatRange(shard, elements.start, elements.end)
     elif isinstance(optimizer, Float16OptimizerWithFloat16Params):
-        yield from _pairs(optimizer.float16_groups, optimizer.fp32_from_float16_groups)
+        yield from _zip_groups(optimizer.float16_groups, optimizer.fp32_from_float16_groups)
 
 
-def _pairs(
+def _zip_groups(
     groups: Sequence[Sequence[nn.Parameter]], others: Sequence[Sequence[torch.Tensor]]
 ) -> Iterator[tuple[nn.Parameter, torch.Tensor]]:
     for group, other in zip(groups, others, strict=True):
@@ -155,10 +164,10 @@ def _pairs(
 
 
 def _placement_of(
-    name: str, parameter: nn.Parameter, entry: object, master: torch.Tensor | FlatRange | None
+    name: str, parameter: nn.Parameter, sharded: object, master: torch.Tensor | FlatRange | None
 ) -> Placement:
-    """Reads a parameter's entry in the sharded state dict, and checks it against its memory."""
-    pieces: Any = entry.build() if isinstance(entry, ShardedTensorFactory) else [entry]
+    """Converts a parameter's value in the sharded state dict, after checking that it fits."""
+    pieces: Any = sharded.build() if isinstance(sharded, ShardedTensorFactory) else [sharded]
     if not _are_parts_of(parameter, pieces):
         raise _refusal(
             f"the parameter {name!r}, which sharded_state_dict() does not describe as blocks of "
@@ -167,13 +176,18 @@ def _placement_of(
             "counterparts in Transformer Engine",
         )
     first = pieces[0]
-    axes = pieces[0].prepend_axis_num
+    num_prepended = pieces[0].prepend_axis_num
     blocks = [
-        [(at, at + size) for at, size in zip(x.global_offset[axes:], x.local_shape, strict=True)]
-        for x in pieces
+        [
+            (start, start + size)
+            for start, size in zip(
+                piece.global_offset[num_prepended:], piece.local_shape, strict=True
+            )
+        ]
+        for piece in pieces
     ]
-    whole = first.key if _is_tied(parameter) else _renumbered(name, first)
-    return Placement(whole, first.global_shape[axes:], blocks, master=master)
+    whole_name = first.key if _is_tied(parameter) else _renumber(name, first)
+    return Placement(whole_name, first.global_shape[num_prepended:], blocks, master=master)
 
 
 def _are_parts_of(parameter: nn.Parameter, pieces: object) -> bool:
@@ -194,7 +208,7 @@ def _is_tied(parameter: nn.Parameter) -> bool:
     return getattr(parameter, "shared", False) and getattr(parameter, "shared_embedding", False)
 
 
-def _renumbered(name: str, sharded: ShardedTensor) -> str:
+def _renumber(name: str, sharded: ShardedTensor) -> str:
     """Returns a parameter's name with the numbers that its layer and expert have in the model.
 
     The key itself is no use as a name, since it is that of Transformer Engine's fused layers.

@@ -2,6 +2,10 @@
 
 Ray's own split knows only the workers of one job, and deals out blocks in the order in which they
 become ready. Here each rank runs the pipelines of its own files, so that a count is a position.
+
+
+
+A *site* is one Ray job, which the run sees as one learner. A rank's *share* is every n-th file.
 """
 
 from __future__ import annotations
@@ -38,9 +42,9 @@ class ShardedDataset:
     restart, it continues at the next row. With a checkpoint, it does not open the earlier files.
 
     Args:
-        files: the whole data set, in the same order at every site, with at least one entry for each
-            rank of each site. An entry may be a list of files, or any other JSON value.
-        read: returns the ``ray.data.Dataset`` of an entry, as ``ray.data.read_parquet`` does. It
+        files: the whole data set, in the same order at every site, with at least one item for each
+            rank of each site. An item may be a list of files, or any other JSON value.
+        read: returns the ``ray.data.Dataset`` of an item, as ``ray.data.read_parquet`` does. It
             must give the same rows in the same order each time, so a shuffle needs a seed.
         learner: the learner or island. It must have joined before the first batch.
         batch_size: rows per batch on this rank.
@@ -66,7 +70,7 @@ class ShardedDataset:
     ) -> None:
         if batch_size < 1:
             raise UsageError(Reason.CONFIG_INVALID, f"batch_size is {batch_size}; at least 1")
-        self._files = _plain_entries(files)
+        self._files = _normalize_files(files)
         self._read = read
         self._learner = learner
         self.batch_size = self._samples_per_item = batch_size
@@ -86,8 +90,8 @@ class ShardedDataset:
         check_enough(len(self._files), "files", place)
         if self._position is None:
             self._position = place.num_trained
-        own = range(place.shard, len(self._files), place.num_shards)
-        with contextlib.closing(self._rows_after(self._position, own)) as rows:
+        own_files = range(place.shard, len(self._files), place.num_shards)
+        with contextlib.closing(self._read_rows(self._position, own_files)) as rows:
             while True:
                 batch = list(itertools.islice(rows, self.batch_size))
                 self._position += self.batch_size
@@ -104,37 +108,43 @@ class ShardedDataset:
         self._position = state["position"]
         self._lengths = dict(state["lengths"].tolist())
 
-    def _rows_after(self, num_skipped: int, own: range) -> Generator[Row, None, None]:
-        """Yields the share's rows. The next file's pipeline starts while this one is read."""
+    def _read_rows(self, num_skipped: int, own_files: range) -> Generator[Row, None, None]:
+        """Yields the rows of this rank's files endlessly, after the first ``num_skipped``.
+
+        A file of known length is skipped without opening it. The next file's pipeline starts while
+        this one is read.
+        """
         pool = thread_pool(1, "diloco-ray-data")
-        ahead = None
+        next_opening = None
         try:
-            for number, (index, following) in enumerate(itertools.pairwise(_epochs_of(own))):
-                self._check_rows(own)
-                opening = ahead
-                ahead = None
+            for number, (index, following) in enumerate(
+                itertools.pairwise(_shuffle_endlessly(own_files))
+            ):
+                self._check_rows(own_files)
+                opening = next_opening
+                next_opening = None
                 if index in self._lengths and self._lengths[index] <= num_skipped:
                     num_skipped -= self._lengths[index]
                     continue
-                self._learner.record_epochs(number / len(own))
+                self._learner.record_epochs(number / len(own_files))
                 blocks = opening.result() if opening else self._open(index)
-                ahead = pool.submit(self._open, following)
+                next_opening = pool.submit(self._open, following)
                 length = 0
                 for block in blocks:
                     size = len(next(iter(block.values()), ()))
-                    yield from (_row_of(block, at) for at in range(num_skipped, size))
+                    yield from (_copy_row(block, at) for at in range(num_skipped, size))
                     num_skipped = max(num_skipped - size, 0)
                     length += size
                 self._lengths[index] = length
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
 
-    def _check_rows(self, own: range) -> None:
-        if all(self._lengths.get(index) == 0 for index in own):
+    def _check_rows(self, own_files: range) -> None:
+        if all(self._lengths.get(index) == 0 for index in own_files):
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"the {len(own)} files of this rank, such as {self._files[own[0]]}, give no row; "
-                "check them and the filters in read",
+                f"the {len(own_files)} files of this rank, such as {self._files[own_files[0]]}, "
+                "give no row; check them and the filters in read",
             )
 
     def _open(self, index: int) -> Iterator[Row]:
@@ -150,8 +160,8 @@ class ShardedDataset:
         return itertools.chain(list(itertools.islice(blocks, 1)), blocks)
 
 
-def _plain_entries(files: object) -> list[Any]:
-    """Returns the entries with their paths as strings, which are the same in every process."""
+def _normalize_files(files: object) -> list[Any]:
+    """Returns the items with their paths as strings, which are the same in every process."""
     if isinstance(files, Sequence) and not isinstance(files, str):
         with contextlib.suppress(TypeError):
             return list(json.loads(json.dumps(list(files), default=os.fspath)))
@@ -162,13 +172,13 @@ def _plain_entries(files: object) -> list[Any]:
     )
 
 
-def _epochs_of(own: range) -> Iterator[int]:
+def _shuffle_endlessly(own_files: range) -> Iterator[int]:
     for epoch in itertools.count():
-        order = SampleOrder(len(own), epoch=epoch, seed=own.start)
-        yield from (own[order[at]] for at in range(len(own)))
+        order = SampleOrder(len(own_files), epoch=epoch, seed=own_files.start)
+        yield from (own_files[order[at]] for at in range(len(own_files)))
 
 
-def _row_of(block: Row, index: int) -> Row:
+def _copy_row(block: Row, index: int) -> Row:
     """Copies the row's arrays, because those in Ray's object store are read-only."""
     values = ((name, column[index]) for name, column in block.items())
     return {name: x.copy() if isinstance(x, np.ndarray) else x for name, x in values}

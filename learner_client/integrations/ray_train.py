@@ -3,6 +3,13 @@
 Ray starts the training function on a side thread of processes that it owns. They inherit neither
 the driver's variables nor its signals, and Ray restarts them after any error. `SiteTrainer` makes
 the driver behave like any other learner's process.
+
+
+
+An *island*, or *site*, is the job's workers, which the run sees as one learner. The driver and the
+workers share a queue of *endings*: exceptions after which the job must not restart. Once it holds
+one, running workers stop after their step, restarted workers return at once, and the driver raises
+it.
 """
 
 from __future__ import annotations
@@ -44,7 +51,7 @@ class SiteTrainer(TorchTrainer):
     """A ``TorchTrainer``, with the same arguments, whose training function enters an ``Island``.
 
     The workers get the driver's ``DILOCO_*`` settings. Their checkpoints go to ``diloco/`` under
-    the ``storage_path`` and ``name`` of the ``RunConfig``, unless those settings name a place.
+    the ``storage_path`` and ``name`` of the ``RunConfig``, unless those settings name a location.
 
     SIGTERM to the driver and the preemption of a worker's node both end the loop after its step,
     with a last checkpoint. After a preemption, Ray starts new workers and counts no failure.
@@ -80,8 +87,8 @@ class SiteTrainer(TorchTrainer):
             TrainingFailedError: the ``FailureConfig`` allows no further restart.
         """
         train = self.train_loop_per_worker
-        with _open_endings() as endings, _forwarding_sigterm(endings, self._stop_timeout_s):
-            self.train_loop_per_worker = _supervised(train, endings)
+        with _open_endings() as endings, _forward_sigterm(endings, self._stop_timeout_s):
+            self.train_loop_per_worker = _supervise(train, endings)
             try:
                 result = super().fit()
             except TrainingFailedError:
@@ -138,7 +145,7 @@ def _open_endings() -> Iterator[Queue]:
 
 
 @contextlib.contextmanager
-def _forwarding_sigterm(endings: Queue, timeout_s: float) -> Iterator[None]:
+def _forward_sigterm(endings: Queue, timeout_s: float) -> Iterator[None]:
     """Replaces Ray's handler, which would kill the workers at once. A script's own one stays."""
     handler = signal.getsignal(signal.SIGTERM)
     is_main = threading.current_thread() is threading.main_thread()
@@ -158,7 +165,7 @@ def _forwarding_sigterm(endings: Queue, timeout_s: float) -> Iterator[None]:
 # -- a worker ----------------------------------------------------------------------------------
 
 
-def _supervised(train: Callable[..., object], endings: Queue) -> Callable[..., object]:
+def _supervise(train: Callable[..., object], endings: Queue) -> Callable[..., object]:
     @functools.wraps(train)  # Ray reads from the signature whether to pass a configuration.
     def run(*arguments: object) -> object:
         return _run_worker(functools.partial(train, *arguments), endings)
@@ -167,11 +174,12 @@ def _supervised(train: Callable[..., object], endings: Queue) -> Callable[..., o
 
 
 def _run_worker(train: Callable[[], object], endings: Queue) -> object:
+    """Runs the training function, and turns its end into an ending, a failure or a preemption."""
     if not endings.empty():  # Ray cannot be told that an error deserves no restart.
         return None
     result = None
     try:
-        with termination.hosted(), _watching(endings):
+        with termination.hosted(), _watch_for_stop(endings):
             result = train()
     except DilocoError as error:
         if error.is_permanent and error.exit_code != EXIT_STORAGE:  # A node's disk may recover.
@@ -190,9 +198,9 @@ def _run_worker(train: Callable[[], object], endings: Queue) -> object:
 
 
 @contextlib.contextmanager
-def _watching(endings: Queue) -> Iterator[None]:
+def _watch_for_stop(endings: Queue) -> Iterator[None]:
     """Stops the learner as SIGTERM would, once the site ends or a node is preempted."""
-    is_preempted = _preemption_probe()
+    is_preempted = _make_preemption_check()
     has_ended = threading.Event()
 
     def watch() -> None:
@@ -208,8 +216,12 @@ def _watching(endings: Queue) -> Iterator[None]:
         has_ended.set()
 
 
-def _preemption_probe() -> Callable[[], bool]:
-    """The public ``get_preemption_info`` is a barrier, which would mix with that of ``report``."""
+def _make_preemption_check() -> Callable[[], bool]:
+    """Returns a function that tells whether Ray has announced a preemption.
+
+    It reads private state, because the public ``get_preemption_info`` is a barrier, which would mix
+    with that of ``report``.
+    """
     without = "a preempted site writes no last checkpoint"
     path = "ray.train.v2._internal.execution.context:get_train_context"
     get_context = private_name(path, without=without)

@@ -1,4 +1,10 @@
-"""Drives a trainer's learning-rate scheduler by the fleet's progress instead of its own steps."""
+"""Drives a trainer's learning-rate scheduler by the fleet's progress instead of its own steps.
+
+
+
+Learners differ in speed and join at different times, but must all train at the same rate.
+*Progress* is how far the whole run has come, counted here in steps of the scheduler.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +58,7 @@ class FleetSchedule:
         self._progress = math.inf if is_restored else 0.0
         self._driver = driver or ScheduleDriver(may_jump=True)
         self._driver.add(scheduler)
-        self._class = original = type(scheduler)
+        self._original_class = original = type(scheduler)
 
         def step(*args: Any, **kwargs: Any) -> None:  # noqa: ANN401 - as the scheduler takes them
             if self._driver.is_moving:
@@ -64,7 +70,7 @@ class FleetSchedule:
 
     def release(self) -> None:
         """Returns control of the scheduler to its trainer."""
-        self._scheduler.__class__ = self._class
+        self._scheduler.__class__ = self._original_class
 
     def follow(self, progress: float) -> None:
         """Sets the rates for the point ``progress`` steps into the run."""
@@ -116,15 +122,20 @@ def plateau_state(scheduler: Any) -> dict[str, Any]:  # noqa: ANN401 - they shar
 
 
 def load_plateau_state(scheduler: Any, state: Mapping[str, Any]) -> None:  # noqa: ANN401
-    """Loads a `plateau_state`, and scales its rates as the script's own has changed."""
+    """Loads a `plateau_state`. If the script's ``lr`` has changed, the rates scale with it."""
     vars(scheduler).update({name: state[name] for name in _PLATEAU_STATE if name in state})
-    now, then = _given_rate(scheduler), state["given_rate"]
-    factor = now / then if now and then else 1
+    given_now = _given_rate(scheduler)
+    given_before = state["given_rate"]
+    factor = given_now / given_before if given_now and given_before else 1
     set_rates(scheduler.optimizer, [rate * factor for rate in state["rates"]])
     scheduler._last_lr = [group["lr"] for group in scheduler.optimizer.param_groups]
 
 
 def _given_rate(scheduler: LRScheduler) -> float:
-    """No checkpoint changes an optimizer's defaults. A tensor there is the groups' live rate."""
+    """Returns the ``lr`` that the script gave the optimizer, or 0 if that is unknown.
+
+    It lies in the defaults, which no checkpoint changes. A tensor there is of no use, because the
+    scheduler changes it in place.
+    """
     rate = getattr(scheduler.optimizer, "defaults", {}).get("lr")
     return rate if isinstance(rate, float) else 0.0

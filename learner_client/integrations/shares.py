@@ -1,4 +1,8 @@
-"""Tells this library's data sources which share a rank reads, and where it continues."""
+"""Tells this library's samplers and streams which share a rank reads, and where it continues.
+
+A *share* is one rank's part of the data among all ranks of all learners. If a trainer splits each
+batch over its ranks by itself, they all read the learner's whole part as one share.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from learner_client.integrations.callback import LearnerCallback
 
 
 class SharePlace(NamedTuple):
-    """The shard that a process reads, the number of shards, and the samples that it has given."""
+    """The index of a rank's share, the number of shares, and the samples trained from it."""
 
     shard: int
     num_shards: int
@@ -31,6 +35,7 @@ def place_of(reader: Learner | Island | LearnerCallback, meter: SourceMeter) -> 
 
 
 def _share_of(reader: Learner | Island | LearnerCallback) -> tuple[int, int]:
+    """Returns the index of the reader's share, and the number of shares."""
     learner = reader.learner if isinstance(reader, LearnerCallback) else reader
     if learner.settings.data_mode == "leases":
         raise UsageError(

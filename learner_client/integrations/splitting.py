@@ -82,35 +82,35 @@ def loader_of_share(loader: Any, shard: int, num_shards: int) -> Any:
 def _split(data: Any, sampler: Any, shard: int, num_shards: int) -> tuple[Any, Any]:
     """Returns the data set and the sampler of one share."""
     kind = type(sampler)
-    own = copy.copy(sampler)
+    copied = copy.copy(sampler)
     if kind is BatchSampler:
-        data, own.sampler = _split(data, sampler.sampler, shard, num_shards)
-        return data, own
+        data, copied.sampler = _split(data, sampler.sampler, shard, num_shards)
+        return data, copied
     if kind is SubsetRandomSampler:
-        own.indices = share_of(sampler.indices, shard, num_shards)
-        return data, own
+        copied.indices = share_of(sampler.indices, shard, num_shards)
+        return data, copied
     share = share_of(data, shard, num_shards)
     if kind is SequentialSampler:
-        own.data_source = share
+        copied.data_source = share
     elif kind is RandomSampler:
-        own = RandomSampler(
-            share, own.replacement, math.ceil(len(sampler) / num_shards), own.generator
+        copied = RandomSampler(
+            share, copied.replacement, math.ceil(len(sampler) / num_shards), copied.generator
         )
     elif kind is WeightedRandomSampler:
-        own.weights = sampler.weights[list(_Stride(len(data), shard, num_shards))]
-        own.num_samples = math.ceil(len(sampler) / num_shards)
+        copied.weights = sampler.weights[list(_Stride(len(data), shard, num_shards))]
+        copied.num_samples = math.ceil(len(sampler) / num_shards)
     elif kind is DistributedSampler:
-        own = DistributedSampler(
-            share, own.num_replicas, own.rank, own.shuffle, own.seed, own.drop_last
+        copied = DistributedSampler(
+            share, copied.num_replicas, copied.rank, copied.shuffle, copied.seed, copied.drop_last
         )
     else:
         raise _cannot_split(f"a loader with a {kind.__name__}")
-    return share, own
+    return share, copied
 
 
 @dataclass(frozen=True, slots=True)
 class _Stride:
-    """The indices of one share among ``length`` samples."""
+    """Every ``num_shards``-th index from ``shard`` on. A short share ends with its first again."""
 
     length: int
     shard: int

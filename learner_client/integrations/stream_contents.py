@@ -1,4 +1,10 @@
-"""Tells streams of ``datasets`` apart by their files, without reading them."""
+"""Tells streams of ``datasets`` apart by their files, without reading them.
+
+
+
+The run stores the number of trained samples under this checksum, so its value must never change. A
+*shard* is here what ``datasets`` calls so, usually a file.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +22,7 @@ if TYPE_CHECKING:
     import datasets
 
 _MAX_FILES: Final = 16
-"""So many of a stream's files identify it, because each costs a call of the file system."""
+"""Only the first so many of a stream's files identify it, since each costs a ``stat``."""
 
 
 def contents_of(source: datasets.IterableDataset) -> int:
@@ -33,7 +39,7 @@ def contents_of(source: datasets.IterableDataset) -> int:
         )
     stages = list(_walk(examples))
     mixers = [stage for stage in stages if hasattr(stage, "ex_iterables")]
-    parts = [_shards_of(stage) for stage in stages if not hasattr(stage, "ex_iterables")]
+    parts = [_list_shards(stage) for stage in stages if not hasattr(stage, "ex_iterables")]
     files = ["".join(map(_describe_shard, shards)) for shards in parts]
     if not mixers:
         return _checksum(files)
@@ -59,10 +65,11 @@ def _walk(examples: Any) -> Iterator[Any]:  # noqa: ANN401 - their classes are p
         yield from _walk(part)
 
 
-def _shards_of(reader: object) -> list[object]:
+def _list_shards(reader: object) -> list[object]:
+    """Returns the first shards of a stage that reads data. They are the lists in its arguments."""
     arguments = getattr(reader, "kwargs", {})
     lists = [arguments["base_files"]] if "base_files" in arguments else arguments.values()
-    return [shard for each in lists if isinstance(each, list) for shard in each[:_MAX_FILES]]
+    return [shard for value in lists if isinstance(value, list) for shard in value[:_MAX_FILES]]
 
 
 def _describe_mixer(mixer: Any) -> str:  # noqa: ANN401
@@ -79,8 +86,9 @@ def _checksum(texts: Iterable[str]) -> int:
 
 
 def _describe_shard(shard: Any) -> str:  # noqa: ANN401 - a builder may have any kind
+    """Returns a file's name and size, the first row of a loaded data set, or else ""."""
     if isinstance(shard, str | os.PathLike):
-        path = Path(os.fspath(shard).partition("?")[0])  # The query may hold a passing signature.
+        path = Path(os.fspath(shard).partition("?")[0])  # The query may hold a temporary token.
         return f"{path.name} {path.stat().st_size if os.path.isfile(path) else ''}\n"
     if hasattr(shard, "to_iterable_dataset"):  # A part of a data set that is already loaded.
         return repr(shard.data.slice(0, 1).to_pylist())

@@ -18,7 +18,7 @@ CountTokens = Callable[[Any], int | Tensor]
 
 
 def choose_count(learner: Learner | Island, count_samples: Callable[[Any], int]) -> CountTokens:
-    """Returns the count that ``DILOCO_TOKENS_PER_SAMPLE`` declares, or else that of the samples.
+    """Returns a function that counts by ``DILOCO_TOKENS_PER_SAMPLE``, or else counts samples.
 
     It warns if samples then stand for the run's ``total_tokens``.
     """

@@ -5,6 +5,12 @@
     torchrun -m learner_client.integrations.torchtitan --module llama3 --config llama3_8b
 
 It takes the arguments of ``torchtitan.train``.
+
+
+
+The job's ranks form an *island*, which the run sees as one learner, and to which it assigns one
+*shard* of the data. The run records the island's step, which is usually past torchtitan's last
+checkpoint. After a restart, the trainer continues at that step, and skips the data in between.
 """
 
 # ruff: noqa: ANN401 - the overrides pass on whatever torchtitan gives them
@@ -33,7 +39,7 @@ from learner_client.core.trainer_count import Count
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.schedule import can_follow
 from learner_client.integrations.splitting import share_of
-from learner_client.integrations.unchanged import around, own_folder, splits_data
+from learner_client.integrations.unchanged import own_folder, patch_method, splits_data
 
 _MODEL: Final = "model"
 _LOADER: Final = "dataloader"
@@ -57,36 +63,36 @@ def as_learner(config: Any) -> Any:
 class FleetTrainer(Trainer):
     """Makes each step of a torchtitan trainer an inner step of an island."""
 
-    _island: _Membership
+    _diloco: _TitanCallback
 
     def train(self) -> None:
         """Trains until the run is complete or the island is drained."""
-        with _Membership(self) as self._island:
+        with _TitanCallback(self) as self._diloco:
             # The stock method begins by loading a checkpoint, which must precede the join.
             load = self.checkpointer.load
-            self.checkpointer.load = functools.partial(self._island.begin, load)
+            self.checkpointer.load = functools.partial(self._diloco.begin, load)
             super().train()
             self.checkpointer.maybe_wait_for_saving()
         if (checkpoint := self.config.checkpoint).enable:
-            self._island.saved_to(os.path.join(self.config.dump_folder, checkpoint.folder))
+            self._diloco.saved_to(os.path.join(self.config.dump_folder, checkpoint.folder))
 
     def should_continue_training(self) -> bool:
         """Whether the island is to take another step."""
-        return not self._island.is_over and super().should_continue_training()
+        return not self._diloco.is_over and super().should_continue_training()
 
     def batch_generator(self, data_iterable: Iterable[Any]) -> Iterator[Any]:
         """Counts the tokens of each batch."""
         for inputs, labels in super().batch_generator(data_iterable):
-            self._island.num_tokens += int((labels != IGNORE_INDEX).sum())
+            self._diloco.num_tokens += int((labels != IGNORE_INDEX).sum())
             yield inputs, labels
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
         """Takes torchtitan's step, and then ends the inner step."""
         super().train_step(data_iterator)
-        self._island.after_step()
+        self._diloco.after_step()
 
 
-class _Membership(LearnerCallback):
+class _TitanCallback(LearnerCallback):
     """One trainer's part in the run, from its checkpoint to its last step."""
 
     def __init__(self, trainer: Trainer) -> None:
@@ -146,58 +152,60 @@ class _Membership(LearnerCallback):
         self._loss = None
         self.is_over = self.end_step(num_tokens, loss, is_last=trainer.step >= training.steps)
         if self.is_over and self.learner.finished:
-            training.steps = trainer.step
-        elif self.is_over:  # The checkpoint of a last step may hold only the model.
+            training.steps = trainer.step  # torchtitan then saves as after its last step.
+        elif self.is_over:
+            # The island will resume, so force a regular checkpoint. A last one may lack the state.
             trainer.checkpointer.interval = 1
 
     def _load_model_and_optimizer(self, load: Callable[[], bool]) -> bool:
         try:
-            with self._loading(lambda name: name not in (_LOADER, _SCHEDULER)):
+            with self._load_only(lambda name: name not in (_LOADER, _SCHEDULER)):
                 return load()
         except CheckpointException:
             if not self._trainer.config.checkpoint.last_save_model_only:
                 raise
         # A run that was complete has been extended, or this island restarts after its last save.
         logger.warning("The checkpoint is not complete, so only its model is loaded.")
-        with self._loading(lambda name: name == _MODEL):
+        with self._load_only(lambda name: name == _MODEL):
             return load()
 
     def _continue_data(self, load: Callable[[], bool], step: int) -> None:
         """Builds the loader of this island's share, and moves it past the data it has trained."""
         trainer = self._trainer
         accumulated = trainer.gradient_accumulation_steps
-        per_step = accumulated * trainer.num_pipeline_parallel_microbatches
-        self._replace_loader(per_step)
-        position = 0
+        batches_per_step = accumulated * trainer.num_pipeline_parallel_microbatches
+        self._replace_loader(batches_per_step)
+        loaded_step = 0
         is_usable = 0 < trainer.step <= step  # A restored run may be behind the checkpoint.
         if is_usable and _LOADER not in trainer.config.checkpoint.exclude_from_loading:
             try:
-                with self._loading(lambda name: name == _LOADER):
+                with self._load_only(lambda name: name == _LOADER):
                     load()
-                position = trainer.step
+                loaded_step = trainer.step
             except (CheckpointException, AssertionError):
                 logger.warning(
                     "The checkpoint's data position belongs to another data shard or number "
                     "of ranks, so it is not used."
                 )
-                self._replace_loader(per_step)
-        if (num_steps := step - position) > 0:
+                self._replace_loader(batches_per_step)
+        if (num_steps := step - loaded_step) > 0:
             logger.info(f"Skipping the data of {num_steps} steps that no checkpoint covers")
             batches = iter(trainer.dataloader)
-            for _ in itertools.islice(batches, num_steps * per_step):
+            for _ in itertools.islice(batches, num_steps * batches_per_step):
                 pass
             trainer.dataloader = batches  # The checkpointer keeps the loader itself.
 
     def _replace_loader(self, batches_per_step: int) -> None:
+        """Builds a new loader for this rank's share, and lets the checkpointer save that one."""
         trainer = self._trainer
         config = self._trainer.config
-        index, count = self.learner.rank_shard if self.split_data else self._data_parallel
+        share, num_shares = self.learner.rank_shard if self.split_data else self._data_parallel
         batch_size = config.training.local_batch_size // trainer.num_pipeline_parallel_microbatches
         interval = config.checkpoint.interval * batches_per_step
-        with _splitting_in_two_levels(index, count, count // self._data_parallel[1]):
+        with _split_in_two_levels(share, num_shares, num_shares // self._data_parallel[1]):
             trainer.dataloader = config.dataloader.build(
-                dp_world_size=count,
-                dp_rank=index,
+                dp_world_size=num_shares,
+                dp_rank=share,
                 tokenizer=trainer.tokenizer,
                 seq_len=config.training.seq_len,
                 local_batch_size=batch_size,
@@ -207,7 +215,7 @@ class _Membership(LearnerCallback):
             trainer.checkpointer.states[_LOADER] = trainer.dataloader
 
     @contextlib.contextmanager
-    def _loading(self, is_wanted: Callable[[str], bool]) -> Iterator[None]:
+    def _load_only(self, is_wanted: Callable[[str], bool]) -> Iterator[None]:
         """Restricts the checkpointer to some of its states."""
         checkpointer = self._trainer.checkpointer
         if not checkpointer.enable:
@@ -227,7 +235,7 @@ class _Membership(LearnerCallback):
         """Fits the schedule to the run, whose end replaces ``training.steps`` if it has one."""
         training = self._trainer.config.training
         for scheduler in filter(can_follow, self._trainer.lr_schedulers):
-            self._drive(scheduler, self._span_of(scheduler, training.steps))
+            self._drive_and_warn(scheduler, self._find_phases(scheduler, training.steps))
         if self.learner.settings.has_end:
             tokens = self.learner.settings.total_tokens
             length = f"{tokens:,} tokens" if tokens else f"about {self.run_steps:.0f} steps"
@@ -235,13 +243,13 @@ class _Membership(LearnerCallback):
                 f"The run ends after {length}, which replaces training.steps = {training.steps}"
             )
             if not tokens and self.run_steps < training.steps:
-                self._warn_of_cut(self.run_steps, training.steps)
+                self._warn_of_short_run(self.run_steps, training.steps)
             training.steps = sys.maxsize
 
     def _log(
         self, log: Callable[..., None], step: int, loss: float, *args: Any, **kwargs: Any
     ) -> None:
-        """Takes the loss that torchtitan logs, which it has reduced over all ranks."""
+        """Keeps torchtitan's reduced loss for the next report, and adds the fleet's figures."""
         if getattr(self._trainer, "pp_has_last_stage", True):
             self._loss = loss
         kwargs["extra_metrics"] = (kwargs.get("extra_metrics") or {}) | self.figures.read()
@@ -249,7 +257,7 @@ class _Membership(LearnerCallback):
 
 
 @contextlib.contextmanager
-def _splitting_in_two_levels(index: int, count: int, num_shards: int) -> Iterator[None]:
+def _split_in_two_levels(share: int, num_shares: int, num_shards: int) -> Iterator[None]:
     """Makes ``split_dataset_by_node`` split among the islands first, and then among their ranks.
 
     By itself it cuts contiguous blocks, and switches between files and samples according to the
@@ -257,13 +265,15 @@ def _splitting_in_two_levels(index: int, count: int, num_shards: int) -> Iterato
     """
     original = distributed.split_dataset_by_node
     name = "split_dataset_by_node"
-    own_rank, shard = divmod(index, num_shards)
+    own_rank, shard = divmod(share, num_shards)
 
     def split(dataset: Any, rank: int, world_size: int) -> Any:
         # With fewer files than islands it takes every n-th sample, which never overlaps.
         is_divisible = isinstance(dataset, Dataset) or dataset.num_shards >= num_shards
-        if is_divisible and (rank, world_size) == (index, count):
-            return original(share_of(dataset, shard, num_shards), own_rank, count // num_shards)
+        if is_divisible and (rank, world_size) == (share, num_shares):
+            return original(
+                share_of(dataset, shard, num_shards), own_rank, num_shares // num_shards
+            )
         return original(dataset, rank, world_size)
 
     modules = list(sys.modules.values())
@@ -280,7 +290,7 @@ def _splitting_in_two_levels(index: int, count: int, num_shards: int) -> Iterato
 def main() -> None:
     """Runs ``torchtitan.train`` with the command line's config, as a learner."""
 
-    @around(torchtitan.config.manager.ConfigManager, "parse_args")
+    @patch_method(torchtitan.config.manager.ConfigManager, "parse_args")
     def _(parse_args: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         return as_learner(parse_args(*args, **kwargs))
 

@@ -42,11 +42,11 @@ class Figures:
 
     def __init__(self, learner: Learner | Island) -> None:
         self._learner = learner
-        self._first = learner.status
+        self._first_status = learner.status
 
     def read(self) -> dict[str, float]:
         """Returns the values listed in docs/integrations.md, without a network call."""
-        first = self._first
+        first = self._first_status
         now = self._learner.status
         figures: dict[str, float] = {
             "global_step": now.global_step,
@@ -87,7 +87,7 @@ class Trackers:
         check_trackers(kinds)
         self._learner = learner
         self._figures = Figures(learner)
-        self._numbers = defaultdict[str, LateNumber](LateNumber)
+        self._late_numbers = defaultdict[str, LateNumber](LateNumber)
         with contextlib.ExitStack() as stack:
             self._writers = {
                 kind: stack.enter_context(_OPENERS[kind](folder, learner, name))
@@ -102,8 +102,10 @@ class Trackers:
         """
         if not self._writers:
             return
-        late = {*self._numbers, *(k for k, x in values.items() if not getattr(x, "is_cpu", True))}
-        known: dict[str, Any] = values | {k: self._numbers[k].read(values.get(k)) for k in late}
+        on_device = [key for key, value in values.items() if not getattr(value, "is_cpu", True)]
+        known: dict[str, Any] = dict(values)
+        for key in {*self._late_numbers, *on_device}:
+            known[key] = self._late_numbers[key].read(values.get(key))
         point = {f"train/{key}": x for key, x in known.items() if x is not None}
         point |= self._figures.read()
         for kind, write in list(self._writers.items()):
@@ -150,7 +152,7 @@ def check_trackers(kinds: Collection[str]) -> None:
 
 
 @contextlib.contextmanager
-def _tensorboard(folder: Path, learner: Learner | Island, name: str) -> Iterator[_Write]:
+def _open_tensorboard(folder: Path, learner: Learner | Island, name: str) -> Iterator[_Write]:
     from torch.utils.tensorboard import SummaryWriter
 
     # A full queue would block the training thread, and the default holds only one step.
@@ -164,7 +166,7 @@ def _tensorboard(folder: Path, learner: Learner | Island, name: str) -> Iterator
 
 
 @contextlib.contextmanager
-def _wandb(folder: Path, learner: Learner | Island, name: str) -> Iterator[_Write]:
+def _open_wandb(folder: Path, learner: Learner | Island, name: str) -> Iterator[_Write]:
     import wandb
 
     folder.mkdir(parents=True, exist_ok=True)
@@ -203,4 +205,4 @@ def _wandb_identity(learner: Learner | Island, name: str) -> dict[str, Any]:
     return {"id": digest.hexdigest()[:16], "resume": "allow"}
 
 
-_OPENERS: Final = {"tensorboard": _tensorboard, "wandb": _wandb}
+_OPENERS: Final = {"tensorboard": _open_tensorboard, "wandb": _open_wandb}

@@ -38,7 +38,10 @@ def own_folder(folder: str | os.PathLike[str]) -> str:
 
 
 def writable_folder(folder: str) -> str:
-    """Moves a folder from a read-only working directory, as in a container, to the run's."""
+    """Returns the folder, or a substitute if it lies in a read-only working directory.
+
+    That happens in containers. The substitute lies under ``outputs`` in the run's directory.
+    """
     run_dir = os.environ.get(f"{ENV_PREFIX}RUN_DIR")
     path = Path(os.path.abspath(folder))
     if not run_dir or "://" in folder or not path.is_relative_to(Path.cwd()):
@@ -60,7 +63,7 @@ def splits_data() -> bool:
     return load_settings(_Settings, flags={}, environ=given).value.split_data
 
 
-def around(owner: type, name: str) -> Callable[[Callable[..., Any]], None]:
+def patch_method(owner: type, name: str) -> Callable[[Callable[..., Any]], None]:
     """Replaces a method with the decorated function, whose first argument is the original."""
 
     def replace(wrapper: Callable[..., Any]) -> None:
@@ -76,14 +79,14 @@ def around(owner: type, name: str) -> Callable[[Callable[..., Any]], None]:
 
 
 @contextlib.contextmanager
-def wrapped(owner: Any, name: str, wrapper: Callable[..., Any], *args: Any) -> Iterator[None]:
-    """Like `around`, for one object and until the block ends. ``args`` follow the original."""
-    own = vars(owner).get(name)
+def wrap_method(owner: Any, name: str, wrapper: Callable[..., Any], *args: Any) -> Iterator[None]:
+    """Replaces one object's method by ``wrapper(original, *args, ...)`` until the block ends."""
+    previous = vars(owner).get(name)
     vars(owner)[name] = functools.partial(wrapper, getattr(owner, name), *args)
     try:
         yield
     finally:
-        if own is None:
+        if previous is None:
             del vars(owner)[name]
         else:
-            vars(owner)[name] = own
+            vars(owner)[name] = previous

@@ -3,6 +3,11 @@
 The synchronizer takes a tensor of two axes for a matrix, and one of three for a stack of matrices.
 JAX models order and split their axes freely, so the run holds each leaf as PyTorch would: a layer
 as ``[stack, out, in]``, a table as ``[stack, lookup, out]``, and anything else as a vector.
+
+
+
+A *piece* is a range of the run's tensor along one axis, and a *box* is a (start, stop) for each
+axis of a leaf.
 """
 
 from __future__ import annotations
@@ -53,7 +58,7 @@ class LeafForm:
 
     @property
     def recipe(self) -> Recipe:
-        """Turns the run's tensor back into the leaf."""
+        """The strided view that turns the run's tensor back into the leaf."""
         sizes = [self.shape[axis] for axis in self.order]
         strides = [prod(sizes[self.order.index(axis) + 1 :]) for axis in range(len(sizes))]
         return {"view": self.spec.name, "shape": list(self.shape), "strides": strides, "offset": 0}
@@ -151,7 +156,10 @@ def _find_matches(name: str, declared: Mapping[str, str]) -> Iterator[str]:
 
 
 def _default_axes(name: str, num_axes: int) -> str | None:
-    """Two axes alone prove nothing, because stacked norms and attention biases have two."""
+    """Returns the axes that Flax's name for a leaf implies, or None if they are unknown.
+
+    Two axes alone do not make a matrix, because stacked norms and attention biases have two.
+    """
     last = name.rpartition(".")[2]
     if num_axes < 2 or last in _FLAX_VECTORS:
         return _VECTOR

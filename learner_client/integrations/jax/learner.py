@@ -155,6 +155,7 @@ class JaxLearner(Learner):
         return self.state
 
     def _begin(self, entered_at: float) -> None:
+        """Compiles the copies of all fragments after the join, before the first step."""
         layout = self._root.exchange.layout
         assert layout is not None, "joined"
         try:
@@ -174,7 +175,10 @@ class JaxLearner(Learner):
 
 
 class _State:
-    """Unlike a tuple, it lets the learner notice a loop that drops the result of ``step``."""
+    """Unpacks into the parameters and the optimizer's state, and only then counts them as taken.
+
+    Unlike a tuple, it thus lets the learner notice a loop that drops the result of ``step``.
+    """
 
     def __init__(self, learner: JaxLearner) -> None:
         self._learner = learner
@@ -191,7 +195,7 @@ class _LateNumber:
         self._pending: jax.Array | None = None
 
     def read(self, value: float | jax.Array | None) -> float | None:
-        """Returns a value on the host as it is, and otherwise the array of the call before."""
+        """Returns a plain number at once. For an array or None, returns the last call's array."""
         earlier = self._pending
         self._pending = None
         if isinstance(value, jax.Array):

@@ -1,4 +1,8 @@
-"""The ``Parameters`` of a pytree."""
+"""Lets the learner read and write a pytree, by implementing ``Parameters``.
+
+The run exchanges a model in *fragments*. Each is one fp32 vector on the host, made of *pieces* of
+tensors. A piece maps to *boxes* of a leaf, which have a (start, stop) for each axis.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ class TreeParameters:
         forms: one for each leaf.
 
     Attributes:
-        tensors: see ``Parameters``.
+        tensors: the name, shape and dtype under which the run holds each leaf.
     """
 
     def __init__(self, tree: Tree, forms: Sequence[LeafForm]) -> None:
@@ -60,7 +64,7 @@ class TreeParameters:
                 )
 
     def compile_copies(self, fragments: Sequence[Fragment]) -> None:
-        """Runs each distinct read and write once, and drops the results."""
+        """Makes JAX compile each distinct read and write, by running it and dropping the result."""
         seen = set()
         for fragment in fragments:
             scratch = torch.empty(fragment.num_elements, dtype=torch.float32, device="cpu")
@@ -76,25 +80,25 @@ class TreeParameters:
                 write_box(leaf, box, form.order, view, view).block_until_ready()
 
     def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
-        """See ``Parameters``."""
+        """Copies a fragment into ``out``, and waits for the devices."""
         self._start_reading(fragment, out)()
 
     def capture(self, fragment: Fragment, capture: HostCapture) -> None:
-        """See ``CapturesAhead``."""
+        """Starts to copy a fragment. Its vector is complete only after ``capture.wait()``."""
         capture.wait = self._start_reading(fragment, capture.vector)
 
     def write_fragment(self, fragment: Fragment, vector: torch.Tensor) -> None:
-        """See ``Parameters``."""
+        """Replaces the fragment's leaves by ones that hold the vector's values."""
         self._write(fragment, vector)
 
     def write_keeping_steps(
         self, fragment: Fragment, published: torch.Tensor, pushed: torch.Tensor
     ) -> None:
-        """See ``KeepsSteps``."""
+        """Writes ``(now - pushed) + published``, which keeps the training since ``pushed``."""
         self._write(fragment, published, pushed)
 
     def local_view_of(self, fragment: Fragment, vector: torch.Tensor) -> torch.Tensor:
-        """See ``Parameters``."""
+        """Returns a fragment's vector, rounded as the leaves' dtypes would hold it."""
         dtypes = [getattr(torch, self._forms[x.tensor].spec.dtype) for x in fragment.pieces]
         if all(dtype.itemsize >= 4 for dtype in dtypes):
             return vector

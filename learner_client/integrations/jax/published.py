@@ -10,7 +10,7 @@ from torch import nn
 
 from learner_client.evaluator import Evaluator, PublishedCopy
 from learner_client.integrations.jax.axes import LeafForm, describe_leaves
-from learner_client.integrations.jax.trees import PyTree, Tree, place_like
+from learner_client.integrations.jax.trees import PyTree, Tree, convert_like
 from learner_client.model.recipes import evaluate
 from learner_client.published import loading
 from learner_client.published.sources import Source
@@ -98,4 +98,4 @@ class _HostModel(nn.Module):
         """Replaces every leaf."""
         for form in self._forms:
             values = evaluate(form.recipe, lambda name: self._named[name].detach())
-            tree.replace(form.name, place_like(tree.leaves[form.name], values))
+            tree.replace(form.name, convert_like(tree.leaves[form.name], values))

@@ -2,6 +2,10 @@
 
 No device needs another's data, so any sharding works and nothing is gathered. No call waits for a
 device. On the host, a box has its axes in the run's order, and the devices transpose it.
+
+
+
+A *box* is a (start, stop) for each axis. An ``order`` lists the array's axes as the run holds them.
 """
 
 from __future__ import annotations
@@ -86,7 +90,10 @@ def _list_shards(leaf: jax.Array) -> list[_Shard]:
 
 
 def _drop_mesh(data: jax.Array, device: jax.Device) -> jax.Array:
-    """On a mesh of one device, only some shards name the mesh. Each kind would be compiled anew."""
+    """Returns a shard's data with a plain single-device sharding, without a copy.
+
+    On a mesh of one device, only some shards name the mesh, and each kind would be compiled anew.
+    """
     if isinstance(data.sharding, SingleDeviceSharding):
         return data
     sharding = SingleDeviceSharding(device, memory_kind=data.sharding.memory_kind)
@@ -94,6 +101,7 @@ def _drop_mesh(data: jax.Array, device: jax.Device) -> jax.Array:
 
 
 def _narrow(values: Floats, box: Box, part: Box, order: Order) -> Floats:
+    """Returns the view of ``part`` in a host array that holds ``box``, transposed to ``order``."""
     index = index_within(part, box)
     return values[tuple(index[axis] for axis in order)] if order else values
 

@@ -19,7 +19,7 @@ from learner_client.checkpoint.registry import Extent, Registry
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.data.position import DataPosition
-from learner_client.integrations.jax.trees import Leaf, PyTree, Tree, place_like
+from learner_client.integrations.jax.trees import Leaf, PyTree, Tree, convert_like
 from learner_client.model.inner_state import check_finite
 
 _LOG: Final = logging.getLogger("learner_client")
@@ -52,11 +52,11 @@ class TreeState:
         self.tree = Tree("opt_state", opt_state)
 
     def capture(self) -> Tensors:
-        """See ``InnerState``."""
+        """Returns a copy of each leaf on the host, by name."""
         return self.tree.copy_to_host()
 
     def restore(self, state: Mapping[str, torch.Tensor]) -> None:
-        """See ``InnerState``."""
+        """Loads a result of `capture`. If it does not fit or is not finite, nothing changes."""
         self.tree.check_fit(state)
         check_finite(state)
         self.tree.load(state)
@@ -75,11 +75,11 @@ class TreeState:
             reset.add(max(above, key=len, default=name))
         for name in reset:
             zeros = torch.zeros(np.shape(leaves[name]), device="cpu")
-            self.tree.replace(name, place_like(leaves[name], zeros))
+            self.tree.replace(name, convert_like(leaves[name], zeros))
 
 
 class TreeRegistry(Registry):
-    """A ``Registry`` whose weights are a pytree. Files hold whole leaves, for any sharding."""
+    """Collects a checkpoint's contents from pytrees. Files hold whole leaves, for any sharding."""
 
     def __init__(
         self,
@@ -94,7 +94,7 @@ class TreeRegistry(Registry):
 
     @property
     def is_stateless(self) -> bool:
-        """See ``Registry``."""
+        """Whether the optimizer keeps no state."""
         return not self._opt_state.leaves
 
     @property
@@ -108,7 +108,7 @@ class TreeRegistry(Registry):
         return not is_deleted
 
     def restore(self, main: TrainingState, path: Location, extent: Extent) -> None:
-        """See ``Registry``."""
+        """Loads a checkpoint. With the extent "published", the weights stay as they are."""
         self._params.check_fit(main.model)
         super().restore(main, path, extent)
         if extent != "published":

@@ -1,4 +1,10 @@
-"""Holds a script's pytree by the names of its leaves, and moves whole leaves to and from torch."""
+"""Holds a script's pytree by the names of its leaves, and moves whole leaves to and from torch.
+
+
+
+The script and the learner pass the tree back and forth. After the learner has replaced a leaf, the
+script must `Tree.take` the tree before its next step, or that step would undo the fleet's update.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +68,7 @@ class Tree:
         self._is_taken = False
 
     def accept(self, value: PyTree) -> None:
-        """Takes the result of a training step.
+        """Stores the result of a training step.
 
         Raises:
             UsageError: ``CONFIG_CONFLICT`` if that step has ignored replaced leaves, or is being
@@ -118,10 +124,10 @@ class Tree:
     def load(self, saved: Mapping[str, torch.Tensor]) -> None:
         """Undoes `copy_to_host`, for tensors that have passed `check_fit`."""
         for name, leaf in self.leaves.items():
-            self.replace(name, place_like(leaf, saved[f"{self._label}.{name}"]))
+            self.replace(name, convert_like(leaf, saved[f"{self._label}.{name}"]))
 
 
-def place_like(leaf: Leaf, tensor: torch.Tensor) -> Leaf:
+def convert_like(leaf: Leaf, tensor: torch.Tensor) -> Leaf:
     """Returns a copy of a CPU tensor, with the dtype and the sharding of a leaf."""
     note_progress()
     # The detour over bytes serves the dtypes that NumPy itself lacks, such as bfloat16.
@@ -155,7 +161,7 @@ def _unwrap(leaf: Leaf) -> Leaf:
 
 
 def _name_leaves(label: str, value: PyTree) -> dict[str, Leaf]:
-    """A box around a single array, such as ``nnx.Param``, adds nothing to the name."""
+    """Returns the leaves by dotted path, without the ``.value`` of wrappers like ``nnx.Param``."""
     found = jax.tree.leaves_with_path(value)
     num_children = Counter(path[:-1] for path, _ in found)
     leaves = {}
