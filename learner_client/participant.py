@@ -534,7 +534,7 @@ class Participant(ABC):
     def settings(self) -> RunSettings:
         """The run's settings, as received from the synchronizer.
 
-        A leader before release 0.5.0 sends only some. ``settings.unknown`` names the others, which
+        An older leader sends only some. ``settings.unknown`` names the others, which
         hold their defaults. Reading one of them logs a warning.
         """
         return self._view.settings

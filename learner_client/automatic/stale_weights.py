@@ -85,11 +85,15 @@ class StaleWeights(UpdateGuess):
         super().attach(parameters, saved)
         if self.parameters is None:
             return
+
+        def find_master(parameter: Tensor) -> Tensor | None:
+            return parameters.copies.of(parameter).master if parameter.dtype.itemsize < 4 else None
+
         named = parameters.named.values()
         self._check = ReplacementCheck(
             [x for x in named if x.requires_grad and is_source(x)],
             [x for x in named if not x.requires_grad and parameters.frozen_weights != "local"],
-            lambda x: parameters.copies.of(x).master if x.dtype.itemsize < 4 else None,
+            find_master,
             is_strict=self.script.options.check_updates == "strict",
             warn=functools.partial(self.warn, Reason.WEIGHTS_REPLACED),
         )

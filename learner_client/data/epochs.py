@@ -63,7 +63,9 @@ class Epochs(Generic[T]):
         self.place = self._first_place = Place(loaders.epoch_of(loader))
         self.start: EpochStart | None = None
         self.is_approximate = False
-        self.length = self._epoch_size = self._stated_epoch_size()
+        self.length = self._stated_epoch_size()
+        self._epoch_size = self.length
+        """Like `length`, but measured once an epoch has ended."""
         self.share = [0, 1]
         self.set_epoch: Callable[[int], object] = partial(loaders.set_epoch, loader)
         self._is_epoch_over = False
@@ -235,10 +237,8 @@ class Epochs(Generic[T]):
         is_regrouped = type(loader.batch_sampler) is BatchSampler
         is_batched = loaders.has_own_batches(loader)
         draws = Draws(self._generators, start.draws)
-        is_first_pass = (place.epoch, start.shuffle_seed) == (
-            self._first_place.epoch,
-            self._shuffle_seed,
-        )
+        is_first_epoch = place.epoch == self._first_place.epoch
+        is_first_pass = is_first_epoch and start.shuffle_seed == self._shuffle_seed
         with (
             self._generators.preserve_global(),
             self._seed_samplers(start.shuffle_seed, place.epoch),
@@ -260,12 +260,37 @@ class Epochs(Generic[T]):
         with self._generators.preserve_global() as has_drawn:
             rest, num_skipped = _skip_samples(items, place.num_samples, is_batched=is_batched)
             self.is_approximate = has_drawn()
-        probes = [
-            first_indices[0] if loader.batch_sampler is None else first_indices
-        ] * samples.NUM_PROBES
-        tap = _SamplerTap(
-            itertools.chain(probes, _group_indices(rest, sampler) if is_regrouped else rest)
+        if is_regrouped:
+            rest = _group_indices(rest, sampler)
+        first_batch = first_indices[0] if loader.batch_sampler is None else first_indices
+        tap = _SamplerTap(itertools.chain([first_batch] * samples.NUM_PROBES, rest))
+        batches, batch_checksums, seen = self._load_probes(tap, start, place)
+        self.place = place._replace(num_samples=num_skipped)
+        sample_checksums, is_lookup = seen
+        self.start = replace(
+            self._describe_start(start.shuffle_seed, draws, first_indices),
+            values=batch_checksums[0],
+            samples=sample_checksums[0],
+            batch=samples.checksum_samples(batches[:1], []),
         )
+        if start.values and start.values == batch_checksums[0]:
+            return True
+        is_same_batch = samples.compare_stable(start.values, batch_checksums)
+        is_same = samples.judge(start.samples, sample_checksums, is_same_batch)
+        # Another share may well cut other rows out of the same batch.
+        if is_same and is_lookup and start.share == self.share:
+            return samples.judge_lookup(start.batch, batches)
+        return is_same
+
+    def _load_probes(
+        self, tap: _SamplerTap, start: EpochStart, place: Place
+    ) -> tuple[list[T], list[list[int]], samples.SeenSamples]:
+        """Starts the loader for `_seek`, and takes the repeats of the first batch from it.
+
+        Returns:
+            Those batches, the checksums of each, and the checksums of their samples.
+        """
+        loader = self.loader
         # Starting a loader draws a seed for its workers. That must not advance the script's
         # generators, whose restored states already include this epoch's draw.
         worker_seeds = torch.Generator(torch.get_default_device())
@@ -276,29 +301,13 @@ class Epochs(Generic[T]):
                 samples.watch_samples(loader, start.samples) as seen,
             ):
                 self._rest = tap.load(loader)
-            batches = [x for x, _ in itertools.islice(self._rest, len(probes))]
-            loaded = list(map(loaders.checksums, batches))
+            batches = [x for x, _ in itertools.islice(self._rest, samples.NUM_PROBES)]
+            checksums = list(map(loaders.checksums, batches))
             # If only the first repeat is as recorded, and no global generator was used, the data
             # set draws from a generator of its own, which has begun again.
-            is_only_first_same = start.values == loaded[0] and loaded[0] != loaded[1]
+            is_only_first_same = start.values == checksums[0] and checksums[0] != checksums[1]
             self.is_approximate |= is_only_first_same and not has_drawn()
-        self.place = place._replace(num_samples=num_skipped)
-        checksums, is_lookup = seen()
-        self.start = replace(
-            self._describe_start(start.shuffle_seed, draws, first_indices),
-            values=loaded[0],
-            samples=checksums[0],
-            batch=samples.checksum_samples(batches[:1], []),
-        )
-        if start.values and start.values == loaded[0]:
-            return True
-        is_same = samples.judge(
-            start.samples, checksums, samples.compare_stable(start.values, loaded)
-        )
-        # Another share may well cut other rows out of the same batch.
-        if is_same and is_lookup and start.share == self.share:
-            return samples.judge_lookup(start.batch, batches)
-        return is_same
+        return batches, checksums, seen()
 
     def _move_sampler_to(self, epoch: int) -> None:
         """Sets the epoch. A custom sampler without ``set_epoch`` runs through the earlier ones."""

@@ -132,7 +132,16 @@ class DataPosition:
         shuffle_seed: int | None,
         batches_per_step: int | None = None,
     ) -> Reader[T]:
-        """Registers a `Reader`, without starting its loader."""
+        """Registers a `Reader`, without starting its loader.
+
+
+
+        Args:
+            loader: any iterable of batches.
+            start: the batches that the script asks to skip; None lets the record decide.
+            shuffle_seed: makes each epoch's order depend only on this seed and the epoch.
+            batches_per_step: as a trainer states it; None for a script's own loop.
+        """
         reader = Reader(loader, start, shuffle_seed, batches_per_step, self._warn)
         self._waiting[next(self._reader_ids)] = reader
         return reader
@@ -190,15 +199,14 @@ class DataPosition:
     def state_dict(self) -> dict[str, Any]:
         """Returns the record, with the state of each loader that has one."""
         self._encode_record()
-        states = [
-            (epochs.loader.state_dict(), epochs.place) if loaders.has_state(epochs.loader) else None
-            for _, epochs in self._feeding
-        ]
-        states += [position.state for position in self._list_idle_positions()]
-        state = self.encoded._asdict() | {
-            "local_step": self._record_step,
-            "states": [x and [x[0], list(x[1])] for x in states],
-        }
+        states: list[Any] = []
+        for _, epochs in self._feeding:
+            has_state = loaders.has_state(epochs.loader)
+            states.append([epochs.loader.state_dict(), list(epochs.place)] if has_state else None)
+        for position in self._list_idle_positions():
+            saved = position.state
+            states.append(None if saved is None else [saved[0], list(saved[1])])
+        state = self.encoded._asdict() | {"local_step": self._record_step, "states": states}
         opening = {} if self.first_opening is None else {"opening": list(self.first_opening)}
         return (state if self._bare_count is None else self._bare_count.stored) | opening
 
@@ -269,12 +277,8 @@ class DataPosition:
 
     def _list_idle_positions(self) -> list[LoaderPosition]:
         """Returns the positions of earlier processes that no step of this one has replaced."""
-        claimed = [
-            x.resumed_from
-            for x in self._open
-            if x.resumed_from is not None and not self._has_stepped
-        ]
-        return claimed + self._unclaimed[:_MAX_UNCLAIMED]
+        claimed = [] if self._has_stepped else [x.resumed_from for x in self._open]
+        return [x for x in claimed if x is not None] + self._unclaimed[:_MAX_UNCLAIMED]
 
     def _encode_record(self) -> None:
         """Renews `encoded`. Until the first step, it restates the previous process's record."""
@@ -312,9 +316,11 @@ class DataPosition:
             return reader.start is None
         if joined.restores_itself:
             return False
-        if reader.start == 0:  # In a branch, this discards only the parent's position.
+        if reader.start == 0:
+            # In a branch, start=0 discards only the parent's position. A restart still resumes.
             is_restart = joined.is_branch and not (self._is_inherited or self._has_stepped)
             return is_restart and reader.is_restartable
+        # Without our checkpoints, the script may have positioned an iterator or a stateful loader.
         return joined.has_checkpoints or reader.is_restartable
 
     def _try_match(self, reader: Reader[Any], position: LoaderPosition) -> bool:
@@ -339,13 +345,10 @@ class DataPosition:
                     self.without_record(reader)
         resumed = self._claim_positions(readers)
         for reader, position in resumed.items():
+            can_jump = reader.epochs.is_indexed or position.state
             _announce(
                 f"{position.start.loader} continues after {position.place.num_batches} batches"
-                + (
-                    ""
-                    if reader.epochs.is_indexed or position.state
-                    else ", which it loads and drops"
-                )
+                + ("" if can_jump else ", which it loads and drops")
                 + reader.filter_advice("; to begin anew, pass start=0 to batches()")
             )
             reader.resume(position, self._num_later_steps)
@@ -483,7 +486,8 @@ class DataPosition:
         began = f"after {local_step} inner steps, {epochs.kind} begins at its first batch"
         if reader.start is None and self._may_resume(reader):
             found = ", ".join(
-                f"{x.start.loader} after {x.place.num_batches} batches" for x in self._unclaimed
+                f"{position.start.loader} after {position.place.num_batches} batches"
+                for position in self._unclaimed
             )
             why = (
                 f"its samples are not known to be those of {found}" if found else "it has no record"

@@ -232,7 +232,7 @@ class SourceCounts:
     def recorded(self, meter: SourceMeter) -> SourceCount | None:
         """Returns the count of a meter's source. Of several, one with its ``per_step`` wins."""
         same = [x for x in reversed(self.counts) if _is_same_source(x, meter)]
-        return min(same, key=lambda x: x.per_step != meter.per_step, default=None)
+        return min(same, key=lambda count: count.per_step != meter.per_step, default=None)
 
     def on_step(self) -> None:
         """Ends the step of all meters, adds their amounts to `counts`, and publishes those."""

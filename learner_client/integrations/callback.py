@@ -492,20 +492,17 @@ class LearnerCallback:
             # Without a feed or a loader, the script chooses the data by the trainer's epoch.
             follows_data = counts_epochs or not can_go_back or (feed is None and loader is None)
             self._recorded_count = self._recorded_count.after_skip(follows_data=follows_data)
-        learner = self.learner
-        run = learner.settings
+        run = self.learner.settings
         recorded = self._recorded_count
         own = replace(
             own,
             stage=self._trainer_stage,
             first_limit=next(iter(self._ended_stages), own.limit),
-            branch_step=learner.branch_step,
+            branch_step=self.learner.branch_step,
         )
         is_fitted = self.stretch_schedule and (run.has_end or self.is_script_unchanged)
-        decays = any(is_fitted or x <= own.limit for x in lengths)
-        # A function that nothing examines may be written for the trainer's limit too.
-        is_unexamined = not (self._is_stretch_stated or self._trainer_record.guess(ScheduleLength))
-        self._follows_count = decays or (is_unexamined and any(map(has_own_function, schedulers)))
+        decays = any(is_fitted or length <= own.limit for length in lengths)
+        self._follows_count = decays or self._may_end_at_limit(schedulers)
         start = Start(
             own=own,
             counts_epochs=counts_epochs,
@@ -514,7 +511,7 @@ class LearnerCallback:
             may_go_back=self._is_run_restored and (can_go_back or self._is_discarded(own.step)),
             decays=decays,
             may_repeat=not decays and (run.has_end or not self.is_script_unchanged),
-            parent_steps=learner.branch_step * self._round_steps,
+            parent_steps=self.learner.branch_step * self._round_steps,
             fleet_steps=self.fleet_steps,
             run_steps=self.run_steps or math.inf,
         )
@@ -525,6 +522,11 @@ class LearnerCallback:
         self._max_steps = own.limit or math.inf
         self._begin_schedule(is_own=self._has_own_schedule or count.has_own_schedule)
         return count
+
+    def _may_end_at_limit(self, schedulers: Sequence[LRScheduler]) -> bool:
+        """Whether a rate is the script's own function, with no declared or inferred length."""
+        is_examined = self._is_stretch_stated or self._trainer_record.guess(ScheduleLength)
+        return not is_examined and any(map(has_own_function, schedulers))
 
     def _decide_count(self, start: Start) -> Count:
         """On rank 0, chooses between continuing the recorded count and beginning another."""

@@ -122,7 +122,9 @@ def _flatten_chain(optimizer: MegatronOptimizer) -> Iterator[MegatronOptimizer]:
 
 def _check_supported(chunks: Sequence[Any], optimizers: Sequence[MegatronOptimizer]) -> None:
     configs = [
-        getattr(x, key, None) for x in (*chunks, *optimizers) for key in ("config", "ddp_config")
+        getattr(owner, key, None)
+        for owner in (*chunks, *optimizers)
+        for key in ("config", "ddp_config")
     ]
     for setting, what in _REFUSED_SETTINGS.items():
         if any(getattr(config, setting, False) for config in configs):

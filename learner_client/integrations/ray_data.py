@@ -73,7 +73,8 @@ class ShardedDataset:
         self._files = _normalize_files(files)
         self._read = read
         self._learner = learner
-        self.batch_size = self._samples_per_item = batch_size
+        self.batch_size = batch_size
+        self._samples_per_item = batch_size
         self._collate = collate_fn
         self._position: int | None = None
         self._lengths: dict[int, int] = {}

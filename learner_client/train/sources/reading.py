@@ -51,8 +51,8 @@ class Reading:
 class TokenReader:
     """Tokenizes text and passes token shards through. The end-of-text token follows each document.
 
-    Without such a token, a blank line follows each record and each file. Release 0.1.0 wrote the
-    same bytes, so machines that prepare their own copy of a run's corpus agree on its hash.
+    Without such a token, a blank line follows each record and each file. These bytes never change,
+    so machines that prepare their own copy of a run's corpus agree on its hash.
 
     Attributes:
         summary: what was read so far.
