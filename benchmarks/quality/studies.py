@@ -155,6 +155,7 @@ def _traffic() -> Contest:
             (_SHORT_JOB, 8, 6),
             (_SHORT_JOB, 4, 4),
             (_LONG_JOB, 8, 4),
+            (_LONG_JOB, 8, 6),
         )
     ]
     coarser = [
