@@ -14,7 +14,7 @@ from tests.support.clusters.host import require_sandbox, run
 
 require_sandbox()
 
-PLAN = "--params 8320 --chips 2 --gpus-per-node 1 -M 1 -H 24 --step 0.2s --codec int8 --shards 2"
+PLAN = "--params 8320 --chips 2 --gpus-per-node 1 -M 1 --step 0.2s --shards 2"
 ZONE = "topology.kubernetes.io/zone"
 SCRIPT = """
 import ctypes, os, resource

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from diloco_fleet.report.lineage import leaderships
-from tests.compatibility.versions import RELEASES
+from tests.compatibility.versions import NEWEST, RELEASES
 from tests.deploy.k8s.cluster import COMPONENT, PATIENCE_S, wait_for
 from tests.support.clusters import images
 from tests.support.clusters.fleet import Fleet
@@ -79,8 +79,12 @@ def test_a_rolling_upgrade_from_a_release_loses_no_round(commit, start_cluster, 
     assert_no_round_was_lost(fleet, report)
 
 
-def test_helm_upgrades_a_release_after_refusing_without_a_change(start_cluster, tmp_path, report):
-    fleet, commit = Fleet(start_cluster("one", nodes=1)), RELEASES["0.2.0"]
+@pytest.mark.parametrize("release", ["0.2.0", NEWEST])
+def test_helm_upgrades_a_release_after_refusing_without_a_change(
+    release, start_cluster, tmp_path, report
+):
+    fleet = Fleet(start_cluster("one", nodes=1))
+    commit = RELEASES[release]
     learner, synchronizer = images.RELEASED[commit]
     fleet.install(
         images.extract_release(commit, tmp_path),

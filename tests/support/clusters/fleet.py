@@ -44,7 +44,8 @@ class Fleet:
         """Installs the chart of a source tree with VALUES, and these on top."""
         base = self.cluster.plane.folder / "values.json"
         settings = dict(VALUES["run"])
-        if tree != ROOT:
+        declared = tree / "k8s/chart/files/settings.yaml"
+        if not (declared.exists() and "recipe:" in declared.read_text()):
             del settings["recipe"]  # A chart before release 0.6.0 would refuse it.
         base.write_text(json.dumps(VALUES | {"run": settings}))
         flags = ("--create-namespace", f"--values={base}", "--values=-")
