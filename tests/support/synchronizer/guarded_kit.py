@@ -26,6 +26,7 @@ class Servicer(synchronizer_pb2_grpc.SynchronizerServiceServicer):
 
     def __init__(self) -> None:
         self.num_messages = 0
+        self.num_sent = 0
         self.num_sending = self.most_sending = 0
 
     async def Push(self, requests: AsyncIterator[pb.PushRequest], context: Any) -> pb.PushResponse:
@@ -46,6 +47,7 @@ class Servicer(synchronizer_pb2_grpc.SynchronizerServiceServicer):
         try:
             while True:
                 yield pb.WatchResponse(chunk=chunk)
+                self.num_sent += 1
         finally:
             self.num_sending -= 1
 

@@ -247,12 +247,19 @@ async def test_a_peer_that_hangs_up_while_it_is_sent_to_ends_its_call_without_an
     assert servicer.num_sending == 0
 
 
-async def test_a_slow_reader_is_served_for_as_long_as_it_reads() -> None:
+async def test_a_slow_reader_is_served_for_as_long_as_it_reads(monkeypatch) -> None:
+    """The event loop's clock stands still, except for 0.9 s during some of the writes."""
     async with guarded(stream_timeout_s=1.0) as served:
         call = served.stub.Watch(pb.WatchRequest(watcher_id="a"))
-        for _ in range(30):
-            await call.read()
-            await asyncio.sleep(0.05)
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        with monkeypatch.context() as patch:
+            patch.setattr(loop, "time", lambda: now)
+            for _ in range(5):
+                num_sent = served.servicer.num_sent
+                while served.servicer.num_sent == num_sent:
+                    await call.read()
+                now += 0.9
         assert served.servicer.num_sending == 1
         call.cancel()
         await until(lambda: not served.servicer.num_sending)
