@@ -1,21 +1,29 @@
-"""Accounts for leased data, using only the journal lines of committed rounds."""
+"""Accounts for leased data, using only the leaders' journals.
+
+The line of each round lists the merged ranges of the unnamed source. Named sources may be too many
+for that, so the leader checks their ranges itself, and journals the sums with its account.
+"""
 
 from __future__ import annotations
 
+import contextlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from decoupled_diloco.telemetry.records import RoundData
+from diloco_fleet.report.records import RunMetrics
+from diloco_fleet.run_files import is_synchronizer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataLedger:
-    """Totals of the leased data of a run.
+    """Totals of the leased data of a run, over all sources.
 
     Attributes:
         passes: passes over the data that were leased, with the fraction of the last; None for
-            data without an end.
+            data without an end, and with named sources, which have their own epochs.
         leased: samples that were leased, each once per pass.
         merged: samples merged into the model.
         open: samples that were on lease, or waited for a new holder, at the last round.
@@ -25,7 +33,8 @@ class DataLedger:
         skipped: samples that were leased and are neither merged nor open.
         unlisted: samples merged in rounds whose line was lost with its process.
         set_aside: (epoch, start, stop) of the samples that were given up because scripts fail on
-            them. They do not count as merged.
+            them. They do not count as merged. Those of named sources do, and only the warning
+            ``DATA_SET_ASIDE`` lists them.
     """
 
     passes: float | None
@@ -58,6 +67,43 @@ def compute_ledger(rounds: Iterable[RoundData | None]) -> DataLedger | None:
         skipped=max(x.unaccounted for x in lines),
         unlisted=merged - count_samples(listed),
         set_aside=set_aside,
+    )
+
+
+class _NamedSums(NamedTuple):
+    """Samples of all named sources. Only ``twice`` begins anew in each term."""
+
+    issued: int
+    merged: int
+    open: int
+    returned: int
+    twice: int
+
+    @property
+    def skipped(self) -> int:
+        return abs(self.issued - (self.merged - self.twice) - self.open)
+
+
+def add_named_sources(unnamed: DataLedger | None, metrics: RunMetrics) -> DataLedger | None:
+    """Returns the ledger of all sources. A fault counts in whichever term it occurred."""
+    by_term: dict[int, _NamedSums] = {}
+    for process in filter(is_synchronizer, metrics.marks):
+        for mark in metrics.marks_of(process, "account"):
+            with contextlib.suppress(KeyError, TypeError, ValueError, OverflowError):
+                sums = (int(mark.values["named_data"][name]) for name in _NamedSums._fields)
+                by_term[int(mark.values["term"])] = _NamedSums(*sums)
+    if unnamed is None or not by_term:
+        return unnamed
+    last = by_term[max(by_term)]
+    return replace(
+        unnamed,
+        passes=None,
+        leased=unnamed.leased + last.issued,
+        merged=unnamed.merged + last.merged,
+        open=unnamed.open + last.open,
+        returned=unnamed.returned + last.returned,
+        twice=unnamed.twice + sum(x.twice for x in by_term.values()),
+        skipped=unnamed.skipped + max(x.skipped for x in by_term.values()),
     )
 
 

@@ -15,7 +15,7 @@ from decoupled_diloco.telemetry.blocks import RoundBlock, StepBlock
 from decoupled_diloco.telemetry.waits import Waits, WaitTime
 from decoupled_diloco.values.curves import Curve
 from decoupled_diloco.values.work import Work
-from diloco_fleet.report.data_ledger import DataLedger, compute_ledger
+from diloco_fleet.report.data_ledger import DataLedger, add_named_sources, compute_ledger
 from diloco_fleet.report.goodput import measure_stepping
 from diloco_fleet.report.lineage import (
     LeaderChange,
@@ -93,7 +93,7 @@ class Report:
         export_command: writes the model of a run that has no evaluator; empty for other runs.
         evaluations: the curves of a user's evaluator, by title.
         given_up: processes that failed and were not started again.
-        sources: the leased data sources, if any has a name. ``data`` is then of the unnamed one.
+        sources: the data sources, if any has a name.
         warnings: see ``run_warnings.run_warnings``.
         num_fragments: fragments of the layout, P. A small model has fewer than are set.
         has_learning_rates: whether any inner step recorded its learning rate.
@@ -202,7 +202,7 @@ def compute_report(
         given_up=_given_up(metrics),
         step_overhead=_step_overhead(metrics),
         tokens_per_second=num_stepped / stepping.window_s if stepping else None,
-        data=compute_ledger(entry.data for entry in rounds),
+        data=add_named_sources(compute_ledger(entry.data for entry in rounds), metrics),
         settings=settings,
         sample=sample,
         problems=(*(str(x) for x in warnings if x.is_problem), *metrics.problems),

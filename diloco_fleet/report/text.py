@@ -73,7 +73,7 @@ _DEFINITIONS: Final = f"""\
 - **data** (where it is leased): a sample is merged once it has reached a fragment and can reach no
   further one; open samples were on lease, or waited for a new holder, when the run ended. Samples
   are given back if their learner died or left, or if its work was discarded. That includes its
-  untrained reserve. Only data without a name is checked for samples that were merged twice.
+  untrained reserve.
 - **restarts**: processes that the supervisor started again.
 
 Every figure covers the whole run. In a long run, all but the newest lines of each journal are
@@ -193,8 +193,9 @@ def _losses(report: Report) -> list[tuple[str, str]]:
 
 
 def _data(report: Report) -> list[tuple[str, str]]:
-    if report.sources:
-        merged = sum(x.merged for x in report.sources)
+    merged = sum(x.merged for x in report.sources)
+    # Fixed shards have no ledger, and that of an older leader lacks the named sources.
+    if report.sources and (report.data is None or report.data.leased < merged):
         counted = "trained" if _has_fixed_shards(report) else "merged"
         return [("data", f"{merged:,} samples {counted}; sources: {len(report.sources):,}")]
     return [] if report.data is None else [("data", _ledger(report.data))]

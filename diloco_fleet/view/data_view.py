@@ -13,10 +13,13 @@ def data_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
     """Returns the state of leased data and each learner's token counts, if there are any."""
     lines = []
     data = status.data
-    if data.mode == "leases":
+    settled = f"{data.num_merged:,} merged or skipped, {data.num_returned:,} given back"
+    if data.mode == "leases" and data.sources:  # Each source has its own epochs.
+        lines.append(f"data: {data.num_leased:,} samples on lease, {settled}")
+    elif data.mode == "leases":
         lines.append(
             f"data: epoch {data.epoch}, {data.num_free:,} samples free, {data.num_leased:,} on "
-            f"lease, {data.num_merged:,} merged or skipped, {data.num_returned:,} given back"
+            f"lease, {settled}"
         )
     if data.sources:
         largest = sorted(data.sources, key=lambda x: -x.share)

@@ -26,7 +26,7 @@ from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.frozen_pieces import FrozenPieces
 from synchronizer_server.leader.positions import DataPositions
 from synchronizer_server.leader.sites.routing import Sites
-from synchronizer_server.leader.source_totals import count_by_source
+from synchronizer_server.leader.source_totals import count_by_source, describe_sources
 from synchronizer_server.merge.flattening import may_skip_flattening
 from synchronizer_server.stats.timings import Timings
 from synchronizer_server.stats.totals import Totals
@@ -284,9 +284,9 @@ class RoundWork:
         learners = {name: x.work for name, x in state.account.items()}
         named = {}
         is_due = is_last or state.committed >= self._sources_due_at
-        if is_due and (totals := count_by_source(state, self._positions.current()).items()):
+        if is_due and (totals := count_by_source(state, self._positions.current())):
             self._sources_due_at = state.committed + len(totals) // _SOURCES_PER_ROUND
-            named["sources"] = {name: (x.length, x.merged, x.returned) for name, x in totals}
+            named = describe_sources(totals, state.data)
         self._deps.journal.write("account", term=state.term, learners=learners, **named)
 
     def loss_of(self, summary: fx.RoundSummary) -> float | None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from collections.abc import Mapping
 from typing import Final
 
 import zstandard
 
 from decoupled_diloco.values.counts import MAX_COUNT
-from decoupled_diloco.values.data_sources import MAX_SOURCES, DataSource
+from decoupled_diloco.values.data_sources import MAX_SOURCES, UNNAMED, DataSource
+from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataTotals
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.store.positions import Positions
@@ -34,6 +36,24 @@ def count_by_source(state: CoreState, positions: Positions) -> dict[str, DataTot
         name: DataTotals(length=lengths[name], issued=x, merged=x, leased=0, free=0, returned=0)
         for name, x in sorted(counts.items())[:MAX_SOURCES]
     }
+
+
+def describe_sources(
+    totals: Mapping[str, DataTotals], leases: DataLeases | None
+) -> dict[str, object]:
+    """Returns the fields of the journal's line ``account`` for the totals of `count_by_source`."""
+    rows = {name: (x.length, x.merged, x.returned) for name, x in totals.items()}
+    if leases is None:
+        return {"sources": rows}
+    named = [x for name, x in totals.items() if name != UNNAMED]
+    sums = {
+        "issued": sum(x.issued for x in named),
+        "merged": sum(x.merged for x in named),
+        "open": sum(x.leased + x.free for x in named),
+        "returned": sum(x.returned for x in named),
+        "twice": sum(x.num_merged_twice for x in leases.sources.values()),
+    }
+    return {"sources": rows, "named_data": sums}
 
 
 def _read_counts(places: bytes, num_learners: int) -> dict[DataSource, int]:

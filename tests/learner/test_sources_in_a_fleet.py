@@ -48,7 +48,10 @@ async def test_a_branch_keeps_the_sources_and_seeds_and_may_add_more(tmp_path, c
         trained = await draw(parent, {"web": 400}, 100, seed=3)
         await parent.train_until(lambda: hub.engine.core.state.data.totals.merged)
         await parent.snapshot()
-        assert "(0.25 epochs), (unnamed)" in data_lines(status_message(hub.engine, {}))[1]
+        totals, sources, *_ = data_lines(status_message(hub.engine, {}))
+        assert "samples on lease" in totals
+        assert "epoch" not in totals
+        assert "(0.25 epochs), (unnamed)" in sources
     folder = tmp_path / "branch"
     source = tmp_path / "snapshots"
     branch_stores(

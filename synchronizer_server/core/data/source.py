@@ -44,6 +44,8 @@ class SourceLeases:
     Attributes:
         source: its name, length and seed.
         holders: by learner id.
+        num_merged_twice: samples of a named source that this leader has merged again, which is a
+            fault. The report finds those of the unnamed source in the journal's ranges.
     """
 
     def __init__(self, record: SourceRecord) -> None:
@@ -63,6 +65,12 @@ class SourceLeases:
         for lease in sorted(record.leases, key=lambda x: x.lease_id):
             holder = Holder(learner_id=lease.learner_id, incarnation=lease.incarnation)
             self.holders.setdefault(lease.learner_id, holder).leases[lease.lease_id] = lease
+        self.num_merged_twice = 0
+        # Only a merge changes this set, so a mistake in moving or returning leases cannot hide.
+        held = (DataRange(x.epoch, x.merged_to, x.stop) for x in record.leases)
+        self._unmerged = FreeRanges(
+            data.length, epoch=data.epoch, position=data.position, returned=(*data.returned, *held)
+        )
 
     # -- handing out -----------------------------------------------------------------------------
 
@@ -159,6 +167,10 @@ class SourceLeases:
         self._record = None
         for done in ranges:
             self._num_merged += done.num_samples
+            if self.source.name != UNNAMED:
+                num_new = sum(x.num_samples for x in self._unmerged.common(done))
+                self.num_merged_twice += done.num_samples - num_new
+                self._unmerged.carve(done)
             if self._suspects.ranges:
                 self._suspects.clear(done)
             if self._trained:

@@ -313,9 +313,11 @@ function showData(_, status) {
   if (out.length) entries.push([`left out of ${snapshot.last}`, names(out), WARNING]);
   entries.push(["training data", data?.mode || "-"]);
   if (data?.mode === "leases") {
+    // Named sources have their own epochs, which their table shows.
+    if (!data.sources?.length) {
+      entries.push(["epoch", count(data.epoch)], ["samples free", count(data.num_free)]);
+    }
     entries.push(
-      ["epoch", count(data.epoch)],
-      ["samples free", count(data.num_free)],
       ["leased", count(data.num_leased)],
       ["merged or skipped", count(data.num_merged)],
       ["reclaimed", count(data.num_returned)],

@@ -12,6 +12,7 @@ from diloco_fleet.report.data_ledger import DataLedger, compute_ledger
 from diloco_fleet.report.figures import compute_report
 from diloco_fleet.report.records import parse_metrics
 from diloco_fleet.report.text import summary_lines
+from tests.fleet.report.test_warnings import report_of
 
 
 def line(merged: int, *ranges: tuple[int, int, int], **changes: int) -> RoundData:
@@ -74,3 +75,24 @@ def test_the_report_shows_it_and_a_run_with_shards_has_none():
     text = figures(data={**totals, "ranges": [[0, 0, 3]], "set_aside": [[0, 3, 4]]})
     assert "3 merged (0.30 passes), 1 set aside, 11 open; 0 merged twice, 0 skipped" in text
     assert "samples leased" not in figures()
+
+
+def test_the_ledger_includes_named_sources_and_their_faults_of_any_term():
+    def account(term: int, **sums: int) -> dict[str, Any]:
+        named = {"sources": {"web": [600, sums["merged"], 7]}, "named_data": sums}
+        return {"kind": "account", "time": 1.0, "term": term, "learners": {}, **named}
+
+    numbers = ("time", "global_step", "fragment", "tokens", "bytes_up", "bytes_down")
+    totals = {"length": 10, "issued": 15, "merged": 4, "leased": 11, "free": 0, "returned": 2}
+    round_ = {"kind": "round", "contributors": [], "live": [], **dict.fromkeys(numbers, 1)}
+    journal = [
+        round_ | {"data": totals | {"ranges": [[0, 0, 4]]}},
+        account(1, issued=50, merged=30, open=18, returned=0, twice=3),
+        account(2, issued=100, merged=80, open=20, returned=7, twice=0),
+        account(2, merged=80),
+    ]
+    report = report_of(synchronizer=journal)
+    assert report.data == DataLedger(
+        passes=None, leased=115, merged=84, open=31, returned=9, twice=3, skipped=5, unlisted=0
+    )
+    assert "84 merged, 31 open; 3 merged twice, 5 skipped" in "\n".join(summary_lines(report))

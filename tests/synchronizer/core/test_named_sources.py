@@ -9,6 +9,7 @@ from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataLease, DataRange, NamedSetAside, SourceClaims
 from synchronizer_server.core.extensions import Extensions
+from synchronizer_server.leader.source_totals import describe_sources
 from tests.support.core.leases_kit import ONE, TWO
 
 WEB = DataSource("web", 8)
@@ -101,3 +102,19 @@ def test_a_bad_record_is_named_by_its_epoch_and_position(leases):
 def test_invalid_places_are_refused(plain):
     with pytest.raises(ValueError):
         PackedPlaces.read(zstandard.compress(plain))
+
+
+@pytest.mark.parametrize(("start", "twice"), [(4, 0), (1, 3)], ids=["rightly", "shifted"])
+def test_merged_samples_that_are_leased_again_count_as_merged_twice(leases, start, twice):
+    """A shifted range leaves every total as it should be. A new leader finds it all the same."""
+    commit(leases, 1, (1, 4))
+    leases.give_back("a", ONE)
+    leases = DataLeases(length=0, lease_length=1, extensions=leases.extend(Extensions()))
+    free = leases.sources["web"]._free
+    free.carve(DataRange(0, 4, 30))
+    free.give(DataRange(0, start, start + 26))
+    lease = leases.grant("a", ONE, "4", "web", 26)
+    commit(leases, 2, (lease.lease_id, lease.where.stop))
+    leases.grant("a", ONE, "5", "web", 10)
+    sums = describe_sources(leases.totals_by_source(), leases)["named_data"]
+    assert sums == {"issued": 70, "merged": 34, "open": 36, "returned": 52, "twice": twice}
