@@ -1,7 +1,7 @@
 """Runs a user's script for an hour under random faults, beside an undisturbed twin.
 
 Each fleet is a `diloco run` with two unequal sites and their relays, two shards, a standby,
-snapshots and an evaluator, under the default recipe.
+snapshots and an evaluator, under the default recipe. It trains on a leased mixture.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import signal
 import sys
 import tempfile
 import time
+from collections import Counter
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import pairwise
@@ -24,21 +25,42 @@ from benchmarks.harness.process import DILOCO, Process, check_running, start_run
 from benchmarks.proofs.storm import excess, is_within, loss_at, loss_by_tokens
 from benchmarks.soak import train, usage
 from benchmarks.soak.faults import scenario_text
+from benchmarks.soak.samples import Audit, audit, read_logs
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.recipes import FAST
+from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.curve_files import decode_curves
 from decoupled_diloco.storage.store_format import CURVES_FILE
 from decoupled_diloco.values.curves import Curve
+from diloco_fleet.report.figures import Report, compute_report
 from diloco_fleet.report.records import Evaluation, last_round, read_metrics
 from diloco_fleet.report.text import markdown_table
 from diloco_fleet.run_files import RunFiles, read_fleet
+from synchronizer_server.store.paths import StorePaths
+from synchronizer_server.store.stored_settings import newest_record
 
 FLAGS: Final = (
     *("--learners=3", "--sites=2", "--standby", "--shards=2", "--snapshot-every=100"),
-    *("--device=cpu", "--global-steps=0", "--pace=0.6"),
+    *("--device=cpu", "--data-mode=leases", "--total-tokens=1B", "--pace=0.6"),
 )
 _SAMPLE_S: Final = 5.0
 _SCRIPT: Final = (sys.executable, train.__file__)
 _MAX_GAP_SHARE: Final = 0.1
 """The largest part of a run that may lack an evaluation."""
+_MAX_SHARE_ERROR: Final = 0.01
+_RUN: Final = RunSettings.from_recipe(FAST)
+_SYNC_SAMPLES: Final = round(2.5 * _RUN.sync_interval * train.BATCH)
+"""The samples of one sync, from two learners at full speed and one at half."""
+_ACCUSATIONS: Final = frozenset(
+    {
+        Reason.LEARNER_DIFFERS,
+        Reason.LOSS_DIVERGED,
+        Reason.QUARANTINED,
+        Reason.RATES_DIFFER,
+        Reason.SAME_BATCHES,
+    }
+)
+"""Warnings that a learner trains wrongly. No fault of the soak makes one do so."""
 
 
 class Fleet:
@@ -48,7 +70,9 @@ class Fleet:
         self.name = root.name
         self.files = RunFiles(root)
         evaluator = f"--evaluate-command={shlex.join(_SCRIPT)} evaluate"
-        self.process = start_run(stack, root, *FLAGS, evaluator, "--", *_SCRIPT)
+        self._logs = root.with_name(f"{root.name}-samples")
+        self._logs.mkdir()
+        self.process = start_run(stack, root, *FLAGS, evaluator, "--", *_SCRIPT, str(self._logs))
         self.samples: list[usage.Usage] = []
 
     def sample(self, *, by_process: bool) -> None:
@@ -77,6 +101,19 @@ class Fleet:
         """Returns the number of events of a kind in all journals."""
         metrics = read_metrics(self.files.metrics)
         return sum(len(metrics.marks_of(name, kind)) for name in metrics.marks)
+
+    def report(self) -> Report:
+        """Returns the figures of `diloco report`."""
+        metrics = read_metrics(self.files.metrics)
+        return compute_report(metrics, run_id=self.name, num_learners=3, settings={})
+
+    def audit_sources(self) -> dict[str, Audit]:
+        """Audits each source, once the fleet has stopped."""
+        records = (newest_record(StorePaths(self.files.store_of(x), group=0)) for x in (0, 1))
+        record = max(filter(None, records), key=lambda x: (x.term, x.global_step))
+        trained = list(read_logs(self._logs))
+        recorded_to = record.global_step - _RUN.num_fragments
+        return {x.source.name: audit(x, trained, recorded_to) for x in record.extensions.sources}
 
     def _record(self, values: dict[str, float]) -> None:
         """Appends a line to the file beside the run, from which a failure can be explained."""
@@ -128,6 +165,43 @@ def judge(disturbed: Fleet, calm: Fleet, result: Path) -> dict[str, bool]:
     }
 
 
+def judge_data(fleet: Fleet, num_faults: int) -> dict[str, bool]:
+    """Returns the claims about a stopped fleet's samples. A fault may repeat those of one sync."""
+    report = fleet.report()
+    assert report.data is not None, "the data is leased"
+    audits = fleet.audit_sources()
+    total = Audit(*map(sum, zip(*audits.values(), strict=True)))
+    trained = {name: x.trained / total.trained for name, x in audits.items()}
+    merged = {x.name: x.share for x in report.sources}
+    error = max(
+        abs(shares.get(name, 0.0) - weight)
+        for shares in (trained, merged)
+        for name, weight in train.WEIGHTS.items()
+    )
+    allowed = num_faults * _SYNC_SAMPLES
+    return {
+        f"{fleet.name}: the trained and merged shares are within {100 * error:.2f} points of "
+        "their weights": error <= _MAX_SHARE_ERROR,
+        f"{fleet.name}: the scripts repeated {total.repeated:,} of {total.trained:,} samples, "
+        f"where {allowed:,} are allowed": total.repeated <= allowed,
+        f"{fleet.name}: {total.lost:,} samples were settled without training": total.lost == 0,
+        f"{fleet.name}: of {report.data.merged:,} merged samples, the report finds "
+        f"{report.data.twice:,} twice, and {report.data.skipped:,} skipped": (
+            report.data.merged > 0 and report.data.twice == report.data.skipped == 0
+        ),
+    }
+
+
+def judge_warnings(fleet: Fleet) -> dict[str, bool]:
+    """Prints the leaders' warnings. Returns the claim that none accuses a learner."""
+    warnings = fleet.report().warnings
+    counts = Counter(x.reason for x in warnings)
+    listed = ", ".join(f"{count} {reason}" for reason, count in counts.most_common())
+    accusations = [x for x in warnings if x.reason in _ACCUSATIONS]
+    print(f"Warnings of the {fleet.name} fleet: {listed or 'none'}", *accusations, "", sep="\n")
+    return {f"{fleet.name}: {len(accusations)} warnings accused a healthy learner": not accusations}
+
+
 @click.command(help=__doc__)
 @click.option("--minutes", type=click.FloatRange(2, 480), default=60.0, show_default=True)
 @click.option(
@@ -162,6 +236,11 @@ def main(minutes: float, every_s: float, seed: int, keep: Path | None) -> None:
             raise click.ClickException(f"the experiment has no result\n{chaos.describe()}")
         print((out / "chaos.md").read_text())
         claims = judge(disturbed, calm, out / "chaos.json")
+        for fleet in fleets:
+            fleet.process.stop()
+        num_faults = len(json.loads((out / "chaos.json").read_text())["strikes"])
+        claims |= judge_data(disturbed, num_faults) | judge_warnings(disturbed)
+        claims |= judge_data(calm, 0) | judge_warnings(calm)
     for claim, holds in claims.items():
         print("holds: " if holds else "FAILS: ", claim)
     sys.exit(not all(claims.values()))

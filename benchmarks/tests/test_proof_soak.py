@@ -1,4 +1,4 @@
-"""The faults that `make proof-soak` draws, and its verdict on growth."""
+"""The faults that `make proof-soak` draws, and its verdicts on growth and on samples."""
 
 from __future__ import annotations
 
@@ -11,8 +11,13 @@ from grpc._cython import cygrpc
 
 from benchmarks.cost.counters import allocated_memory
 from benchmarks.soak.faults import FAULTS, scenario_text
+from benchmarks.soak.samples import Audit, audit, read_logs
 from benchmarks.soak.usage import growing
+from decoupled_diloco.values.data_sources import DataSource
 from diloco_fleet.chaos.scenario_file import load_scenario
+from learner_client.data.order import make_order
+from synchronizer_server.core.data.records import DataRange, DataRecord
+from synchronizer_server.core.data.source_record import SourceRecord
 
 KEY = "memory, MB", "fleet"
 
@@ -36,6 +41,24 @@ def test_every_minute_has_one_fault_and_every_fault_has_its_turn(tmp_path):
 )
 def test_only_growth_in_the_second_half_counts(amount, expected):
     assert growing([{KEY: amount(at)} for at in range(100)]) == expected
+
+
+@pytest.mark.parametrize(
+    ("positions", "repeated", "lost"),
+    [
+        (range(20), 0, 0),
+        (range(17), 0, 0),
+        ([*range(20), 3, 14], 2, 0),
+        ([*range(1, 20), 5], 1, 1),
+    ],
+    ids=["two epochs", "all but the returned", "two again", "one for another"],
+)
+def test_audit_finds_repeated_and_lost_samples(tmp_path, positions, repeated, lost):
+    data = DataRecord(position=20, returned=(DataRange(0, 17, 20),) if len(positions) < 20 else ())
+    rows = [make_order("web", 10, "0", x // 10)[x % 10] for x in positions]
+    (tmp_path / "log").write_text("".join(f"1 web {x}\n" for x in rows) + "1 code 0\n1 we")
+    record = SourceRecord(source=DataSource("web", 10, "0"), data=data)
+    assert audit(record, read_logs(tmp_path), recorded_to=1) == Audit(len(rows), repeated, lost)
 
 
 @pytest.mark.release
