@@ -25,6 +25,11 @@ _ERRORS_TO_OPPOSE: Final = 3.0
 _ERRORS_TO_DIFFER: Final = 4.0
 """Standard errors. This test is stricter, because every learner takes it in every period."""
 
+_REMEMBERED_SHORTFALLS: Final = 32
+_MIN_CHANGES: Final = 8
+_MAX_LUCK: Final = 0.08
+"""Chance moves a period's cosine by about 0.07 with batches of only 64 tokens. More is a trend."""
+
 _MIN_COSINE: Final = 0.02
 _MIN_LOSS_GAP: Final = 0.1
 _MIN_LEVEL_GAP: Final = 0.01
@@ -117,6 +122,14 @@ class _Comparison(NamedTuple):
         return _exceeds(self.level, self.peer_level, factor, _MIN_LEVEL_GAP)
 
     @property
+    def shortfall(self) -> float:
+        return self.expected - self.agreement
+
+    @property
+    def disagrees(self) -> bool:
+        return self.agreement < _AGREEMENT_SHARE * self.expected
+
+    @property
     def scale(self) -> float:
         return self.loss / self.level if self.level > 0 else math.nan
 
@@ -125,15 +138,56 @@ class _Comparison(NamedTuple):
         return self.peer_loss / self.peer_level if self.peer_level > 0 else math.nan
 
 
+class _Shortfalls:
+    """By period, how far a learner's agreement fell short of the expected one.
+
+    The pushes of a period come from the same batches, so they are lucky or unlucky together, and
+    their scatter understates the error of their mean. Only the changes between periods show it.
+    """
+
+    def __init__(self) -> None:
+        self._means: deque[float] = deque(maxlen=_REMEMBERED_SHORTFALLS)
+        self._expected: deque[float] = deque(maxlen=_REMEMBERED_SHORTFALLS)
+        self._scatters: deque[float] = deque(maxlen=2)
+
+    def add(self, pushes: Sequence[_Comparison]) -> None:
+        shortfalls = [x.shortfall for x in pushes]
+        self._means.append(fmean(shortfalls))
+        self._expected.append(fmean([x.expected for x in pushes]))
+        self._scatters.append(_deviation(shortfalls))
+
+    def exceed_chance(self) -> bool:
+        """Tests the last two periods, and longer stretches, over which a small gap adds up."""
+        luck = self._measure_luck()
+        for count in range(2, len(self._means) + 1):
+            shortfall = fmean(list(self._means)[-count:])
+            expected = fmean(list(self._expected)[-count:])
+            # Over a long stretch, even the slight bias of a healthy learner would be significant.
+            is_wide = count == 2 or shortfall > (1 - _AGREEMENT_SHARE) * expected
+            if is_wide and shortfall > _ERRORS_TO_DIFFER * luck / math.sqrt(count):
+                return True
+        return False
+
+    def _measure_luck(self) -> float:
+        """Returns the standard error of one period, from those before the last two."""
+        means = list(self._means)[:-2]
+        # Adjacent periods share batches, because the fragments take turns.
+        changes = [abs(b - a) for a, b in zip(means, means[2:], strict=False)]
+        # Until a leader has seen enough periods, one counts for no more than a single push.
+        changes += [fmean(self._scatters)] * (_MIN_CHANGES - len(changes))
+        return min(fmean(changes), _MAX_LUCK)
+
+
 @dataclass(slots=True)
 class _History:
-    """A learner's pushes in this period and the one before, and its peers' level by period."""
+    """A learner's pushes in this period and the one before, and summaries of earlier periods."""
 
     was_quarantined: bool = False
     num_pushes: int = 0
     current: list[_Comparison] = field(default_factory=list)
     previous: list[_Comparison] = field(default_factory=list)
     peer_levels: deque[float] = field(default_factory=lambda: deque(maxlen=_REMEMBERED_PERIODS))
+    shortfalls: _Shortfalls = field(default_factory=_Shortfalls)
 
 
 class PeerJudge:
@@ -187,13 +241,14 @@ class PeerJudge:
         if not history.previous:
             return Verdict()
         new = _medians(pushes)
+        history.shortfalls.add(pushes)
         if not math.isnan(new.peer_level):
             history.peer_levels.append(new.peer_level)
             self._highest_level = max(self._highest_level, new.peer_level)
         if not before:
             return Verdict()
         evidence = _medians(before), new, before + pushes
-        difference = _difference(*evidence)
+        difference = _difference(*evidence, history.shortfalls)
         if harm := self._harm(*evidence, history):
             useless_loss = new.scale * self._useless_level(new)
             return Verdict(difference, harm, new.scale * new.peer_level, useless_loss)
@@ -284,7 +339,9 @@ def _peer_value(ordered: Sequence[float], own: float) -> float:
     return min(ordered[middle - 1], ordered[middle + 1], key=lambda x: abs(x - own))
 
 
-def _difference(old: _Comparison, new: _Comparison, pushes: Sequence[_Comparison]) -> str:
+def _difference(
+    old: _Comparison, new: _Comparison, pushes: Sequence[_Comparison], shortfalls: _Shortfalls
+) -> str:
     both = (old, new)
     found = []
     if _are_apart([(x.loss, x.peer_loss) for x in both], _MIN_LOSS_GAP):
@@ -296,12 +353,13 @@ def _difference(old: _Comparison, new: _Comparison, pushes: Sequence[_Comparison
             found.append(f"{losses}, which may only mean that one script records a sum")
     if all(x.size >= _SIZE_FACTOR for x in both):
         found.append(f"its pushes are {new.size:.1f} times as long as its peers'")
-    is_apart = [x.agreement < _AGREEMENT_SHARE * x.expected for x in both]
     was_distant = 1 - old.agreement > _DISTANCE_FACTOR * (1 - old.expected)
     if (
         all(x.expected >= _MIN_COSINE for x in both)
-        and (all(is_apart) or (was_distant and is_apart[-1]))
-        and _is_positive([x.expected - x.agreement for x in pushes], _ERRORS_TO_DIFFER)
+        and (old.disagrees or was_distant)
+        and new.disagrees
+        and _is_positive([x.shortfall for x in pushes], _ERRORS_TO_DIFFER)
+        and shortfalls.exceed_chance()
     ):
         found.append(
             f"its pushes point elsewhere than its peers' (cosine {new.agreement:.2f}, where "
@@ -327,7 +385,11 @@ def _exceeds(value: float, other: float, factor: float, min_gap: float) -> bool:
 
 def _is_positive(cosines: Sequence[float], num_errors: float) -> bool:
     """Whether their mean lies clearly above zero, given how much they scatter."""
-    mean = fmean(cosines)
-    count = len(cosines)
-    error = math.sqrt(sum((x - mean) ** 2 for x in cosines) / (count * (count - 1)))
-    return mean > max(_MIN_COSINE, num_errors * error)
+    error = _deviation(cosines) / math.sqrt(len(cosines))
+    return fmean(cosines) > max(_MIN_COSINE, num_errors * error)
+
+
+def _deviation(values: Sequence[float]) -> float:
+    """Like `statistics.stdev`, whose exact fractions are too slow for a leader."""
+    mean = fmean(values)
+    return math.sqrt(sum((x - mean) ** 2 for x in values) / (len(values) - 1))

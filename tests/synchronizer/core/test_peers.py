@@ -195,6 +195,40 @@ def test_learner_that_was_distant_is_named_in_its_first_sync_apart(agreements, n
     assert found == named
 
 
+def judge_late_run(num_syncs, *, sick_from=math.inf, luck=0.05, syncs_per_leader=1000):
+    """Returns each sync and learner that is named, among three that agree by a cosine of 0.06.
+
+    Each pair's cosine has the luck of its sync's batches, and that of its fragment. Their sizes are
+    those of a small model late in a run, with batches of 64 tokens. A sick learner 0 pushes noise.
+    """
+    rng = np.random.default_rng(0)
+    named = []
+    for sync in range(num_syncs):
+        if sync % syncs_per_leader == 0:
+            peers = PeerJudge(P, 0.3, VOCABULARY)
+        # Column i is the pair without learner i.
+        cosines = 0.06 + rng.normal(0, 0.9 * luck, 3) + rng.normal(0, 1.6 * luck, (P, 3))
+        if sync >= sick_from:
+            cosines[:, 1:] = 0
+        for pairs in cosines.tolist():
+            bearings = [Bearing(1.0, (sum(pairs) - x) / 2, x) for x in pairs]
+            pushes = [Push(str(i), 12, 768, 1.7, x) for i, x in enumerate(bearings)]
+            verdicts = peers.observe("012", pushes)
+        named += [(sync, name) for name, x in verdicts.items() if x.difference]
+    return named
+
+
+@pytest.mark.parametrize("syncs_per_leader", [1000, 10])
+def test_unlucky_batches_do_not_set_a_healthy_learner_apart(syncs_per_leader):
+    assert judge_late_run(240, syncs_per_leader=syncs_per_leader) == []
+
+
+@pytest.mark.parametrize(("luck", "num_syncs"), [(0.01, 2), (0.05, 32)])
+def test_small_gap_is_named_as_soon_as_it_stands_out_from_chance(luck, num_syncs):
+    named = judge_late_run(20 + num_syncs, sick_from=20, luck=luck)
+    assert {name for _, name in named} == {"0"}
+
+
 def test_bearings_are_the_mean_cosines():
     samples = np.array([[3, 0], [0, 1e24], [-1e-24, 0]], dtype=np.float32)
     expected = [(3, -0.5, 0), (1e24, 0, -1), (1e-24, -0.5, 0)]
