@@ -59,7 +59,8 @@ def test_one_seed_beyond_a_bound_fails_its_line(change):
     [
         ("prose", {"excluded_at": 9}, "FAILS"),
         ("prose", {"num_blamed": 1}, "FAILS"),
-        ("random labels", {"named_at": 6}, "FAILS"),
+        ("random labels", {"named_at": 121}, "FAILS"),
+        ("random labels", {"named_from_start": 121}, "FAILS"),
         ("noisy gradients", {"named_at": 0}, "FAILS"),
         ("labels of another sample", {"named_from_start": 0}, "FAILS"),
         ("another tokenizer", {"named_at": 0}, "holds"),
@@ -67,6 +68,6 @@ def test_one_seed_beyond_a_bound_fails_its_line(change):
     ],
 )
 def test_only_a_broken_guarantee_fails_a_site(site, change, verdict):
-    good = Trial(site, 5, 0, 5, 0, excess=0.02, unguarded_excess=0.1)
+    good = Trial(site, 120, 0, 120, 0, excess=0.02, unguarded_excess=0.1)
     assert site_report([good]).rstrip().endswith("| holds |")
     assert verdict in site_report([good, good._replace(**change)])
