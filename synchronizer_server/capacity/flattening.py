@@ -16,7 +16,7 @@ from decoupled_diloco.kernels import backend
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.capacity import costs
-from synchronizer_server.merge.flattening import matrix_times_s, usable_cores
+from synchronizer_server.merge.flattening import busiest_times_s, usable_cores
 
 MOST_LOAD: Final = 0.8
 """Above this load, flattening stops. The rest of the time is for the other work of a round."""
@@ -65,9 +65,7 @@ class FlatteningBudget:
 
     def __init__(self, layout: Layout, run: RunSettings, num_shards: int) -> None:
         self.problem = ""
-        times = matrix_times_s(layout, run)
-        # By fragment, on one core. Shards share the matrices, but one of them gets the largest.
-        self._work_s = [max(sum(x) / num_shards, max(x, default=0.0)) for x in times]
+        self._work_s = busiest_times_s(layout, run, num_shards)
         self._mean_s = statistics.fmean(self._work_s)
         self._memory = costs.memory_with_matrices(layout, run, num_shards)
         self._begin(1.0)
@@ -131,11 +129,14 @@ class FlatteningBudget:
 
     def _lack_of_cores(self, load: float, period_s: float) -> str:
         needed = math.ceil(self._cores * load / _RESUMING_LOAD)
-        holder = "each shard" if len(self._memory) > 1 else "the synchronizer"
+        has_shards = len(self._memory) > 1
+        holder = "each shard" if has_shards else "the synchronizer"
+        links = ". Slow links between the shards have the same effect" if has_shards else ""
         return (
             f"flattening takes {load * period_s:.2g} s per round on {self._cores:g} of the hub's "
             f"cores, but a round is due every {period_s:.2g} s; give {holder} {needed} cores and "
             f"--threads {needed} (in diloco run, --merge-threads), or add synchronizer shards"
+            f"{links}"
         )
 
     def _lack_of_memory(self, hub: Hub) -> str:

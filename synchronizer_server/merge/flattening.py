@@ -8,8 +8,9 @@ from typing import Final
 
 from decoupled_diloco import machine
 from decoupled_diloco.kernels.backend import num_threads
-from decoupled_diloco.layout import Layout, Piece
+from decoupled_diloco.layout import Layout, Piece, ranges_of
 from decoupled_diloco.outer import OuterOptimizer
+from decoupled_diloco.outer.bands import Band, cut_into_bands
 from decoupled_diloco.outer.matrices import Matrix, lookup_tables, matrices_in
 from decoupled_diloco.recipes import CLASSIC, WIDE_OPTIMIZERS
 from decoupled_diloco.settings import RunSettings
@@ -48,15 +49,23 @@ def flattened_matrices(layout: Layout, run: RunSettings) -> list[list[Matrix]]:
     return [list(matrices_in(fragment.pieces, spared)) for fragment in layout.fragments]
 
 
-def matrix_times_s(layout: Layout, run: RunSettings) -> list[list[float]]:
-    """Returns the time that one core is expected to need for each of the `flattened_matrices`."""
-    cost = OuterOptimizer.named(run.outer_optimizer).matrix_ns
+def busiest_times_s(layout: Layout, run: RunSettings, num_shards: int) -> list[float]:
+    """Returns, by fragment, the time that one core is expected to need on the busiest shard."""
+    optimizer = OuterOptimizer.named(run.outer_optimizer)
 
-    def estimate(matrix: Matrix) -> float:
-        time_s = 1e-9 * matrix.rows * matrix.columns * cost(min(matrix.rows, matrix.columns))
+    def estimate(band: Band) -> float:
+        time_s = 1e-9 * band.num_elements * optimizer.matrix_ns(min(band.rows, band.columns))
         return max(time_s, _LEAST_MATRIX_S) if time_s else 0.0
 
-    return [list(map(estimate, matrices)) for matrices in flattened_matrices(layout, run)]
+    times = []
+    for fragment, matrices in enumerate(flattened_matrices(layout, run)):
+        ranges = ranges_of(layout, fragment, num_shards)
+        by_shard = [0.0] * num_shards
+        for matrix in matrices:
+            for band in cut_into_bands(*matrix, optimizer.band_side):
+                by_shard[band.worker(ranges)] += estimate(band)
+        times.append(max(by_shard))
+    return times
 
 
 def warn_of_narrow_tiles(layout: Layout, run: RunSettings) -> None:
@@ -82,8 +91,7 @@ def _is_missed(piece: Piece, side: int) -> bool:
 
 def warn_of_one_thread(layout: Layout, run: RunSettings, num_shards: int) -> None:
     """Warns if the work on matrices would take long in a process that has the default threads."""
-    sync_s = sum(map(sum, matrix_times_s(layout, run)))
-    round_s = sync_s / layout.num_fragments / num_shards
+    round_s = sum(busiest_times_s(layout, run, num_shards)) / layout.num_fragments
     if round_s > _LONG_ROUND_S and num_threads() == 1 and not may_skip_flattening(run):
         logger.warning(
             "%s takes about %.1f s per round on this process's one thread, and the learners' steps "

@@ -91,13 +91,19 @@ class MatrixExchange:
         whole, to_gather, to_lend = _sort_bands(work.bands, share)
         for band in to_lend:
             await self._lend(share, band)
-        gathered = {band: await self._gather(share, band) for band in to_gather}
         views = [band.view(vector, own.start) for band in whole]
-        await self._workers.tensors.submit(partial(work.change, [*gathered.values(), *views]))
-        for band, values in gathered.items():
-            await self._scatter(share, band, values)
-        for band in to_lend:
-            await self._take_back(share, band)
+        try:
+            # Bands travel while others are changed, because the threads would otherwise be idle.
+            async with asyncio.TaskGroup() as tasks:
+                if views:
+                    tasks.create_task(self._change(work, views))
+                for band in to_lend:
+                    tasks.create_task(self._take_back(share, band))
+                for band in to_gather:
+                    values = await self._gather(share, band)
+                    tasks.create_task(self._change_and_scatter(work, share, band, values))
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from errors.exceptions[0].__cause__
         return clock() - began
 
     async def reach_peers(self) -> str:
@@ -136,8 +142,14 @@ class MatrixExchange:
                 await self._workers.reads.submit(partial(np.copyto, into, fetched))
         return values
 
-    async def _scatter(self, share: _Share, band: Band, values: Floats) -> None:
-        """Undoes `_gather`, with the band's new values."""
+    async def _change(self, work: MatrixWork, bands: Sequence[Floats]) -> None:
+        await self._workers.tensors.submit(partial(work.change, bands))
+
+    async def _change_and_scatter(
+        self, work: MatrixWork, share: _Share, band: Band, values: Floats
+    ) -> None:
+        """Changes a gathered band, and undoes `_gather` with its new values."""
+        await self._change(work, [values])
         for part, new in _parts(band, share.ranges, values):
             if part.shard == share.own.shard:
                 await self._workers.reads.submit(partial(band.write, share.own, share.vector, new))

@@ -10,7 +10,7 @@ from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.recipes import RECIPES
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.capacity.flattening import FlatteningBudget, Hub
-from synchronizer_server.merge.flattening import matrix_times_s
+from synchronizer_server.merge.flattening import busiest_times_s
 
 RUN = RunSettings(recipe="fast", **RECIPES["fast"])
 SYNC = RUN.num_fragments
@@ -24,7 +24,7 @@ class Rounds:
         shape = (width, width)
         tensors = [TensorSpec(name=f"w{i}", shape=shape, dtype="float32") for i in range(4 * SYNC)]
         layout = layout_in(RUN, tensors)
-        self.known_s = sum(matrix_times_s(layout, RUN)[0])
+        self.known_s = busiest_times_s(layout, RUN, 1)[0]
         self.budget, self.step = FlatteningBudget(layout, RUN, num_shards), 0
 
     def run(self, count, load, *, slowness=1.0, hub=ONE_CORE):
@@ -52,6 +52,12 @@ def test_shards_share_the_work_but_not_one_matrix():
     assert not any(Rounds(num_shards=16).run(1, load=4, hub=hub))
 
 
+def test_shards_share_the_bands_of_a_wide_matrix():
+    hub = Hub(1.0, (math.inf,) * 16)
+    assert all(Rounds(width=8192, num_shards=16).run(1, load=12, hub=hub))
+    assert not any(Rounds(width=8192, num_shards=16).run(1, load=16, hub=hub))
+
+
 def test_a_tiny_model_is_flattened_at_any_pace_and_on_a_busy_machine():
     rounds = Rounds(width=128)
     assert all(rounds.run(SYNC, load=50, slowness=100, hub=Hub(1.0, (2e8,))))
@@ -62,7 +68,7 @@ def test_thousands_of_tiny_matrices_are_not_free():
     layout = layout_in(RUN, tensors)
     assert FlatteningBudget(layout, RUN, 1).skips(1, 1, ONE_CORE, 0.02)
     assert not FlatteningBudget(layout, RUN, 1).skips(1, 1, ONE_CORE, 0.2)
-    assert not any(matrix_times_s(layout, RunSettings(outer_optimizer="nesterov"))[0])
+    assert not any(busiest_times_s(layout, RunSettings(outer_optimizer="nesterov"), 1))
 
 
 def test_a_busy_machine_stops_soon_tries_rarely_and_resumes_once_it_is_free():

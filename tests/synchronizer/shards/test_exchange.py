@@ -79,6 +79,17 @@ async def test_each_band_is_changed_once_wherever_the_ranges_cut_it(count, shape
     assert not any(x._offers for x in shards)
 
 
+async def test_a_shard_changes_its_own_bands_while_it_waits_for_a_part():
+    changed = asyncio.Event()
+    work = MatrixWork([Matrix(0, 2, 5), Matrix(10, 5, 5)], lambda _: changed.set())
+    ranges = [Range(0, 0, 30), Range(1, 30, 60)]
+    early, late = shards_in("aa")
+    waiting = asyncio.ensure_future(early.apply(work, 1, ranges, np.zeros(30, np.float32)))
+    await changed.wait()
+    assert not waiting.done()
+    await asyncio.gather(waiting, late.apply(work, 1, ranges, np.zeros(30, np.float32)))
+
+
 async def test_no_part_comes_from_an_earlier_attempt_at_the_round():
     with pytest.raises(DilocoError, match=r"from shard \d at shard-\d:1: its connection") as caught:
         await round_on(shards_in("ab"))
