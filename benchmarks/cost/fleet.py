@@ -15,13 +15,14 @@ import click
 
 from benchmarks.cost.learner import JOIN, NEXT, READY
 from benchmarks.harness.journals import read_lines
-from benchmarks.harness.process import SYNCHRONIZER, Process
+from benchmarks.harness.process import Process
 from benchmarks.harness.process_set import ProcessSet
 from benchmarks.harness.released import import_variables
 from benchmarks.harness.synchronizer import scrape
-from benchmarks.peers.fleet import ALLOCATOR_VARIABLES, OURS, run_flags
+from benchmarks.peers.fleet import ALLOCATOR_VARIABLES, OURS, run_flags, synchronizer_of
 from benchmarks.peers.job import Job
-from benchmarks.peers.worker import LEAST_COSINE, least_cosine
+from benchmarks.peers.worker import LEAST_COSINE, LEAST_COSINE_OF_FAST, least_cosine
+from decoupled_diloco.recipes import CLASSIC, FAST
 from diloco_fleet.local.plan import free_ports
 from diloco_fleet.local.standby import find_redis_server, write_key
 
@@ -92,7 +93,8 @@ class Fleet(ProcessSet):
         before = sum(x.cpu_s() for x in self.learners)
         times = self.ask(self.learners, NEXT)
         cpu_s = sum(x.cpu_s() for x in self.learners) - before
-        if not (cosine := least_cosine(self.ask(self.learners, NEXT))) >= LEAST_COSINE:
+        least = LEAST_COSINE_OF_FAST if self._job.recipe == FAST else LEAST_COSINE
+        if not (cosine := least_cosine(self.ask(self.learners, NEXT))) >= least:
             raise click.ClickException(f"the fleet did not average: cosine {cosine:.3f}")
         return Sync(max(x["ended"] for x in times) - min(x["began"] for x in times), cpu_s)
 
@@ -126,7 +128,7 @@ class Fleet(ProcessSet):
     def _serve(self, index: int, page: str, flags: Sequence[str]) -> Server:
         journal = self.folder / f"journal-{index}"
         command = [
-            *(*SYNCHRONIZER, "serve"),
+            *(*synchronizer_of(self._job), "serve"),
             *(f"--store={self.folder / f'store-{index}'}", f"--journal={journal}"),
             *(f"--http-address={page}", *flags, *run_flags(self._job)),
         ]
@@ -141,9 +143,22 @@ class Fleet(ProcessSet):
 
 @contextmanager
 def running(
-    source: Path, millions: float, codec: str, learners: int, *, has_standby: bool = False
+    source: Path,
+    millions: float,
+    codec: str,
+    learners: int,
+    *,
+    recipe: str = CLASSIC,
+    has_standby: bool = False,
 ) -> Iterator[Fleet]:
     """Starts a fleet from a source tree. On exit, kills its processes and removes its stores."""
-    job = Job(system=OURS, millions=millions, workers=learners, codec=codec, heartbeat_timeout_s=60)
+    job = Job(
+        system=OURS,
+        millions=millions,
+        workers=learners,
+        recipe=recipe,
+        codec=codec,
+        heartbeat_timeout_s=60,
+    )
     with ExitStack() as stack:
         yield Fleet(stack, source, job, has_standby=has_standby)

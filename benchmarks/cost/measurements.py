@@ -21,7 +21,6 @@ LARGE_CODEC: Final = "int4"
 """The codec of the rows that are measured with only one."""
 _SYNCS_BEFORE_KILL: Final = 2
 _SYNCS_PER_TURN: Final = 4
-"""Today's syncs that take about as long as one of the released commit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +79,9 @@ class _CpuMeter:
         )
 
 
-def cpu(released: Path | None, millions: float, codec: str, syncs: int) -> tuple[Cpu, Cpu | None]:
+def cpu(
+    released: Path | None, millions: float, codec: str, syncs: int, recipe: str
+) -> tuple[Cpu, Cpu | None]:
     """Measures today's synchronizer and the released one, without standbys.
 
     They take turns, because the speed of a shared machine drifts within a minute.
@@ -88,20 +89,21 @@ def cpu(released: Path | None, millions: float, codec: str, syncs: int) -> tuple
     with ExitStack() as stack:
 
         def start(source: Path) -> _CpuMeter:
-            return _CpuMeter(stack.enter_context(running(source, millions, codec, LEARNERS)))
+            return _CpuMeter(
+                stack.enter_context(running(source, millions, codec, LEARNERS, recipe=recipe))
+            )
 
         today = start(ROOT)
         old = start(released) if released else None
         for done in range(0, syncs, _SYNCS_PER_TURN):
-            today.measure(min(_SYNCS_PER_TURN, syncs - done))
-            if old:
-                old.measure(1)
+            for meter in filter(None, (today, old)):
+                meter.measure(min(_SYNCS_PER_TURN, syncs - done))
         return today.result(), old.result() if old else None
 
 
-def footprint(millions: float, codec: str, syncs: int) -> Footprint:
+def footprint(millions: float, codec: str, syncs: int, recipe: str) -> Footprint:
     """Measures traffic over some syncs, and memory from the start through a late join."""
-    with running(ROOT, millions, codec, LEARNERS, has_standby=True) as fleet:
+    with running(ROOT, millions, codec, LEARNERS, recipe=recipe, has_standby=True) as fleet:
         parameters = fleet.join_all()["parameters"]
         pids = leader, standby = fleet.leader.process.pid, fleet.standbys[0].process.pid
         fleet.synchronise()
@@ -129,15 +131,15 @@ def footprint(millions: float, codec: str, syncs: int) -> Footprint:
         )
 
 
-def first_join_s(source: Path, millions: float) -> float:
+def first_join_s(source: Path, millions: float, recipe: str) -> float:
     """Seconds from entering `Learner` on an empty synchronizer until it may train."""
-    with running(source, millions, LARGE_CODEC, 1) as fleet:
+    with running(source, millions, LARGE_CODEC, 1, recipe=recipe) as fleet:
         return float(fleet.join(0)["seconds"])
 
 
-def failover(millions: float, learners: int) -> Failover:
+def failover(millions: float, learners: int, recipe: str) -> Failover:
     """Kills the leader of a training fleet whose standby is in sync."""
-    with running(ROOT, millions, LARGE_CODEC, learners, has_standby=True) as fleet:
+    with running(ROOT, millions, LARGE_CODEC, learners, recipe=recipe, has_standby=True) as fleet:
         joined = fleet.join_all()
         old = fleet.leader
         new = fleet.standbys[0]
@@ -157,9 +159,9 @@ def failover(millions: float, learners: int) -> Failover:
         )
 
 
-def sync_ns(millions: float, learners: int, syncs: int) -> list[float]:
+def sync_ns(millions: float, learners: int, syncs: int, recipe: str) -> list[float]:
     """Wall time per parameter of each sync, in ns, after one that warms up."""
-    with running(ROOT, millions, LARGE_CODEC, learners) as fleet:
+    with running(ROOT, millions, LARGE_CODEC, learners, recipe=recipe) as fleet:
         parameters = fleet.join_all()["parameters"]
         fleet.synchronise()
         return [1e9 * fleet.synchronise().seconds / parameters for _ in range(syncs)]

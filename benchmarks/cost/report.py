@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from benchmarks.cost.measurements import Cpu, Failover, Footprint
-from benchmarks.harness.released import COMMIT
+from benchmarks.cost.planned import Planned
+from benchmarks.harness.released import LATEST
 from benchmarks.speed.measuring import figures_table
 
 FIXED_MEMORY_MB: Final = 300
@@ -23,7 +24,7 @@ class Report:
 
     def add_cpu(self, case: str, today: Cpu, released: Cpu | None) -> None:
         """Adds CPU times, and their ratio if the released commit was measured."""
-        for name, x in (("today", today), (COMMIT, released)):
+        for name, x in (("today", today), (LATEST, released)):
             if x is not None:
                 unit = f"ns per parameter and sync: {case}, {name}"
                 self.figures[f"synchronizer CPU, {unit}"] = [x.synchronizer_ns]
@@ -31,7 +32,14 @@ class Report:
                 self.figures[f"full sync, s: {case}, {name}"] = [x.sync_s]
         if released is not None:
             ratio = today.synchronizer_ns / released.synchronizer_ns
-            self.figures[f"synchronizer CPU over {COMMIT}'s: {case}"] = [ratio]
+            self.figures[f"synchronizer CPU over {LATEST}'s: {case}"] = [ratio]
+
+    def add_planned(self, case: str, planned: Planned) -> None:
+        """Adds what `diloco plan` computes for the fleet of `add_cpu`."""
+        unit = f"ns per parameter and sync: {case}, planned"
+        self.figures[f"synchronizer CPU, {unit}"] = [planned.hub_ns]
+        self.figures[f"CPU of one learner, {unit}"] = [planned.learner_ns]
+        self.figures[f"leader's peak memory, MB: {case}, planned"] = [planned.peak_bytes / 1e6]
 
     def add_traffic(self, case: str, found: Footprint) -> None:
         """Adds the bytes to both disks and to the standby."""
@@ -55,8 +63,8 @@ class Report:
         """Adds the first join, and its ratio if the released commit was measured."""
         self.figures[f"first join, s: {case}, today"] = [today_s]
         if released_s is not None:
-            self.figures[f"first join, s: {case}, {COMMIT}"] = [released_s]
-            what = f"first join over {COMMIT}'s: {case}"
+            self.figures[f"first join, s: {case}, {LATEST}"] = [released_s]
+            what = f"first join over {LATEST}'s: {case}"
             self.figures[what] = [today_s / released_s]
 
     def add_failover(self, case: str, found: Failover) -> None:

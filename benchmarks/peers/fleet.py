@@ -25,7 +25,8 @@ from benchmarks.peers.job import (
     PORT,
     Job,
 )
-from benchmarks.peers.network import HUB, Network, TwoSites, refusal
+from benchmarks.peers.network import HUB, Network, TwoSites, address_of, refusal
+from decoupled_diloco.recipes import CLASSIC, FAST
 from diloco_fleet.replay.stats import stats_of
 from synchronizer_server.tape.reader import Tape
 
@@ -37,6 +38,7 @@ ALLOCATOR_VARIABLES: Final = {
 }
 """The effect of `tune_allocator`, for programs that do not call it."""
 _ENVIRONMENT: Final = {"OMP_NUM_THREADS": "1", "no_proxy": f"*,{HUB}/24", **ALLOCATOR_VARIABLES}
+_SHARD_PORT: Final = PORT + 2
 _FAR_SITE: Final = "second"
 
 write_option = click.option(
@@ -61,7 +63,19 @@ def is_possible(name: str, environments: Path, peers: Iterable[str]) -> bool:
 def synchronizer_flags(job: Job) -> list[str]:
     """All flags of the synchronizer on the hub."""
     store = Path(job.folder, "store")
-    return ["--insecure", f"--address={HUB}:{PORT}", f"--store={store}", *run_flags(job)]
+    shards = f"--shard-addresses={','.join(_shard_addresses(job))}"
+    return [
+        "--insecure",
+        f"--address={job.hub}:{PORT}",
+        f"--store={store}",
+        shards,
+        *run_flags(job),
+    ]
+
+
+def _shard_addresses(job: Job) -> list[str]:
+    count = job.workers if job.has_site_shards and job.system == OURS else 0
+    return [f"{address_of(1 + rank)}:{_SHARD_PORT}" for rank in range(count)]
 
 
 def relay_flags(address: str) -> list[str]:
@@ -77,14 +91,23 @@ def run_flags(job: Job) -> list[str]:
         "quorum": job.workers,
         "codec-up": job.codec,
         "codec-down": job.codec,
-        "outer-learning-rate": OUTER_LEARNING_RATE,
-        "outer-momentum": OUTER_MOMENTUM,
         "heartbeat-timeout-s": job.heartbeat_timeout_s,
         # Rounds are not paced, and no learner is dropped when the link changes.
         "sync-interval": 1,
         "push-floor-s": 60,
     }
-    return ["--error-feedback", *(f"--{k}={v}" for k, v in settings.items())]
+    flags = [f"--{name}={value}" for name, value in settings.items()]
+    if job.recipe != CLASSIC:
+        return [f"--recipe={job.recipe}", *flags]
+    rates = f"--outer-learning-rate={OUTER_LEARNING_RATE}", f"--outer-momentum={OUTER_MOMENTUM}"
+    return ["--error-feedback", *rates, *flags]
+
+
+def synchronizer_of(job: Job) -> tuple[str, ...]:
+    """Returns the program of a leader that does all the work of the job's recipe at any pace."""
+    if job.recipe == FAST:
+        return sys.executable, "-m", "benchmarks.harness.always_flattening"
+    return SYNCHRONIZER
 
 
 class Fleet(ProcessSet):
@@ -98,13 +121,14 @@ class Fleet(ProcessSet):
         super().__init__(stack, variables=_ENVIRONMENT)
         self._programs = environments / job.system / "bin"
         self._python = sys.executable if job.system == OURS else str(self._programs / "python")
-        self.job = replace(job, hub=HUB, folder=str(self.folder))
+        shards = _shard_addresses(job)
+        self.job = replace(job, hub=address_of(1) if shards else HUB, folder=str(self.folder))
         far = job.far_workers
         self.network = TwoSites(stack, job.workers, far) if far else Network(stack, job.workers)
-        self._hubs: list[Process] = []
+        self._hubs = [self._start_shard(*x) for x in enumerate(shards)]
         if command := self._hub_command():
-            bound = [*self.network.hub.enter, *command]
-            self._hubs.append(self.start("hub", bound))
+            host = self.network.workers[0] if shards else self.network.hub
+            self._hubs.append(self.start("hub", [*host.enter, *command]))
         if job.system == OURS and isinstance(self.network, TwoSites):
             flags = relay_flags(self.network.relay_address)
             bound = [*self.network.relay.enter, *DILOCO, "relay", *flags]
@@ -135,6 +159,11 @@ class Fleet(ProcessSet):
                 f"--heartbeat_timeout_ms={1000 * job.heartbeat_timeout_s:.0f}",
             ]
         return []
+
+    def _start_shard(self, rank: int, address: str) -> Process:
+        name = f"shard-{rank}"
+        flags = "--insecure", f"--address={address}", f"--store={self.folder / name}"
+        return self.start(name, [*self.network.workers[rank].enter, *SYNCHRONIZER, "shard", *flags])
 
     def _start_worker(self, rank: int) -> Process:
         job = replace(self.job, rank=rank)

@@ -22,6 +22,8 @@ class Job:
     Attributes:
         system: ours, torchft or hivemind.
         far_workers: so many of the workers, the last ones, are in a second site.
+        has_site_shards: each worker's host has a shard of ours, and the first has the leader too.
+        recipe: ours. Classic takes the peers' outer step, with error feedback.
         codec: ours, both ways.
         hub: address of the host of synchronizer or lighthouse.
         folder: shared by the fleet.
@@ -31,7 +33,9 @@ class Job:
     millions: float
     workers: int
     far_workers: int = 0
+    has_site_shards: bool = False
     heartbeat_timeout_s: float = 5.0
+    recipe: str = "classic"
     codec: str = "int4"
     rank: int = 0
     hub: str = ""

@@ -28,6 +28,8 @@ LEAST_COSINE: Final = 0.94
 """With the true mean. int4 both ways gives 0.97; three workers of four give 0.87."""
 LEAST_COSINE_OF_INT2: Final = 0.785
 """int2 both ways with feedback gives 0.85; three workers of four then give 0.74."""
+LEAST_COSINE_OF_FAST: Final = 0.8
+"""Flattening turns a square matrix by a cosine of 0.9; one worker of two gives at most 0.71."""
 
 Answer = dict[str, Any]
 

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from typing import Any, Final, NamedTuple
 
 from benchmarks.harness.journals import read_lines
-from benchmarks.harness.process import Process
+from benchmarks.harness.process import SYNCHRONIZER, Process
 from benchmarks.harness.process_set import ProcessSet
 from diloco_fleet.local.plan import free_ports
 
@@ -39,14 +39,22 @@ class Fleet(ProcessSet):
         stack: owns the fleet.
         places: of the leader, then of each shard that has its own process.
         flags: the run's settings.
+        program: runs the servers.
 
     Attributes:
         address: the leader's address.
         shards: the names of the processes that hold the model.
     """
 
-    def __init__(self, stack: ExitStack, places: Sequence[Place], flags: Sequence[str]) -> None:
+    def __init__(
+        self,
+        stack: ExitStack,
+        places: Sequence[Place],
+        flags: Sequence[str],
+        program: Sequence[str] = SYNCHRONIZER,
+    ) -> None:
         super().__init__(stack, variables={"OMP_NUM_THREADS": "1", "no_proxy": "*"})
+        self._program = program
         self.store = self.folder / "store"
         self._journal = self.folder / "journal"
         self.start_servers(places, flags)
@@ -87,4 +95,4 @@ class Fleet(ProcessSet):
 
     def _serve(self, name: str, place: Place, arguments: Sequence[str]) -> None:
         flags = "--insecure", f"--address={place.address}"
-        self.start_module(name, ["synchronizer_server.cli", *arguments, *flags], place.prefix)
+        self.start(name, [*place.prefix, *self._program, *arguments, *flags])

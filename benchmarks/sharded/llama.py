@@ -7,6 +7,7 @@ from typing import Final
 from decoupled_diloco.layout import Role, TensorSpec
 
 EMBEDDING: Final = "model.embed_tokens.weight"
+LAYER_OF_8B: Final = "layer-of-8B"
 
 _WIDTH: Final = 2048
 _VOCABULARY: Final = 128_256
@@ -26,13 +27,25 @@ def llama(millions: float) -> list[TensorSpec]:
     return tensors
 
 
+def tensors_of(model: str) -> list[TensorSpec]:
+    """Returns the tensors of `LAYER_OF_8B`, or else `llama` for a number of millions."""
+    if model != LAYER_OF_8B:
+        return llama(float(model))
+    return [x for x in decoder(4096, 14336, 1, _VOCABULARY) if ".layers." in x.name]
+
+
 def num_parameters(tensors: list[TensorSpec]) -> int:
     """Returns the number of elements in all tensors."""
     return sum(x.num_elements for x in tensors)
 
 
 def _tensors(width: int) -> list[TensorSpec]:
-    table = _VOCABULARY * width // _WIDTH, width
+    return decoder(width, 4 * width, _NUM_LAYERS, _VOCABULARY * width // _WIDTH)
+
+
+def decoder(width: int, hidden: int, num_layers: int, vocabulary: int) -> list[TensorSpec]:
+    """Returns the bf16 tensors of a model with these sizes. ``hidden`` is that of the MLP."""
+    table = vocabulary, width
     layer = {
         "input_layernorm": (width,),
         "self_attn.q_proj": (width, width),
@@ -40,11 +53,11 @@ def _tensors(width: int) -> list[TensorSpec]:
         "self_attn.v_proj": (width // 4, width),
         "self_attn.o_proj": (width, width),
         "post_attention_layernorm": (width,),
-        "mlp.gate_proj": (4 * width, width),
-        "mlp.up_proj": (4 * width, width),
-        "mlp.down_proj": (width, 4 * width),
+        "mlp.gate_proj": (hidden, width),
+        "mlp.up_proj": (hidden, width),
+        "mlp.down_proj": (width, hidden),
     }
-    body = {f"model.layers.{i}.{k}": v for i in range(_NUM_LAYERS) for k, v in layer.items()}
+    body = {f"model.layers.{i}.{k}": v for i in range(num_layers) for k, v in layer.items()}
     body |= {"model.norm": (width,), "lm_head": table}
     return [
         TensorSpec(name=EMBEDDING, shape=table, dtype="bfloat16", role=Role.EMBEDDING),

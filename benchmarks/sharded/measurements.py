@@ -14,34 +14,60 @@ import click
 
 from benchmarks.cost.counters import network_bytes, peak_memory, written_to_disk
 from benchmarks.cost.learner import JOIN, NEXT
-from benchmarks.peers.fleet import OURS, run_flags
+from benchmarks.cost.planned import Planned, planned_costs
+from benchmarks.peers.fleet import OURS, run_flags, synchronizer_of
 from benchmarks.peers.job import PORT, Job
 from benchmarks.peers.network import Network, address_of
-from benchmarks.peers.worker import LEAST_COSINE, least_cosine
+from benchmarks.peers.worker import LEAST_COSINE_OF_FAST, least_cosine
 from benchmarks.sharded.fleet import LEADER, Fleet, Place, num_servers, on_loopback
+from benchmarks.sharded.llama import num_parameters, tensors_of
+from decoupled_diloco.recipes import FAST
 from decoupled_diloco.settings import RunSettings
 
 LEARNERS: Final = 2
 MBIT: Final = 100
 WARM_UPS: Final = RunSettings().retained_updates
-"""Unmeasured syncs of a light fleet. Until then, each retained update touches new memory."""
-_IDLE_S: Final = 5.0
+"""Unmeasured syncs of a light fleet. Until then, each retained update touches new memory,
+and the first three spare the matrices that may be a vocabulary's."""
+_IDLE_S: Final = 2.0
 
 
 class Case(NamedTuple):
-    """A fleet: its number of shards, and its model's million parameters and fragments."""
+    """A fleet. See `tensors_of` for its ``model``."""
 
     num_shards: int
-    millions: float
-    num_fragments: int = RunSettings().num_fragments
+    model: str
+    num_fragments: int = RunSettings.from_recipe(FAST).num_fragments
+    num_learners: int = LEARNERS
+    recipe: str = FAST
+
+    @property
+    def size(self) -> int:
+        """The parameters of its model."""
+        return num_parameters(tensors_of(self.model))
 
     def job(self) -> Job:
         """Returns the description of its learners."""
-        return Job(system=OURS, millions=self.millions, workers=LEARNERS, heartbeat_timeout_s=60)
+        return Job(
+            system=OURS,
+            millions=self.size / 1e6,
+            workers=self.num_learners,
+            recipe=self.recipe,
+            heartbeat_timeout_s=60,
+        )
 
-    def flags(self) -> list[str]:
-        """Returns the settings of its run."""
-        return [*run_flags(self.job()), f"--num-fragments={self.num_fragments}"]
+    def start(self, stack: ExitStack, places: Sequence[Place]) -> Fleet:
+        """Starts its servers."""
+        flags = [*run_flags(self.job()), f"--num-fragments={self.num_fragments}"]
+        return Fleet(stack, places, flags, synchronizer_of(self.job()))
+
+    def planned(self) -> Planned:
+        """Returns what `diloco plan` computes for it."""
+        run = RunSettings.from_recipe(
+            self.recipe, num_learners=self.num_learners, num_fragments=self.num_fragments
+        )
+        width = tensors_of(self.model)[0].shape[-1]
+        return planned_costs(run, self.size, width, self.num_shards)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,9 +101,9 @@ class LightFleet:
     """A fleet on loopback whose light clients have joined and warmed it up."""
 
     def __init__(self, stack: ExitStack, case: Case) -> None:
-        num_shards, millions, self._num_fragments = case
-        self._fleet = fleet = Fleet(stack, on_loopback(num_servers(num_shards)), case.flags())
-        arguments = [fleet.answers_of("clients"), fleet.address, str(millions), str(LEARNERS)]
+        self._num_fragments = case.num_fragments
+        self._fleet = fleet = case.start(stack, on_loopback(num_servers(case.num_shards)))
+        arguments = [fleet.answers_of("clients"), fleet.address, case.model, str(case.num_learners)]
         self._clients = fleet.start_module(
             "clients", ["benchmarks.sharded.light_clients", *arguments]
         )
@@ -160,7 +186,7 @@ class ShapedFleet:
         network = Network(stack, count + LEARNERS - 1)
         hosts = [network.hub, *network.workers]
         places = [Place(f"{address_of(i)}:{PORT}", x.enter) for i, x in enumerate(hosts[:count])]
-        self._fleet = fleet = Fleet(stack, places, case.flags())
+        self._fleet = fleet = case.start(stack, places)
         self._learners = []
         for rank, host in enumerate(hosts[count:]):
             job = replace(case.job(), rank=rank, folder=str(fleet.folder))
@@ -174,7 +200,7 @@ class ShapedFleet:
     def synchronise(self) -> float:
         """Returns the seconds of a full sync. Raises ClickException unless it averaged."""
         _, times, probes = (self._fleet.ask(self._learners, NEXT) for _ in range(3))
-        if not (cosine := least_cosine(probes)) >= LEAST_COSINE:
+        if not (cosine := least_cosine(probes)) >= LEAST_COSINE_OF_FAST:
             raise click.ClickException(f"the fleet did not average: cosine {cosine:.3f}")
         self._fleet.settle()
         return float(max(x["ended"] for x in times) - min(x["began"] for x in times))

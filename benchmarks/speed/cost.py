@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -16,15 +15,20 @@ import click
 
 from benchmarks.cost import measurements
 from benchmarks.cost.measurements import LARGE_CODEC, LEARNERS
+from benchmarks.cost.planned import planned_costs
 from benchmarks.cost.report import Report
 from benchmarks.harness.output import publish
-from benchmarks.harness.released import COMMIT, ROOT, extract
+from benchmarks.harness.released import LATEST, ROOT, built
 from benchmarks.peers.fleet import write_option
 from benchmarks.speed.measuring import bars
+from benchmarks.speed.stand_in import WIDTH
 from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.recipes import CLASSIC, FAST
+from decoupled_diloco.settings import RunSettings
 
 ROWS: Final = ("cpu", "bytes", "memory", "join", "failover", "scaling")
-CODECS: Final = ("bf16", "int4")
+CODECS: Final = {FAST: ("int4",), CLASSIC: ("bf16", "int4")}
+RESULTS: Final = {FAST: "cost", CLASSIC: "cost-classic"}
 SCALING_SYNCS: Final = 4
 _MILLIONS: Final = click.FloatRange(0.1)
 
@@ -33,6 +37,7 @@ _MILLIONS: Final = click.FloatRange(0.1)
 class Plan:
     """The options that select and size the measurements; see ``--help``."""
 
+    recipe: str
     rows: Sequence[str]
     codecs: Sequence[str]
     syncs: int
@@ -72,13 +77,20 @@ class Benchmark:
     def _cpu(self) -> None:
         plan = self._plan
         for codec in plan.codecs:
-            today, released = measurements.cpu(self._released, plan.millions, codec, plan.syncs)
-            self._report.add_cpu(_case(plan.millions, LEARNERS, codec), today, released)
+            today, released = measurements.cpu(
+                self._released, plan.millions, codec, plan.syncs, plan.recipe
+            )
+            case = _case(plan.millions, LEARNERS, codec)
+            self._report.add_cpu(case, today, released)
+            run = RunSettings.from_recipe(
+                plan.recipe, num_learners=LEARNERS, codec_up=codec, codec_down=codec
+            )
+            self._report.add_planned(case, planned_costs(run, 1e6 * plan.millions, WIDTH))
 
     def _footprint(self) -> None:
         plan = self._plan
         for codec in plan.codecs:
-            found = measurements.footprint(plan.millions, codec, plan.syncs)
+            found = measurements.footprint(plan.millions, codec, plan.syncs, plan.recipe)
             case = _case(plan.millions, LEARNERS, codec)
             if "bytes" in plan.rows:
                 self._report.add_traffic(case, found)
@@ -87,23 +99,23 @@ class Benchmark:
 
     def _join(self) -> None:
         millions = self._plan.large_millions
-        today_s = measurements.first_join_s(ROOT, millions)
+        today_s = measurements.first_join_s(ROOT, millions, self._plan.recipe)
         released_s = None
         if self._released is not None:
-            released_s = measurements.first_join_s(self._released, millions)
+            released_s = measurements.first_join_s(self._released, millions, self._plan.recipe)
         self._report.add_join(f"{millions:g}M", today_s, released_s)
 
     def _failover(self) -> None:
         size = self._plan.large_millions, self._plan.large_learners
-        self._report.add_failover(_case(*size), measurements.failover(*size))
+        self._report.add_failover(_case(*size), measurements.failover(*size, self._plan.recipe))
 
     def _scaling(self) -> None:
         (small, large), learners = self._plan.scaling_millions, self._plan.large_learners
         self._report.add_scaling(
             _case(small, learners),
-            measurements.sync_ns(small, learners, SCALING_SYNCS),
+            measurements.sync_ns(small, learners, SCALING_SYNCS, self._plan.recipe),
             _case(large, learners),
-            measurements.sync_ns(large, learners, SCALING_SYNCS),
+            measurements.sync_ns(large, learners, SCALING_SYNCS, self._plan.recipe),
         )
 
 
@@ -112,24 +124,21 @@ def _case(millions: float, learners: int, codec: str = LARGE_CODEC) -> str:
 
 
 def _released_source(stack: ExitStack) -> Path:
-    folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-cost-")))
     try:
-        extract(folder)
-    except FileNotFoundError as error:
-        remedy = "run `git fetch --unshallow`, or pass --no-released"
-        raise click.ClickException(f"cannot extract commit {COMMIT} ({error}); {remedy}") from error
-    return folder
+        return stack.enter_context(built(LATEST))
+    except click.ClickException as error:
+        raise click.ClickException(f"{error.message}, or pass --no-released") from error
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
+@click.option("--recipe", type=click.Choice(list(RESULTS)), default=FAST)
 @click.option("--row", "rows", type=click.Choice(ROWS), multiple=True, default=ROWS)
 @click.option(
     "--codec",
     "codecs",
-    type=click.Choice(CODECS),
+    type=click.Choice(CODECS[CLASSIC]),
     multiple=True,
-    default=CODECS,
-    help=f"Codecs of cpu, bytes and memory. The other rows use {LARGE_CODEC}.",
+    help="Codecs of cpu, bytes and memory [default: int4; under classic also bf16].",
 )
 @click.option(
     "--syncs",
@@ -140,7 +149,7 @@ def _released_source(stack: ExitStack) -> Path:
 @click.option("--millions", type=_MILLIONS, default=100, help="Model of cpu, bytes and memory.")
 @click.option("--large-millions", type=_MILLIONS, default=300, help="Model of join and failover.")
 @click.option(
-    "--scaling-millions", type=_MILLIONS, nargs=2, default=(50, 500), help="Models of scaling."
+    "--scaling-millions", type=_MILLIONS, nargs=2, default=(30, 300), help="Models of scaling."
 )
 @click.option(
     "--large-learners",
@@ -148,10 +157,11 @@ def _released_source(stack: ExitStack) -> Path:
     default=1,
     help="Learners of failover and scaling. Two need more than 24 GiB at the default sizes.",
 )
-@click.option("--released/--no-released", default=True, help=f"Compare cpu and join with {COMMIT}.")
+@click.option("--released/--no-released", default=True, help=f"Compare cpu and join with {LATEST}.")
 @write_option
 def main(*, released: bool, write: bool, **options: Any) -> None:  # noqa: ANN401 - the fields of Plan
     """Measures and publishes. Exits with 1 if a row could not be measured."""
+    options["codecs"] = options["codecs"] or CODECS[options["recipe"]]
     plan = Plan(**options)
     with ExitStack() as stack:
         # SIGTERM must unwind the stacks too, because they remove gigabytes of stores.
@@ -162,7 +172,13 @@ def main(*, released: bool, write: bool, **options: Any) -> None:  # noqa: ANN40
     if write and report.figures:
         sizes = {name: x for name, x in report.figures.items() if "bytes per parameter" in name}
         data = {**asdict(plan), **asdict(report)}
-        publish("cost", data, report.markdown(), bars("bytes per parameter", sizes), kind="bench")
+        publish(
+            RESULTS[plan.recipe],
+            data,
+            report.markdown(),
+            bars("bytes per parameter", sizes),
+            kind="bench",
+        )
     else:
         print(report.markdown())
     if report.failures:

@@ -24,7 +24,13 @@ from benchmarks.peers.worker import LEAST_COSINE, LEAST_COSINE_OF_INT2, least_co
 from benchmarks.speed.measuring import bars, figures_table, ratios, summary
 from diloco_fleet.report.text import markdown_table
 
-CELLS: Final = ("100x2", "100x4", "100x2+2")
+CELLS: Final = ("100x2", "100x4", "100x2+2", "100x4s")
+LAYOUTS: Final = {
+    "": "The synchronizer's link is as fast as that of one worker.",
+    "-sites": "Only the link between the sites is limited. The second site has our relay.",
+    "-shards": "Each worker shares its link with one of our shards, and the first with our leader.",
+}
+"""By the suffix of their files of results. Each can therefore be measured again alone."""
 LINKS = "0,1000,100"
 SITE_LINKS = "100"
 SECONDS = "seconds"
@@ -57,35 +63,46 @@ Found = dict[str, dict[str, Repeats]]
 class Cell:
     """Millions of parameters, workers, and the links to measure: Mbit/s, 0 for no limit.
 
-    If some of the workers are in a second site, only the link between the sites is limited.
+    If some of the workers are in a second site, only the link between the sites is limited. See
+    `Job` for ``has_site_shards``.
     """
 
     millions: int
     workers: int
     links: tuple[int, ...]
     far_workers: int = 0
+    has_site_shards: bool = False
 
     @classmethod
     def parse(cls, text: str) -> Cell:
-        """From ``25x2``, ``25x2:0,1000`` or, with two sites, ``25x2+2``; raises ValueError."""
-        match = re.fullmatch(r"([1-9]\d*)x([2-8])(?:\+([2-8]))?(?::(\d+(?:,\d+)*))?", text)
+        """From ``25x2``, ``25x2:0,1000``, ``25x2+2`` or ``25x4s``; raises ValueError."""
+        match = re.fullmatch(r"([1-9]\d*)x([2-8])(?:\+([2-8])|(s))?(?::(\d+(?:,\d+)*))?", text)
         if match is None:
             raise ValueError(
-                f"{text}; write 25x2, 25x2:0,1000 or, for two sites, 25x2+2, with 2 to 8 workers "
-                "in a site"
+                f"{text}; write 25x2, 25x2:0,1000, 25x2+2 for two sites, or 25x4s for a shard "
+                "beside each worker, with counts of 2 to 8"
             )
         far = int(match[3] or 0)
-        links = tuple(map(int, (match[4] or (SITE_LINKS if far else LINKS)).split(",")))
-        return cls(int(match[1]), int(match[2]) + far, links, far)
+        has_shards = bool(match[4])
+        links = match[5] or (SITE_LINKS if far or has_shards else LINKS)
+        mbits = tuple(map(int, links.split(",")))
+        return cls(int(match[1]), int(match[2]) + far, mbits, far, has_shards)
 
     def __str__(self) -> str:
         far = self.far_workers
         return f"{self.millions}M x {f'({self.workers - far} + {far})' if far else self.workers}"
 
     @property
+    def layout(self) -> str:
+        """Its key in `LAYOUTS`."""
+        if self.has_site_shards:
+            return "-shards"
+        return "-sites" if self.far_workers else ""
+
+    @property
     def outpaced_factor(self) -> int:
         """See `OUTPACED_FACTOR`."""
-        return SITE_OUTPACED_FACTOR if self.far_workers else OUTPACED_FACTOR
+        return SITE_OUTPACED_FACTOR if self.layout else OUTPACED_FACTOR
 
     def name_on(self, mbit: int) -> str:
         """The name of this cell on one link, as in `Found`."""
@@ -151,7 +168,7 @@ def is_outpaced(system: str, systems: Mapping[str, Repeats], factor: int) -> boo
 def measure(cell: Cell, fleets: Mapping[str, Fleet], repeats: int, found: Found) -> None:
     """Adds the systems to ``found``, in turns on each link, after syncs that warm up."""
     for system, fleet in fleets.items():
-        for _ in range(SITE_WARM_UPS if cell.far_workers and system != OURS else WARM_UPS):
+        for _ in range(SITE_WARM_UPS if cell.layout and system != OURS else WARM_UPS):
             synchronise(fleet)
         fleet.settle()
     for mbit in cell.links:
@@ -237,7 +254,7 @@ def compare(
     environments: Path,
     write: bool,
 ) -> list[str]:
-    """Measures and publishes cells that all have one site, or all two. Returns their failures."""
+    """Measures and publishes cells of one layout. Returns their failures."""
     found: Found = {}
     # hivemind goes first: if memory separates the peers, its times can still cut torchft's short.
     wanted = [OURS, *sorted(set(peers))]
@@ -254,6 +271,7 @@ def compare(
             millions=cell.millions,
             workers=cell.workers,
             far_workers=cell.far_workers,
+            has_site_shards=cell.has_site_shards,
             codec=codec,
             heartbeat_timeout_s=60,
         )
@@ -270,12 +288,8 @@ def compare(
     if not found:
         raise click.ClickException("\n".join(["nothing was measured", *notes, *failures]))
     heading = f"Ours with {codec}, {', '.join(map(version_of, peers))}; {repeats} repeats. "
-    name = RESULTS.get(codec, "peers")
-    if cells[0].far_workers:
-        name = f"{name}-sites"
-        heading += "Only the link between the sites is limited. The second site has our relay."
-    else:
-        heading += "The synchronizer's link is as fast as that of one worker."
+    heading += LAYOUTS[cells[0].layout]
+    name = RESULTS.get(codec, "peers") + cells[0].layout
     notes += outpaced_notes(found, repeats, cells[0].outpaced_factor)
     parts = [heading, *tables(cells, found), "\n".join(notes + failures)]
     markdown = "\n\n".join(x.strip() for x in parts) + "\n"
@@ -294,11 +308,11 @@ def compare(
     "--cell",
     "cells",
     type=Cell.parse,
-    metavar="MILLIONSxWORKERS[+WORKERS][:MBIT,...]",
+    metavar="MILLIONSxWORKERS[+WORKERS|s][:MBIT,...]",
     multiple=True,
     default=CELLS,
-    help=f"What to measure; + adds a second site. Links are {LINKS} unless given, and "
-    f"{SITE_LINKS} between sites; 0 has no limit.",
+    help="What to measure; + adds a second site, and s makes each worker a site with a shard. "
+    f"Links are {LINKS} unless given, and {SITE_LINKS} between sites; 0 has no limit.",
 )
 @click.option("--peer", "peers", type=click.Choice(PEERS), multiple=True, default=PEERS)
 @click.option(
@@ -319,8 +333,7 @@ def main(
     """Measures and publishes; a cell that fails is named, and costs no other."""
     if not is_possible("peers", environments, peers):
         return
-    # Cells with two sites have their own files, so either kind can be measured again alone.
-    kinds = ([x for x in cells if bool(x.far_workers) is sites] for sites in (False, True))
+    kinds = ([x for x in cells if x.layout == layout] for layout in LAYOUTS)
     compare_kind = partial(
         compare, peers=peers, codec=codec, repeats=repeats, environments=environments, write=write
     )

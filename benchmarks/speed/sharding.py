@@ -1,4 +1,4 @@
-"""Results and costs with 1, 2 and 4 shards, and a full sync over one slow link per shard."""
+"""Shards under the default recipe: their costs beside the plan's, and a sync over slow links."""
 
 from __future__ import annotations
 
@@ -11,21 +11,23 @@ from typing import Any, Final
 
 import click
 
+from benchmarks.cost.planned import PLAN_FOR_70B, cores_for_70b
 from benchmarks.harness.output import publish
+from benchmarks.harness.released import LATEST, ROOT, built
 from benchmarks.peers.fleet import write_option
 from benchmarks.peers.network import refusal
 from benchmarks.sharded.limits import check_room, prefer_for_oom_kill
-from benchmarks.sharded.llama import llama, num_parameters
+from benchmarks.sharded.llama import LAYER_OF_8B
 from benchmarks.sharded.measurements import LEARNERS, MBIT, Case, Costs, costs, shaped_seconds
 from benchmarks.speed.measuring import bars, figures_table, ratios, summary
+from decoupled_diloco.recipes import FINETUNE
 from diloco_fleet.report.text import markdown_table
 
 SHARDS: Final = (1, 2, 4)
-FRAGMENTS: Final = 10
-"""Two fleets of 1B parameters do not fit into 24 GiB. 420M in so many have rounds as large."""
+FRAGMENTS: Final = 3
+"""Of the large model. In more, its matrices would be cut."""
+MANY_LEARNERS: Final = 8
 LINK_SYNCS: Final = 3
-SMALLER: Final = 10
-"""The costs are also measured with a model that is about this many times smaller."""
 _MILLIONS: Final = click.FloatRange(1, 10_000)
 
 
@@ -59,6 +61,30 @@ class Report:
             for name, x in shares[shards].items():
                 self.comparisons[f"{what}: {name}"] = ratios(x, shares[1][name])
         self.data[f"{case}, S = {max(found)}"] = {k: _raw(v) for k, v in found.items()}
+
+    def add_planned(self, found: dict[Case, Costs]) -> None:
+        """Puts the figures of `diloco plan` beside those of some fleets."""
+        rows = []
+        for case, x in found.items():
+            planned = case.planned()
+            size = case.size
+            name = f"{size / 1e6:.0f}M x {case.num_learners}, {case.recipe}, S = {case.num_shards}"
+            cpu_ns = [1e9 * cpu_s / size for cpu_s in x.total_cpu_s]
+            pairs = {
+                "all processes, CPU ns per parameter and sync": (planned.hub_ns, cpu_ns),
+                "a shard's peak MB": (planned.peak_bytes / 1e6, [x.peak_bytes / 1e6]),
+                "its network MB per sync": (planned.network_bytes / 1e6, [x.network_bytes / 1e6]),
+            }
+            rows += [[name, what, summary([a]), summary(b)] for what, (a, b) in pairs.items()]
+            self.data[name] = pairs
+        self.parts.append(markdown_table(["", "", "planned", "measured"], rows))
+
+    def add_cores(self, today: int, released: int) -> None:
+        """Compares the cores of a large plan with those that the last release asked for."""
+        command = f"`diloco {PLAN_FOR_70B}`"
+        self.parts.append(f"{command} asks for {today:,} cores, and for {released:,} at {LATEST}.")
+        self.comparisons[f"cores in the plan for 70B over {LATEST}'s"] = [today / released]
+        self.data["cores for 70B"] = {"today": today, LATEST: released}
 
     def add_leader(self, sizes: tuple[int, int], small: Costs, large: Costs) -> None:
         """Compares the leader's CPU time at two sizes."""
@@ -103,49 +129,64 @@ def _raw(found: Costs) -> dict[str, Any]:
     return {**asdict(found), "digests": found.digests[-1:]}
 
 
-def measure_costs(report: Report, millions: float, syncs: int) -> None:
+def measure_costs(report: Report, model: str, small_millions: float, syncs: int) -> None:
     """Measures the shards and the leader with a large and a small model."""
-    sizes = num_parameters(llama(millions / SMALLER)), num_parameters(llama(millions))
-    check_room(4e9 + 34 * sum(sizes), 70 * sum(sizes), Path(tempfile.gettempdir()))
-    large = {x: Case(x, millions, FRAGMENTS) for x in SHARDS}
-    small = [Case(x, millions / SMALLER, FRAGMENTS) for x in (1, 4)]
-    one, four, small_one, small_four = costs([large[1], large[4], *small], syncs)
-    report.add_costs(sizes[1], {1: one, 4: four})
-    one, two = costs([large[1], large[2]], syncs)
-    report.add_costs(sizes[1], {1: one, 2: two})
-    report.add_costs(sizes[0], {1: small_one, 4: small_four})
-    report.add_leader(sizes, small_four, four)
+    large = [Case(x, model, FRAGMENTS) for x in (1, 4)]
+    small = [Case(x, str(small_millions)) for x in SHARDS]
+    # The cost of the learners decides the number of shards, and flattening would hide it.
+    crowded = Case(4, model, FRAGMENTS, MANY_LEARNERS, FINETUNE)
+    size = crowded.size
+    check_room(3e9 + 55 * size, 70 * size, Path(tempfile.gettempdir()))
+    found: dict[Case, Costs] = {}
+    for cases in (large, [crowded], small):
+        found.update(zip(cases, costs(cases, syncs), strict=True))
+    for cases in (large, small):
+        report.add_costs(cases[0].size, {x.num_shards: found[x] for x in cases})
+    report.add_leader((small[0].size, size), found[small[-1]], found[large[-1]])
+    report.add_planned(found)
 
 
 def measure_links(report: Report, millions: float) -> None:
     """Measures one and four shards over limited links."""
     check_room(3e9 + 60e6 * millions, 25e6 * millions, Path(tempfile.gettempdir()))
-    single, sharded = (shaped_seconds(Case(x, millions), LINK_SYNCS) for x in (1, 4))
-    report.add_links(millions, single, sharded)
+    single, sharded = (shaped_seconds(Case(x, str(millions)), LINK_SYNCS) for x in (1, 4))
+    report.add_links(round(Case(1, str(millions)).size / 1e6), single, sharded)
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
-@click.option("--part", type=click.Choice(["costs", "links"]), help="Only this; writes nothing.")
-@click.option("--millions", type=_MILLIONS, default=420, help="Model of the costs.")
-@click.option("--link-millions", type=_MILLIONS, default=250, help="Model over the slow links.")
-@click.option("--syncs", type=click.IntRange(1), default=9, help="Full syncs of the costs.")
+@click.option(
+    "--part", type=click.Choice(["plan", "costs", "links"]), help="Only this; writes nothing."
+)
+@click.option("--millions", type=_MILLIONS, help="Large model [default: a layer of Llama 3 8B].")
+@click.option("--small-millions", type=_MILLIONS, default=24, help="Small model of the costs.")
+@click.option("--link-millions", type=_MILLIONS, default=100, help="Model over the slow links.")
+@click.option("--syncs", type=click.IntRange(1), default=3, help="Full syncs of the costs.")
 @write_option
 def main(
-    part: str | None, millions: float, link_millions: float, syncs: int, *, write: bool
+    *,
+    part: str | None,
+    millions: float | None,
+    small_millions: float,
+    link_millions: float,
+    syncs: int,
+    write: bool,
 ) -> None:
     """Measures and publishes."""
     prefer_for_oom_kill()
     # SIGTERM must unwind the stacks too, because they remove gigabytes of stores.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     report = Report()
-    if part != "links":
-        measure_costs(report, millions, syncs)
+    if part in (None, "plan"):
+        with built(LATEST) as released:
+            report.add_cores(cores_for_70b(ROOT), cores_for_70b(released))
+    if part in (None, "costs"):
+        measure_costs(report, str(millions or LAYER_OF_8B), small_millions, syncs)
         if part is None:  # an interruption of the links must not lose these figures
             print(report.markdown(), file=sys.stderr)
-    if part != "costs" and (why := refusal()):
+    if part in (None, "links") and (why := refusal()):
         print(f"the links are skipped, so nothing is written: {why}", file=sys.stderr)
         write = False
-    elif part != "costs":
+    elif part in (None, "links"):
         measure_links(report, link_millions)
     if write and part is None:
         shares = {name: x for name, x in report.comparisons.items() if "other bits" not in name}

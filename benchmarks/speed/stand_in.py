@@ -7,7 +7,7 @@ from typing import Final
 import torch
 from torch import nn
 
-_WIDTH: Final = 512
+WIDTH: Final = 512
 
 
 class StandIn(nn.Module):
@@ -15,8 +15,8 @@ class StandIn(nn.Module):
 
     def __init__(self, millions: float, num_tensors: int) -> None:
         super().__init__()
-        rows = max(1, round(millions * 1e6 / num_tensors / _WIDTH))
-        self.matrices = nn.ParameterList(torch.rand(rows, _WIDTH) for _ in range(num_tensors))
+        rows = max(1, round(millions * 1e6 / num_tensors / WIDTH))
+        self.matrices = nn.ParameterList(torch.rand(rows, WIDTH) for _ in range(num_tensors))
 
     @torch.no_grad()
     def train_a_step(self) -> None:

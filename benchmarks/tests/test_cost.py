@@ -82,14 +82,14 @@ def test_bytes_and_memory_share_a_fleet_that_a_failed_row_does_not_stop(monkeypa
     monkeypatch.setattr(measurements, "cpu", fail)
     monkeypatch.setattr(measurements, "footprint", lambda *x: calls.append(x) or FOOTPRINT)
     result = invoke("--row cpu --row bytes --row memory --codec int4 --millions 5 --no-released")
-    assert (result.exit_code, calls) == (1, [(5, "int4", 16)])
+    assert (result.exit_code, calls) == (1, [(5, "int4", 16, "fast")])
     for text in ("- cpu failed: a process has ended\n", "to the standby: 5M x 2, int4", "peak"):
         assert text in result.stdout
 
 
 @pytest.mark.parametrize("row", ["cpu", "join"])
 def test_a_missing_commit_is_refused_with_the_remedy(row, monkeypatch):
-    monkeypatch.setattr("benchmarks.harness.released.COMMIT", "0" * 40)
+    monkeypatch.setattr("benchmarks.speed.cost.LATEST", "0" * 40)
     result = invoke(f"--row {row}")
     assert result.exit_code == 1
     assert "--no-released" in result.output

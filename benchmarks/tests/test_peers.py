@@ -131,7 +131,12 @@ def test_only_a_peer_over_twice_as_slow_is_cut_short(groups, torchft_s, repeats,
 
 
 @pytest.mark.parametrize(
-    ("cells", "files"), [(["1x2+2"], ["peers-sites"]), (["1x2+2", "1x2"], ["peers", "peers-sites"])]
+    ("cells", "files"),
+    [
+        (["1x2+2", "1x4s"], ["peers-sites", "peers-shards"]),
+        (["1x2+2"], ["peers-sites"]),
+        (["1x2+2", "1x2"], ["peers", "peers-sites"]),
+    ],
 )
 def test_two_sites_have_their_own_results(cells, files, monkeypatch):
     seconds, published, syncs = {"ours": 3, "hivemind": 10, "torchft": 11}, {}, []
@@ -189,8 +194,9 @@ def test_the_relay_knows_its_flags():
 
 
 def test_the_synchronizer_knows_its_flags():
-    job = Job(system="ours", millions=1, workers=2)
-    cli.commands["serve"].make_context("serve", synchronizer_flags(job))
+    job = Job(system="ours", millions=1, workers=2, has_site_shards=True, hub=network.HUB)
+    given = cli.commands["serve"].make_context("serve", synchronizer_flags(job)).params
+    assert network.address_of(2) in str(given["shard_addresses"])
 
 
 @pytest.mark.parametrize("count", [3, 4])

@@ -140,11 +140,13 @@ def test_a_shard_is_compared_with_the_single_process():
 
 
 @pytest.mark.release
-def test_light_clients_get_the_same_bits_from_shards():
-    single, sharded = costs([Case(x, 4, 3) for x in (1, 2)], syncs=1)
+@pytest.mark.parametrize("recipe", ["fast", "classic"])
+def test_light_clients_get_the_same_bits_from_shards(recipe):
+    single, sharded = costs([Case(x, "4", 3, recipe=recipe) for x in (1, 2)], syncs=1)
     assert len(set(single.digests)) == 3 * (WARM_UPS + 1)
     assert sharded.digests == single.digests
-    assert sharded.network_bytes < 0.7 * single.network_bytes
+    if recipe == "classic":
+        assert sharded.network_bytes < 0.7 * single.network_bytes
 
 
 @pytest.mark.release

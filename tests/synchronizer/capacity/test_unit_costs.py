@@ -13,7 +13,7 @@ from decoupled_diloco.settings import RunSettings
 from synchronizer_server.capacity import costs
 
 RESULTS = Path(__file__).parents[3] / "benchmarks/speed/results"
-RECORD = json.loads((RESULTS / "cost.json").read_text())
+RECORD = json.loads((RESULTS / "cost-classic.json").read_text())
 FIGURES = RECORD["figures"]
 CASE = f"{costs.MEASURED_PARAMETERS // 10**6}M x {costs.MEASURED_LEARNERS}"
 
