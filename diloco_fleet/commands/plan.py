@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import shlex
 import textwrap
@@ -40,6 +41,7 @@ from diloco_fleet.planning.planner import (
     GOODPUT_GIVEN_UP,
     Option,
     chosen_settings,
+    learner_settings,
     recommend,
     survey,
     tokens_per_second,
@@ -53,6 +55,7 @@ from diloco_fleet.planning.ranks import (
     hub_connections,
 )
 from diloco_fleet.planning.relays import SiteSizing, size_site
+from diloco_fleet.planning.site_shards import SiteShards, offer_site_shards
 from diloco_fleet.planning.sizing import Hub, Sizing, size_hub
 from diloco_fleet.report.plots import new_figure, save_figure
 from diloco_fleet.view.learner_table import size
@@ -111,6 +114,7 @@ class _Plan(NamedTuple):
     sized: Option
     sizing: Sizing
     site: SiteSizing | None
+    site_shards: SiteShards | None
 
     @property
     def chosen(self) -> RunSettings:
@@ -194,7 +198,13 @@ def command(
     sized = best or _best_of_each(options)[0]
     sizing = size_hub(model, sized.applied_to(run), usable)
     site = size_site(sized.applied_to(run), sizing, usable, sites) if sites else None
-    plan = _Plan(model, run, hub, hosts, options, best, sized, sizing, site)
+    # The options of one M come in the order of preference.
+    wanted = [
+        x for x in options[: options.index(sized) + 1] if x.num_learners == sized.num_learners
+    ]
+    offers = (offer_site_shards(model, x.applied_to(run), usable, sites) for x in wanted)
+    offer = next(filter(None, offers), None)
+    plan = _Plan(model, run, hub, hosts, options, best, sized, sizing, site, offer)
     if as_json:
         click.echo(json.dumps(_document(plan), indent=2))
     else:
@@ -214,6 +224,7 @@ def _document(plan: _Plan) -> dict[str, object]:
         "flags": plan.best and _flags(plan.chosen),
         "options": [asdict(x) for x in plan.options],
         "sizing": asdict(plan.sizing) | parts,
+        "site_shards": plan.site_shards and asdict(plan.site_shards),
         "unused_chips": _unused_chips(plan),
         "open_files": open_files.limit_for(_connections(plan)),
         "measured": _MEASURED,
@@ -222,8 +233,11 @@ def _document(plan: _Plan) -> dict[str, object]:
 
 
 def _flags(run: RunSettings) -> list[str]:
-    """Returns the flags that give `diloco run` or a synchronizer these settings."""
-    return run_flags(run, without=asdict(run).keys() - {"recipe", *chosen_settings(run)})
+    """Returns the flags that give `diloco run` these settings."""
+    flags = run_flags(run, without=asdict(run).keys() - {"recipe", *chosen_settings(run)})
+    for name, value in learner_settings(run).items():
+        flags += [f"--{name}", value]
+    return flags
 
 
 def _connections(plan: _Plan) -> int:
@@ -284,13 +298,13 @@ def _length_text(plan: _Plan) -> str:
 
 
 def _print(plan: _Plan, recipe: str, *, show_all: bool) -> None:
-    model, run, hub, hosts, options, best, sized, sizing, site = plan
+    model, run, hub, hosts, options, best, sized, sizing, site, site_shards = plan
     # A fixed width keeps a narrow terminal from truncating numbers.
     click.echo(f"{_assumptions(model, run, hub, hosts)}\nThis is for the {recipe}.\n")
     Console(width=160).print(_table(options if show_all else _best_of_each(options), best))
     click.echo(f"\n{_LEGEND}\n\n{_advice(model, options, best)}")
     if best is not None:
-        click.echo(f"Give `diloco run` or the synchronizer:\n  {shlex.join(_flags(plan.chosen))}")
+        click.echo(f"Flags for `diloco run`:\n  {shlex.join(_flags(plan.chosen))}")
     click.echo(f"\n{_shards_text(sizing, run)}\n")
     Console(width=160).print(_sizing_table(sizing))
     click.echo(f"\n{_rank_text(sized.rank, hosts)}\n")
@@ -298,6 +312,8 @@ def _print(plan: _Plan, recipe: str, *, show_all: bool) -> None:
         click.echo(f"{textwrap.fill(text, 100, break_on_hyphens=False)}\n")
     if site is not None:
         click.echo(f"{_site_text(site)}\n")
+    if site_shards is not None:
+        click.echo(f"{_site_shards_text(site_shards)}\n")
     if run.total_tokens:
         click.echo(f"{_length_text(plan)}\n")
     click.echo(_sources_text(sizing))
@@ -329,7 +345,7 @@ def _check_fits(best: Option | None, sizing: Sizing) -> None:
 
 
 def _write_values(path: Path, plan: _Plan, sites: int | None) -> None:
-    model, run, hub, hosts, _, best, sized, sizing, site = plan
+    model, run, hub, hosts, _, best, sized, sizing, site, _ = plan
     _check_fits(best, sizing)
     values = chart_values(
         model,
@@ -361,6 +377,7 @@ def _assumptions(model: FleetModel, run: RunSettings, hub: Hub, hosts: Hosts) ->
         "outer-optimizer": run.outer_optimizer,
         "shard-memory": with_unit(hub.shard_memory, _BYTES),
         "shard-link": with_unit(hub.shard_link, RATE),
+        **({"hub-link": with_unit(hub.hub_link, RATE)} if hub.hub_link < math.inf else {}),
         **({"ranks": hosts.ranks} if hosts.ranks else {}),
         **({"ranks-per-replica": hosts.ranks_per_replica} if hosts.ranks_per_replica else {}),
         "gpus-per-node": hosts.gpus_per_node,
@@ -409,6 +426,8 @@ def _advice(model: FleetModel, options: Sequence[Option], best: Option | None) -
             "Nothing is recommended, because the hub is too small or too far for every option.\n"
             "Try more --shards, larger ones, or a higher -H."
         )
+    if best is None and all(x.objection.startswith("hub's link") for x in options):
+        return "Nothing is recommended. Try a faster --hub-link, a smaller --codec or a higher -H."
     if best is None:
         return (
             f"Nothing is recommended at --link {model.link:g} bit/s; the last column gives the "
@@ -463,7 +482,7 @@ def _matrices_text(load: MatrixLoad, run: RunSettings) -> str:
         text += f" Beside the table's traffic, a shard exchanges {rate}/s with the others."
     if run.recipe != CLASSIC:
         text += (
-            " With fewer cores than it keeps busy, the leader warns and steps as Nesterov does, so "
+            " With fewer cores or slower links, the leader may warn and step as Nesterov does, so "
             "the run keeps its speed but learns less per token."
         )
     return textwrap.fill(text, 100, break_on_hyphens=False)
@@ -540,6 +559,31 @@ def _site_text(site: SiteSizing) -> str:
         "relays."
     )
     return textwrap.fill(text, 100)
+
+
+def _site_shards_text(layout: SiteShards) -> str:
+    def rate(bits_per_s: float) -> str:
+        return f"{with_unit(bits_per_s, RATE)}/s"
+
+    count = layout.shards_per_site
+    text = (
+        f"The hub's link is its limit: H = {layout.sync_interval} in {layout.codec} needs "
+        f"{rate(layout.hub_bits_per_s)}. With {f'{count} shards' if count > 1 else 'a shard'} at "
+        f"each of the {layout.num_sites} sites instead, a site's link carries "
+        f"{rate(layout.site_bits_per_s)} each way."
+    )
+    if layout.flattening_bits_per_s:
+        text += f" Flattening adds {rate(layout.flattening_bits_per_s)} between the shards."
+    if not layout.can_flatten:
+        text += (
+            " That comes in bursts which --link cannot carry in time, so this layout needs "
+            "--outer-optimizer nesterov, which learns less per token."
+        )
+    text += (
+        " The loss of any site then stops merging, unless a standby runs elsewhere and receives "
+        f"{rate(layout.standby_bits_per_s)}. See docs/scale-out.md#a-shard-at-each-site."
+    )
+    return textwrap.fill(text, 100, break_on_hyphens=False)
 
 
 def _sources_text(sizing: Sizing) -> str:

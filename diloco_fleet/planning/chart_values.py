@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import MOST_OF_LINK, FleetModel
-from diloco_fleet.planning.planner import chosen_settings
+from diloco_fleet.planning.planner import chosen_settings, learner_settings
 from diloco_fleet.planning.ranks import STATE_COPY_BYTES, RankLoad
 from diloco_fleet.planning.relays import SiteSizing
 from diloco_fleet.planning.sizing import Hub, Sizing, cores_for
@@ -79,6 +80,8 @@ def chart_values(
     values["run"] = chosen_settings(run)
     del values["run"]["num_learners"]  # The chart counts them.
     values |= _learners(model, rank, gpus_per_node)
+    variables = {f"DILOCO_{name.upper()}": x for name, x in learner_settings(run).items()}
+    values["learner"] |= _variables("env", variables)
     values["synchronizer"] = _synchronizer(run, sizing, rank, is_remote=bool(num_sites))
     if num_sites and sizing.shard:
         values["router"] = _router(run, sizing, rank, hub)
@@ -156,7 +159,7 @@ def _peer_limits(num_parts: int, round_s: float) -> dict[str, int]:
     return limits
 
 
-def _variables(key: str, variables: dict[str, int]) -> Values:
+def _variables(key: str, variables: Mapping[str, object]) -> Values:
     return {key: [{"name": x, "value": str(y)} for x, y in variables.items()]} if variables else {}
 
 

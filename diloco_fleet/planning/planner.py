@@ -17,26 +17,33 @@ from diloco_fleet.planning.limits import MOST_STEPS_OF_ONE, check_run
 from diloco_fleet.planning.model import CODEC_BITS, MOST_OF_LINK, FleetModel
 from diloco_fleet.planning.ranks import Hosts, RankLoad, size_rank
 from diloco_fleet.planning.simulate import make_timelines, simulate
+from diloco_fleet.planning.site_shards import hub_traffic
 from diloco_fleet.planning.sizing import Hub, size_hub, with_scavenged
 from diloco_fleet.planning.timeline import Interval, Timeline
 from synchronizer_server.capacity import costs
 from synchronizer_server.core.spans import longest_span
+from synchronizer_server.merge.flattening import may_skip_flattening
 
 LEARNERS: Final = (1, 2, 4, 8, 16, 32, 64)
 CODECS: Final = ("bf16", "int8", "int4")
 
 MANY_LEARNERS: Final = 8
+SHORT_RUN_STEPS: Final = 1200
 SHORT_INTERVALS: Final = (4, 6)
-"""Values of H and P with which `MANY_LEARNERS` reach a lower loss than with the recipe's."""
+"""Values of H and P that lower the loss of `MANY_LEARNERS` in a run of up to `SHORT_RUN_STEPS`.
+
+In a run of four times that length, the gain is gone; see docs/results.md#h-and-the-codec.
+"""
 
 SMALL_CODEC: Final = "int2"
-"""Halves the recipe's traffic, and costs less loss than doubling H does."""
+"""Halves the recipe's traffic, and costs no more loss than doubling H does."""
 
 GOODPUT_GIVEN_UP: Final = 0.02
 """Goodput that the planner gives up for fewer learners, which train better on equal tokens."""
 
 _LEAST_PARTICIPATION: Final = 0.7  # a recommended option must meet this and _H_TOLERANCE
 _H_TOLERANCE: Final = 0.2
+_SHORT_SHARE_OF_LINK: Final = 0.5  # on a fuller link, slow recoveries cost what a short H gains
 _CYCLES: Final = 8
 _DOUBLINGS: Final = 6
 
@@ -109,25 +116,35 @@ class _Limits:
         """Returns the first limit that these settings exceed, other than that of one resource."""
         if not _fits(self.model, run):
             return "link too slow"
+        if not self._fits_hub(run):
+            return "hub's link too slow"
+        hub = size_hub(self.model, run, self.hub)
         for who, shortages in (
             ("ranks", size_rank(self.model, run, self.hosts).shortages(self.hosts)),
-            ("shards", size_hub(self.model, run, self.hub).shortages()),
+            ("shards", hub.shortages()),
         ):
             if lacking := [x for x in shortages if x != ignoring]:
                 return f"{who} lack {' and '.join(lacking)}"
+        if may_skip_flattening(run) and not hub.matrices.keeps_up:
+            return "shards lack link to flatten"
         return "" if _fits(self.model_for(run), run) else "round trip too long"
 
     def lacks_bandwidth(self, run: RunSettings) -> bool:
         """Whether the link of a learner or of the hub is too slow for these settings."""
         hub = size_hub(self.model, run, self.hub)
-        return "link" in hub.shortages() or not _fits(self.model_for(run), run)
+        fits = self._fits_hub(run) and _fits(self.model_for(run), run)
+        return "link" in hub.shortages() or not fits
+
+    def _fits_hub(self, run: RunSettings) -> bool:
+        return hub_traffic(self.model, run, self.num_sites) <= MOST_OF_LINK * self.hub.hub_link
 
     def has_room(self, short: RunSettings, usual: RunSettings) -> bool:
         """Whether a lower H and P need no further shard, and cost no slower learner its work."""
         model = self.model
         needed, present = (size_hub(model, x, self.hub).num_shards for x in (short, usual))
         is_served = model.slowest_step < longest_span(short.num_fragments) * model.step
-        return needed <= present and is_served and not self.objection(short)
+        is_light = _fits(model, short, _SHORT_SHARE_OF_LINK)
+        return needed <= present and is_served and is_light and not self.objection(short)
 
 
 def _varied(run: RunSettings, count: int, quorum: int, interval: int, codec: str) -> RunSettings:
@@ -164,7 +181,7 @@ def survey(
         quorums: values of K; those above M are skipped. Defaults to 1, M / 2 and M.
         intervals: values of H. Defaults to the H of ``run``, its first doubling at which links,
             ranks, shards and rounds keep up with the largest codec, and twice that. The recipe
-            fast adds those `SHORT_INTERVALS` for which there is room.
+            fast adds those `SHORT_INTERVALS` for which there is room, if the run is short.
         codecs: defaults to the codec of a fast ``run``, and otherwise to `CODECS`. The recipe
             fast adds `SMALL_CODEC` where a link is too slow for its own.
         given: names of the settings that the user chose. The recipe adds nothing to those.
@@ -178,7 +195,7 @@ def survey(
     for count in _learner_counts(model, hosts, learners):
         timelines = make_timelines(model, count)
         tried = sorted(x for x in set(quorums or (1, count // 2, count)) if 1 <= x <= count)
-        usual = _varied(run, count, 1, run.sync_interval, run.codec_up)
+        usual = replace(run, num_learners=count, quorum=1)
         compared = _compared(limits, usual, intervals, codecs, given)
         candidates = [replace(x, quorum=quorum) for x in compared for quorum in tried]
         candidates.sort(key=lambda x: (x.sync_interval, x.quorum, -CODEC_BITS[x.codec_up]))
@@ -224,11 +241,17 @@ def _compared(
             for x in set(intervals or _intervals(limits, small))
             if limits.lacks_bandwidth(varied(x, usual.codec_up))
         ]
-    is_many = run.num_learners >= MANY_LEARNERS
-    if is_many and not intervals and is_open("sync_interval", "num_fragments", "overlap"):
+    gains = run.num_learners >= MANY_LEARNERS and _is_short(limits.model, run)
+    if gains and not intervals and is_open("sync_interval", "num_fragments", "overlap"):
         short = (replace(usual, sync_interval=x, num_fragments=x) for x in SHORT_INTERVALS)
         compared += [x for x in short if limits.has_room(x, usual)]
     return compared
+
+
+def _is_short(model: FleetModel, run: RunSettings) -> bool:
+    """Whether the run declares a length of at most `SHORT_RUN_STEPS` inner steps."""
+    tokens_per_step = run.num_learners * model.batch_size * model.sequence_length
+    return 0 < (run.total_tokens / tokens_per_step or run.total_global_steps) <= SHORT_RUN_STEPS
 
 
 def _learner_counts(model: FleetModel, hosts: Hosts, given: Sequence[int]) -> Sequence[int]:
@@ -265,6 +288,13 @@ def chosen_settings(run: RunSettings) -> dict[str, Any]:
     return {name: x for name, x in settings.items() if name in chosen or x != defaults[name]}
 
 
+def learner_settings(run: RunSettings) -> dict[str, str]:
+    """Returns by name the learners' own settings that suit a run."""
+    # A checkpoint counts as recent for a few syncs. If those are short, every restart would fetch
+    # a peer's optimizer state over a link that is already busy.
+    return {"recover": "checkpoint"} if run.sync_interval <= max(SHORT_INTERVALS) else {}
+
+
 def _preferred(sound: Sequence[Option]) -> Option:
     best = max(x.goodput for x in sound)
     return min(
@@ -277,8 +307,8 @@ def _rate(model: FleetModel, codec: str, interval: int) -> float:
     return model.fragment_bits(codec, 1) / (interval * model.step)
 
 
-def _fits(model: FleetModel, run: RunSettings) -> bool:
-    return model.transfer_s(_rate(model, run.codec_up, run.sync_interval)) <= MOST_OF_LINK
+def _fits(model: FleetModel, run: RunSettings, share: float = MOST_OF_LINK) -> bool:
+    return model.transfer_s(_rate(model, run.codec_up, run.sync_interval)) <= share
 
 
 def _intervals(limits: _Limits, run: RunSettings) -> list[int]:

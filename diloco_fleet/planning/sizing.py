@@ -37,6 +37,9 @@ class Hub:
     shard_link: float = quantity(
         10e9, RATE, "a synchronizer shard's bandwidth per second and direction"
     )
+    hub_link: float = quantity(
+        math.inf, RATE, "bandwidth between the hub and all sites, which its shards share"
+    )
     shards: int | None = setting(
         None, "number of synchronizer shards [default: the fewest that suffice]"
     )
@@ -53,6 +56,8 @@ class Hub:
             why += f"{costs.PROCESS_BYTES / 1e6:g}MB, with a unit, such as 64GiB"
         elif not 1e3 <= self.shard_link < math.inf:
             why = f"shard_link is {self.shard_link:g} bit/s; give at least 1kbit, such as 10Gbit"
+        elif not self.hub_link >= 1e3:
+            why = f"hub_link is {self.hub_link:g} bit/s; give at least 1kbit, such as 10Gbit"
         elif self.shards is not None and not 1 <= self.shards <= MAX_SHARDS:
             why = f"shards is {self.shards}; between 1 and {MAX_SHARDS}"
         elif self.width is not None and not 2 <= self.width <= 2**20:
@@ -173,7 +178,9 @@ def size_hub(model: FleetModel, run: RunSettings, hub: Hub) -> Sizing:
     bits_in = 8 * params * run.num_learners * costs.wire_bytes(run.codec_up) / sync_s
     bits_out = 8 * params * (run.num_learners * costs.wire_bytes(run.codec_down) + to_standby)
     bits_out /= sync_s
-    matrices_on = partial(size_matrices, model, run, hub.width or usual_width(params))
+    matrices_on = partial(
+        size_matrices, model, run, hub.width or usual_width(params), hub.shard_link
+    )
     needed = _shards_needed(
         hub, params * unit.memory_bytes, busy_cores, max(bits_in, bits_out), matrices_on
     )

@@ -93,6 +93,6 @@ def _remedy_for_late_rounds(run: Mapping[str, Any]) -> str:
     # Without its recipe, a new run that is given a codec would become classic.
     flags = f"--recipe {run.get('recipe', CLASSIC)} --codec-up {smallest} --codec-down {smallest}"
     return (
-        f"If a link is the limit, `{flags}` costs less loss than a higher H. Otherwise take longer "
+        f"If a link is the limit, try `{flags}` before a higher H. Otherwise take longer "
         "steps, or give the hub more cores."
     )

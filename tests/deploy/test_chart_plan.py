@@ -176,6 +176,16 @@ def test_a_plan_that_cannot_run_writes_nothing(plan, more, words):
     assert list(Path().iterdir()) == []
 
 
+def test_a_short_h_comes_with_its_fragments_and_with_recovery_from_checkpoints(plan):
+    plan("--params 100M --chips 8 -M 8 -K 1 --duration 5min --total-tokens 9B")
+    resources = release()
+    settings = find(resources, "ConfigMap", "run")["data"]
+    names = ("RECIPE", "SYNC_INTERVAL", "NUM_FRAGMENTS")
+    assert [settings[f"DILOCO_{x}"] for x in names] == ["fast", "4", "4"]
+    [learner] = find(resources, "Job", "learner-0")["spec"]["template"]["spec"]["containers"]
+    assert {"name": "DILOCO_RECOVER", "value": "checkpoint"} in learner["env"]
+
+
 def test_values_are_not_written_for_the_default_fleet_of_the_paper(plan):
     assert "give --chips" in plan("--params 8e9 --sites 2", 64).err
 

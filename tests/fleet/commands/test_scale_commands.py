@@ -18,6 +18,7 @@ from diloco_fleet.replay.stats import stats_of
 from synchronizer_server.tape.reader import Tape
 
 PLAN = "plan --chips 600000 --mtbi 1y --params 5e9 --link 1Gbit --duration 2h"
+SMALL = "plan --duration 5min --params 100M --chips 8"
 
 
 @pytest.fixture
@@ -72,6 +73,7 @@ def test_tape_matches_the_simulations_counts(diloco, tmp_path) -> None:
         ("plan --shard-memory 1Gbit", "one of MB, GB"),
         ("plan --shard-link nan", "such as 10Gbit"),
         ("plan --duration 1h -M 2 -K 1 -H 24 --sites 3", "fewer sites"),
+        ("plan --hub-link nan", "such as 10Gbit"),
         ("plan --shards 0", "between 1 and 256"),
     ],
 )
@@ -110,7 +112,7 @@ def test_the_default_plan_and_its_values_have_the_recipe_of_a_new_run(diloco, tm
     ("flags", "interval", "fragments", "codec"),
     [
         ("", 4, 4, "int4"),
-        ("--link 45Mbit", 6, 6, "int4"),
+        ("--link 80Mbit", 6, 6, "int4"),
         ("--speed-spread 1", 6, 6, "int4"),
         ("--shard-memory 2.4GB", 12, 12, "int4"),
         ("--shard-memory 2.4GB --shards 2", 4, 4, "int4"),
@@ -123,12 +125,14 @@ def test_the_default_plan_and_its_values_have_the_recipe_of_a_new_run(diloco, tm
 def test_diloco_run_takes_the_h_and_codec_that_the_plan_chooses(
     diloco, flags, interval, fragments, codec
 ) -> None:
-    text = diloco(f"plan --duration 5min --params 100M --chips 8 -M 8 -K 1 {flags}")
+    text = diloco(f"{SMALL} -M 8 -K 1 --total-tokens 9B {flags}")
     [printed] = re.findall(r"^  (--.*)", text, re.MULTILINE)
-    given = run_command.command.make_context("run", [*printed.split(), "--global-steps=0"]).params
+    given = run_command.command.make_context("run", printed.split()).params
+    assert given["recover"] == ("checkpoint" if interval < 12 else None)
     assert resolve(given, {}, None, default_run_id="run").run.value == RunSettings.from_recipe(
         "fast",
         num_learners=8,
+        total_tokens=9 * 10**9,
         sync_interval=interval,
         num_fragments=fragments,
         codec_up=codec,
@@ -136,10 +140,37 @@ def test_diloco_run_takes_the_h_and_codec_that_the_plan_chooses(
     )
 
 
-@pytest.mark.parametrize("flags", ["-M 4", "-M 8 --recipe finetune"])
-def test_few_learners_and_other_recipes_keep_their_h(diloco, flags) -> None:
-    plan = json.loads(diloco(f"plan --duration 5min --params 100M --chips 8 -K 1 {flags} --json"))
-    assert "--sync-interval 12 --codec-up int4" in " ".join(plan["flags"])
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "-M 8",
+        "-M 8 --total-tokens 80B",
+        "-M 4 --total-tokens 1B",
+        "-M 8 --total-tokens 1B --recipe finetune",
+    ],
+)
+def test_long_runs_few_learners_and_other_recipes_keep_their_h(diloco, flags) -> None:
+    plan = json.loads(diloco(f"{SMALL} -K 1 {flags} --json"))
+    assert "--sync-interval 12 " in " ".join(plan["flags"])
+
+
+FOUR_SITES = "plan --duration 5min --params 8B --chips 64 -M 4 -K 1 --step 4"
+
+
+def test_a_shard_at_each_site_is_offered_where_the_hubs_link_is_the_limit(diloco) -> None:
+    plan = json.loads(diloco(f"{FOUR_SITES} --link 2Gbit --hub-link 2Gbit --json"))
+    first, offer = plan["options"][0], plan["site_shards"]
+    assert (first["objection"], plan["recommended"]["codec"]) == ("hub's link too slow", "int2")
+    assert (offer["sync_interval"], offer["codec"], offer["can_flatten"]) == (12, "int4", True)
+    assert offer["hub_bits_per_s"] == pytest.approx(4 * first["link_bits_per_s"])
+    assert offer["site_bits_per_s"] == pytest.approx(1.5 * first["link_bits_per_s"])
+    assert "at each of" not in " ".join(diloco(f"{FOUR_SITES} --hub-link 4Gbit").split())
+
+
+def test_the_offer_says_when_flattening_does_not_fit_between_the_sites(diloco) -> None:
+    text = " ".join(diloco(f"{FOUR_SITES} --params 100M --link 20Mbit --hub-link 20Mbit").split())
+    for words in ("a shard at each of the 4 sites", "--outer-optimizer nesterov", "stops merging"):
+        assert words in text
 
 
 def test_the_printed_assumptions_are_flags_that_give_the_same_plan(diloco) -> None:

@@ -1,0 +1,93 @@
+"""Sizes the sites' links if each holds a part of the synchronizer's shards, as in the paper."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from typing import Final
+
+from decoupled_diloco.layout import MAX_SHARDS
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.planning.model import MOST_OF_LINK, FleetModel
+from diloco_fleet.planning.sizing import Hub, size_hub
+from synchronizer_server.capacity import costs
+
+_FEWEST_SITES: Final = 3
+"""With two, a hub in either site has the same traffic."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SiteShards:
+    """A fleet whose sites divide the leader's shards evenly. Rates are for the busier direction.
+
+    Attributes:
+        sync_interval: the H that this layout sustains.
+        codec: likewise, the codec.
+        num_sites: the sites. One with several learners has relays.
+        shards_per_site: the fewest that have enough memory and CPU.
+        hub_bits_per_s: what the link of a single hub would carry instead.
+        site_bits_per_s: what a site's link carries without flattening.
+        flattening_bits_per_s: what flattening adds to that.
+        can_flatten: whether the link has room for it.
+        standby_bits_per_s: what a standby outside the sites receives while it follows.
+    """
+
+    sync_interval: int
+    codec: str
+    num_sites: int
+    shards_per_site: int
+    hub_bits_per_s: float
+    site_bits_per_s: float
+    flattening_bits_per_s: float
+    can_flatten: bool
+    standby_bits_per_s: float
+
+
+def hub_traffic(model: FleetModel, run: RunSettings, num_sites: int | None) -> float:
+    """Returns the bit/s between a hub and all sites. By default, each learner is a site."""
+    wire = max(map(costs.wire_bytes, (run.codec_up, run.codec_down)))
+    return _count_sites(run, num_sites) * _rate(model, run, wire)
+
+
+def offer_site_shards(
+    model: FleetModel, run: RunSettings, hub: Hub, num_sites: int | None
+) -> SiteShards | None:
+    """Returns the layout if a link is the hub's limit, and the sites' links can take its place."""
+    count = _count_sites(run, num_sites)
+    needed = size_hub(model, run, hub).shards_needed
+    num_shards = max(needed["memory"], needed["cpu"])
+    central = hub_traffic(model, run, num_sites)
+    is_limit = central > MOST_OF_LINK * hub.hub_link or needed["link"] > num_shards
+    per_site = math.ceil(num_shards / count)
+    if not is_limit or count < _FEWEST_SITES or count * per_site > MAX_SHARDS:
+        return None
+
+    # A site sends its push to the other sites' shards, and its shards send them their updates.
+    exchanged = costs.wire_bytes(run.codec_up) + costs.wire_bytes(run.codec_down)
+    log = _rate(model, run, costs.entry_bytes(run))
+    plain = _rate(model, run, exchanged) * (count - 1) / count + hub.standby * log / count
+    if model.transfer_s(plain) > MOST_OF_LINK:
+        return None
+    # A site's shards are neighbors, so they exchange bands with other sites as a single one does.
+    matrices = size_hub(
+        model, run, replace(hub, shards=count, shard_link=max(model.link - plain, 1e3))
+    ).matrices
+    return SiteShards(
+        sync_interval=run.sync_interval,
+        codec=run.codec_up,
+        num_sites=count,
+        shards_per_site=per_site,
+        hub_bits_per_s=central,
+        site_bits_per_s=plain,
+        flattening_bits_per_s=matrices.bits_per_s,
+        can_flatten=matrices.keeps_up,
+        standby_bits_per_s=log,
+    )
+
+
+def _count_sites(run: RunSettings, num_sites: int | None) -> int:
+    return min(num_sites or run.num_learners, run.num_learners)
+
+
+def _rate(model: FleetModel, run: RunSettings, bytes_per_parameter: float) -> float:
+    return 8 * model.params * bytes_per_parameter / (run.sync_interval * model.step)

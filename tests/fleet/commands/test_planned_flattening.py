@@ -1,0 +1,60 @@
+"""The plan's formulas for flattening agree with the bands of real models, and with the leader."""
+
+import math
+from statistics import fmean
+
+import pytest
+
+from benchmarks.sharded.llama import decoder
+from decoupled_diloco.layout import layout_in, ranges_of
+from decoupled_diloco.outer.bands import cut_into_bands
+from decoupled_diloco.outer.optimizers.isoloco_wide import MAX_SIDE
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.planning.model import FleetModel
+from diloco_fleet.planning.sizing import Hub, size_hub
+from synchronizer_server.capacity import flattening
+from synchronizer_server.merge.flattening import busiest_times_s, flattened_matrices
+
+RUN = RunSettings.from_recipe("fast", num_learners=8)
+STEP_S = 2.0
+LLAMAS = {
+    "1B": (2048, 8192, 16, 32_000),
+    "8B": (4096, 14336, 32, 128_256),
+    "70B": (8192, 28672, 80, 128_256),
+}
+
+
+def plan(name, **hub):
+    layout = layout_in(RUN, decoder(*LLAMAS[name]))
+    return layout, size_hub(FleetModel(params=layout.num_parameters, step=STEP_S), RUN, Hub(**hub))
+
+
+@pytest.mark.parametrize("name", LLAMAS)
+def test_the_leader_flattens_on_the_planned_hub(name):
+    layout, sizing = plan(name)
+    budget = flattening.FlatteningBudget(layout, RUN, sizing.num_shards)
+    hub = flattening.Hub(sizing.matrices.threads, (math.inf,) * sizing.num_shards)
+    assert not budget.skips(1, 1, hub, STEP_S)
+    assert sizing.matrices.round_s <= flattening.MOST_LOAD * STEP_S
+
+
+@pytest.mark.parametrize(
+    ("name", "shards"), [("1B", 4), ("8B", 3), ("8B", 16), ("70B", 34), ("70B", 67)]
+)
+def test_the_busiest_shard_has_the_planned_work(name, shards):
+    layout, sizing = plan(name, shards=shards, shard_link=1e15)
+    planned_s = sizing.matrices.round_s * sizing.matrices.threads
+    assert planned_s == pytest.approx(fmean(busiest_times_s(layout, RUN, shards)), rel=0.15)
+
+
+@pytest.mark.parametrize("name", ["1B", "8B"])
+def test_four_shards_exchange_the_planned_bytes(name):
+    layout, sizing = plan(name, shards=4)
+    num_lent = 0
+    for fragment, matrices in enumerate(flattened_matrices(layout, RUN)):
+        ranges = ranges_of(layout, fragment, 4)
+        for band in (x for matrix in matrices for x in cut_into_bands(*matrix, MAX_SIDE)):
+            lenders = (x for x in ranges if x.shard != band.worker(ranges))
+            num_lent += sum(band.part_in(x).num_elements for x in lenders)
+    planned_bits = 4 * sizing.matrices.bits_per_s * sizing.sync_s
+    assert planned_bits == pytest.approx(2 * 32 * num_lent, rel=0.2)
