@@ -32,7 +32,7 @@ SHORT_RUN_STEPS: Final = 1200
 SHORT_INTERVALS: Final = (4, 6)
 """Values of H and P that lower the loss of `MANY_LEARNERS` in a run of up to `SHORT_RUN_STEPS`.
 
-In a run of four times that length, the gain is gone; see docs/results.md#h-and-the-codec.
+In a run of four times that length, the gain is gone.
 """
 
 SMALL_CODEC: Final = "int2"

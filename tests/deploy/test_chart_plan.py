@@ -182,7 +182,7 @@ def test_a_short_h_comes_with_its_fragments_and_with_recovery_from_checkpoints(p
     settings = find(resources, "ConfigMap", "run")["data"]
     names = ("RECIPE", "SYNC_INTERVAL", "NUM_FRAGMENTS")
     assert [settings[f"DILOCO_{x}"] for x in names] == ["fast", "4", "4"]
-    [learner] = find(resources, "Job", "learner-0")["spec"]["template"]["spec"]["containers"]
+    [learner] = of_kind(resources, "Job")[-1]["spec"]["template"]["spec"]["containers"]
     assert {"name": "DILOCO_RECOVER", "value": "checkpoint"} in learner["env"]
 
 
