@@ -28,13 +28,15 @@
 /* Copies whole cache lines of bytes past the caches. */
 TARGET int64_t NAMED(copy)(const uint8_t *source, uint8_t *target, int64_t num_bytes) {
     if (!CAN_STREAM_TO(target)) return 0;
-    int64_t at = 0;
-    for (; at + 64 <= num_bytes; at += 64) {
-        prefetch(source + at);
-        UNROLLED for (int64_t i = at; i < at + 64; i += sizeof(Reals))
-            SIMD(stream_ps)((float *)(target + i), SIMD(loadu_ps)((const void *)(source + i)));
+    /* The processor reads ahead only within a page, so four pages at once keep memory busier. */
+    const int64_t quarter = num_bytes / (4 * 64) * 64;
+    for (int64_t line = 0; line < quarter; line += 64) {
+        for (int64_t at = line; at < 4 * quarter; at += quarter) {
+            UNROLLED for (int64_t i = at; i < at + 64; i += sizeof(Reals))
+                SIMD(stream_ps)((float *)(target + i), SIMD(loadu_ps)((const void *)(source + i)));
+        }
     }
-    return at;
+    return 4 * quarter;
 }
 
 /* Encodes `base + factor * local + factor * owed`, and keeps what that loses. The residual
