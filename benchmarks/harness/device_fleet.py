@@ -120,7 +120,8 @@ class DeviceFleet:
     def _start_rank(self, stem: Path, order: dict[str, object]) -> Process:
         order = order | {"answer": stem.with_suffix(".jsonl")}
         text = json.dumps(order, default=lambda path: {"$path": os.fspath(path)})
-        variables = {"PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": "lo"}
+        path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
+        variables = {"PYTHONPATH": path, "GLOO_SOCKET_IFNAME": "lo"}
         variables |= dict.fromkeys(("RANK", "LOCAL_RANK", "WORLD_SIZE"))  # of a surrounding job
         if self.is_simulated:
             variables |= {HAZARD_LOG: str(self.hazard_log), "CUDA_VISIBLE_DEVICES": None}

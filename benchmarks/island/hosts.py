@@ -88,7 +88,7 @@ def measure(folder: Path, millions: float, per_replica: int, per_machine: int, *
     return Paid(memory, max(from_ranks), max(from_machines), len({x["digest"] for x in answers}))
 
 
-def _received() -> Counter[tuple[int, int]]:
+def received_by_connection() -> Counter[tuple[int, int]]:
     """Returns the bytes that each TCP connection has received, by its own and its peer's port."""
     found = Counter[tuple[int, int]]()
     for path in Path("/proc/self/fd").iterdir():
@@ -131,7 +131,7 @@ def _train(hub: str, millions: float, per_replica: int) -> dict[str, Any]:
                 each[:, 0] += 1e-3
             time.sleep(millions * _STEP_S_PER_MILLION)
             island.step(num_tokens=1)
-        marks.append((island.global_step, _received()))
+        marks.append((island.global_step, received_by_connection()))
     (first, before), (last, after) = marks
     synced = size * (last - first) / num_fragments
     return {

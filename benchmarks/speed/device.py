@@ -15,14 +15,18 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.harness import standin
 from benchmarks.harness.device_fleet import DeviceFleet
 from benchmarks.harness.output import publish
+from benchmarks.harness.released import LATEST, built, starting_from
+from benchmarks.island.hosts import received_by_connection
 from benchmarks.speed.measuring import bars
 from diloco_fleet.report.text import markdown_table
 from learner_client import Island, Learner
 
-FRAGMENTS: Final = 24
+FRAGMENTS: Final = 12
+LAYERS: Final = 24
 WIDTH: Final = 126
-"""A fragment then nearly fills a power of two, as large ones fill their pinned slabs."""
-FRAGMENT_BYTES: Final = 4 * WIDTH * (WIDTH + 2)
+"""A fragment then nearly fills a power of two, as large ones fill their pinned buffers."""
+PARAMETERS: Final = LAYERS * WIDTH * (WIDTH + 2)
+FRAGMENT_BYTES: Final = 4 * PARAMETERS / FRAGMENTS
 TRANSFER_S: Final = 4e9 / FRAGMENTS / 25e9
 """A fragment takes as long as one of a billion parameters would at 25 GB/s."""
 
@@ -38,11 +42,11 @@ Figures = dict[str, float]
 class Loop:
     """The host prepares a batch for a third of a step, while the device trains on the last one."""
 
-    def __init__(self, kind: str, step_s: float) -> None:
+    def __init__(self, kind: str, address: str, step_s: float) -> None:
         torch.manual_seed(0)
         blocks = (
             nn.Sequential(nn.Linear(WIDTH, WIDTH, bias=False), nn.BatchNorm1d(WIDTH))
-            for _ in range(FRAGMENTS)
+            for _ in range(LAYERS)
         )
         self.model: nn.Module = nn.Sequential(*blocks).cuda()
         if kind == "DDP":
@@ -50,6 +54,7 @@ class Loop:
         elif kind == "FSDP2":
             fully_shard(self.model)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), fused=True)
+        self._hub_port = int(address.rpartition(":")[2])
         self._step_s = step_s
 
     def measure(self, num_steps: int, learner: Learner | Island | None = None) -> Figures:
@@ -68,7 +73,9 @@ class Loop:
     def _counts(self, learner: Learner | Island | None) -> Figures:
         waits = standin.library_waits()
         counts = {x: getattr(standin.numbers, x) for x in ("launches", "to_host", "to_device")}
+        received = received_by_connection()
         return counts | {
+            "from_ranks": sum(x for (_, port), x in received.items() if port != self._hub_port),
             "waits": len(waits),
             "blocking": sum(x.what != "event" for x in waits),
             "rounds": 0 if learner is None else learner.global_step,
@@ -93,7 +100,7 @@ def compare(kind: str, address: str, num_steps: int, step_s: float) -> list[Figu
     """Runs on each rank, and returns the figures of the plain loop and of the learner's."""
     standin.numbers.pinned_rate = FRAGMENT_BYTES / TRANSFER_S
     standin.numbers.pageable_rate = standin.numbers.pinned_rate / 5
-    loop = Loop(kind, step_s)
+    loop = Loop(kind, address, step_s)
     plain = loop.measure(PLAIN_STEPS)
     join = Island if RANKS[kind] else Learner
     with join(loop.model, loop.optimizer, address=address, learner_id="a", tokens_per_step=4) as x:
@@ -112,39 +119,42 @@ def costs(plain: Figures, ours: Figures) -> Figures:
         "Added launches per step": added["launches"],
         "Fragments to the host per step": added["to_host"] / FRAGMENT_BYTES,
         "Fragments to the device per step": added["to_device"] / FRAGMENT_BYTES,
-        "Added peak of device memory, fragments": added["peak"] / FRAGMENT_BYTES,
-        "Added pinned memory, fragments": added["pinned"] / FRAGMENT_BYTES,
+        "Added peak of device memory, bytes per parameter": added["peak"] / PARAMETERS,
+        "Added pinned memory, bytes per parameter": added["pinned"] / PARAMETERS,
+        "Added bytes from the other rank, per parameter and step": added["from_ranks"] / PARAMETERS,
     }
 
 
+def measure(kind: str, steps: int, step_s: float) -> Figures:
+    """Runs one learner of a kind beside its hub, and returns the highest `costs` of any rank."""
+    with contextlib.ExitStack() as stack:
+        fleet = DeviceFleet(stack)
+        hub = fleet.serve(num_learners=2, quorum=1, startup_wait_s=0, num_fragments=FRAGMENTS)
+        loops = fleet.run(compare, kind, hub.address, steps, step_s, ranks=RANKS[kind])
+    ranks = [costs(plain, ours) for plain, ours in loops]
+    return {name: max(rank[name] for rank in ranks) for name in ranks[0]}
+
+
 @click.command(help=__doc__)
-@click.option("--steps", type=click.IntRange(FRAGMENTS), default=3 * FRAGMENTS, help="Timed steps.")
+@click.option("--steps", type=click.IntRange(FRAGMENTS), default=6 * FRAGMENTS, help="Timed steps.")
 @click.option("--step-s", type=click.FloatRange(0.01), default=0.3, help="Seconds of a step.")
 def main(steps: int, step_s: float) -> None:
     """Measures and publishes, and fails if a loop is slowed or does not keep H."""
-    columns: dict[str, Figures] = {}
-    for kind, ranks in RANKS.items():
-        with contextlib.ExitStack() as stack:
-            fleet = DeviceFleet(stack)
-            hub = fleet.serve(
-                num_learners=2,
-                quorum=1,
-                startup_wait_s=0,
-                recipe="fast",
-                num_fragments=FRAGMENTS,
-                sync_interval=FRAGMENTS,
-            )
-            each = [
-                costs(*x) for x in fleet.run(compare, kind, hub.address, steps, step_s, ranks=ranks)
-            ]
-        columns[kind] = {name: max(x[name] for x in each) for name in each[0]}
-    rows = [[k, *(f"{round(x[k], 3):.4g}" for x in columns.values())] for k in columns["single"]]
+    columns = {kind: measure(kind, steps, step_s) for kind in RANKS}
+    with built(LATEST) as release, starting_from(release):
+        before = measure("DDP", steps, step_s)
+    header = ["", *columns, f"DDP at {LATEST}", "DDP's ratio"]
+    rows = []
+    for name, released in before.items():
+        cells = [f"{round(x[name], 3):.4g}" for x in (*columns.values(), before)]
+        rows.append([name, *cells, f"{columns['DDP'][name] / released:.2f}" if released else ""])
     markdown = (
         f"A simulated device; recipe `fast` with H = P = {FRAGMENTS}, {steps} steps, the highest "
-        f"figure of any rank.\n\n{markdown_table(['', *columns], rows)}"
+        f"figure of any rank.\n\n{markdown_table(header, rows)}"
     )
     times = {kind: [x["Time against the plain loop"]] for kind, x in columns.items()}
-    publish("device", columns, markdown, bars("time against the plain loop", times), kind="bench")
+    data = columns | {LATEST: before}
+    publish("device", data, markdown, bars("time against the plain loop", times), kind="bench")
     for kind, x in columns.items():
         if times[kind][0] > MOST_TIME or abs(x["Measured H"] / FRAGMENTS - 1) > H_TOLERANCE:
             raise click.ClickException(
