@@ -7,12 +7,18 @@ from __future__ import annotations
 
 from typing import Final
 
-SLAB_ELEMENTS: Final = 1 << 21
+PINNED_BUFFER_ELEMENTS: Final = 1 << 21
 """Elements of a full allocation of pinned memory, 8 MiB in fp32."""
 
 MAX_ON_DEVICE: Final = 3
 """Fragments in flight on the device. An update with kept steps takes three, and so do the copies of
 one step at the default overlap."""
+
+MAX_FLAT_ELEMENTS: Final = 1 << 28
+"""Elements of a vector on the device, 1 GiB in fp32. A larger fragment passes through in portions.
+
+Training waits for the transfers of those that find no room, so the limit is no lower.
+"""
 
 MAX_STAGED: Final = 4
 """Updates that are pinned ahead of their step. A join receives all, and must not pin them all."""

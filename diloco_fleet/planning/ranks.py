@@ -8,7 +8,14 @@ from typing import Final, NamedTuple
 
 from decoupled_diloco.config.fields import quantity, setting
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.layout.in_flight import MAX_STAGED, most_on_device, most_pinned, most_retained
+from decoupled_diloco.layout.in_flight import (
+    MAX_FLAT_ELEMENTS,
+    MAX_ON_DEVICE,
+    MAX_STAGED,
+    most_on_device,
+    most_pinned,
+    most_retained,
+)
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
@@ -38,6 +45,8 @@ MEASURED_RUN: Final = RunSettings(codec_up="int4", codec_down="int4")
 
 STATE_COPY_BYTES: Final = 3 * costs.FP32_BYTES
 """Per parameter, the one host copy that checkpoints, snapshots and donations share, with AdamW."""
+
+_MAX_DEVICE_BYTES: Final = MAX_ON_DEVICE * MAX_FLAT_ELEMENTS * costs.FP32_BYTES
 
 _REPLICA_UPDATES: Final = 2
 """Updates in a replica's host memory at its peak: one waits for its step while the next arrives."""
@@ -190,7 +199,7 @@ def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
         memory_bytes=memory,
         checkpoint_bytes=copy,
         pinned_bytes=fragment_bytes * pinned,
-        device_bytes=fragment_bytes * on_device,
+        device_bytes=min(fragment_bytes * on_device, _MAX_DEVICE_BYTES),
         busy_cores=cpu_ns * 1e-9 / sync_s,
         hub_bits_per_s=8 * (own + relayed) * max(wire) / sync_s,
         island_bits_per_s=8 * (from_ranks + passed_on) / sync_s,

@@ -46,6 +46,32 @@ def unpack(vector: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
         copy_all(zip(tensors, cut_like(vector, tensors), strict=True))
 
 
+def cut_portions(tensors: Sequence[torch.Tensor], limit: int) -> list[Sequence[torch.Tensor]]:
+    """Cuts tensors into consecutive portions of at most ``limit`` elements, between their rows.
+
+    A row or a tensor subclass stays whole, whatever its size. If tensors are tied through their
+    memory, all form one portion, because each must be read before the other is written.
+    """
+    if sum(map(torch.Tensor.numel, tensors)) <= limit or _share_memory(tensors):
+        return [tensors]
+    blocks: list[torch.Tensor] = []
+    for tensor in tensors:
+        if tensor.numel() > limit and _is_plain(tensor):
+            num_rows = max(limit // tensor[0].numel(), 1)
+            blocks += tensor.split(num_rows)
+        else:
+            blocks.append(tensor)
+    portions: list[Sequence[torch.Tensor]] = []
+    start = size = 0
+    for index, block in enumerate(blocks):
+        if size and size + block.numel() > limit:
+            portions.append(blocks[start:index])
+            start = index
+            size = 0
+        size += block.numel()
+    return [*portions, blocks[start:]]
+
+
 def carried_over(now: torch.Tensor, pushed: torch.Tensor, published: torch.Tensor) -> torch.Tensor:
     """Turns ``now`` into ``(now - pushed) + published`` and returns it. All are fp32.
 
@@ -65,8 +91,7 @@ def carry_over(
     ``pushed`` and ``published`` have their shapes, in fp32 on the host.
     """
     # Parameters that are tied through their memory would get the update twice.
-    starts = [x.data_ptr() for x in tensors if _is_plain_fp32(x) and x.numel()]
-    are_separate = len(set(starts)) == len(starts)
+    are_separate = not _share_memory(tensors)
     results = []
     streamed = []
     for operands in zip(tensors, pushed, published, strict=True):
@@ -114,9 +139,17 @@ def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
         copy_each(targets, sources)
 
 
+def _share_memory(tensors: Sequence[torch.Tensor]) -> bool:
+    starts = [x.data_ptr() for x in tensors if _is_plain(x) and x.numel()]
+    return len(set(starts)) < len(starts)
+
+
+def _is_plain(tensor: torch.Tensor) -> bool:
+    return type(tensor) in (torch.Tensor, nn.Parameter)
+
+
 def _is_plain_fp32(tensor: torch.Tensor) -> bool:
-    is_plain = type(tensor) in (torch.Tensor, nn.Parameter)
-    return is_plain and tensor.is_cpu and tensor.dtype is torch.float32
+    return _is_plain(tensor) and tensor.is_cpu and tensor.dtype is torch.float32
 
 
 def _is_streamed(tensor: torch.Tensor) -> bool:

@@ -1,14 +1,15 @@
 """Overlaps the transfers between one accelerator and the host with training, in bounded memory.
 
 Only the training stream touches parameters. It copies them to or from a flat vector on the device.
-The side streams transfer only that vector, so they cannot race an optimizer step.
+The side streams transfer only that vector, so they cannot race an optimizer step. A fragment that
+is too large for one vector travels in *portions*, which take turns in the same memory.
 
-On the host, the vector lies in pinned *slabs*. PyTorch rounds each pinned allocation up to a power
-of two and never frees it, so a whole fragment could pin twice its size. Slabs are a power of two
+On the host, the vector lies in pinned buffers. PyTorch rounds each pinned allocation up to a power
+of two and never frees it, so a whole fragment could pin twice its size. Buffers are a power of two
 themselves and serve fragments of any size.
 
 A step boundary writes its updates before it makes its copies. Both directions therefore share their
-memory: the copies take over the flat vectors and the slabs of the updates.
+memory: the copies take over the flat vectors and the buffers of the updates.
 """
 
 from __future__ import annotations
@@ -23,22 +24,27 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decoupled_diloco.layout.in_flight import MAX_ON_DEVICE, MAX_STAGED, SLAB_ELEMENTS
-from learner_client.model.copying import carried_over, pack, unpack
+from decoupled_diloco.layout.in_flight import (
+    MAX_FLAT_ELEMENTS,
+    MAX_ON_DEVICE,
+    MAX_STAGED,
+    PINNED_BUFFER_ELEMENTS,
+)
+from learner_client.model.copying import carried_over, cut_portions, pack, unpack
 from learner_client.model.devices import pinned_vector, using
 from learner_client.model.events import StreamEvent
 
 
 class HostCopy(NamedTuple):
-    """A vector in pinned slabs, which are complete once the event ``arrival`` has passed."""
+    """A vector in pinned buffers, which are complete once the event ``arrival`` has passed."""
 
-    slabs: Sequence[Tensor]
+    buffers: Sequence[Tensor]
     arrival: StreamEvent
 
     def read_into(self, parts: Sequence[Tensor]) -> None:
         """Waits, then copies the vector into consecutive parts. For background threads."""
         self.arrival.sleep()
-        _copy_parts(parts, self.slabs)
+        _copy_parts(parts, self.buffers)
 
 
 class _Loan(NamedTuple):
@@ -62,7 +68,7 @@ class SideStream:
         self._inward = torch.Stream(device)
         self._loans: deque[_Loan] = deque()
         self._uploaded: list[Tensor] = []
-        """The slabs of this boundary's last update, which its copies may overwrite."""
+        """The buffers of this boundary's last update, which its copies may overwrite."""
         self._uploads: deque[StreamEvent] = deque()
         self._boundary: StreamEvent | None = None
         self._num_copies = 0
@@ -92,59 +98,79 @@ class SideStream:
     def to_host(self, tensors: Sequence[Tensor], size: int) -> HostCopy:
         """Starts copying tensors of ``size`` elements to the host, as they are now."""
         self._num_copies += 1
-        (flat,) = self._allocate(1, size)
-        training = self._training
-        StreamEvent(self._inward).precede(training)
-        pack(tensors, flat)
-        slabs = self._slabs(size, self._uploaded)
-        StreamEvent(training).precede(self._outward)
-        with using(self._outward):
-            _copy_parts(slabs, [flat])
-        arrival = StreamEvent(self._outward)
-        self._loans.append(_Loan(flat, self._inward, arrival))
-        return HostCopy(slabs, arrival)
+        buffers = self._take_buffers(size, self._uploaded)
+        unfilled = deque(buffers)
+        for portion in cut_portions(tensors, MAX_FLAT_ELEMENTS):
+            arrival = self._download(portion, unfilled)
+        return HostCopy(buffers, arrival)
 
     def pin(self, parts: Sequence[Tensor]) -> list[Tensor]:
-        """Copies the consecutive parts of a vector into slabs. Any thread may call it."""
-        slabs = self._slabs(sum(map(len, parts)), [])
-        _copy_parts(slabs, parts)
-        return slabs
+        """Copies the consecutive parts of a vector into buffers. Any thread may call it."""
+        buffers = self._take_buffers(sum(map(len, parts)), [])
+        _copy_parts(buffers, parts)
+        return buffers
 
     def to_device(
-        self, slabs: Sequence[Tensor], tensors: Sequence[Tensor], pushed: Sequence[Tensor] = ()
+        self, buffers: Sequence[Tensor], tensors: Sequence[Tensor], pushed: Sequence[Tensor] = ()
     ) -> None:
         """Overwrites tensors with the result of `pin`, in the order of the current stream.
 
         With ``pushed``, another such result, they keep what has changed since they held that.
-        Slabs stay pinned until they are uploaded, so in a long series the host waits for room. The
-        caller must not use them again.
+        Buffers stay pinned until they are uploaded, so in a long series the host waits for room.
+        The caller must not use them again.
         """
         while len(self._uploads) >= self._max_uploads:
             self._uploads.popleft().wait()
-        _end_loans(self._loans, keep=1)  # One update is written while the next arrives.
-        flats = self._allocate(3 if pushed else 1, sum(map(len, slabs)))
-        with using(self._inward):
-            _copy_parts(flats[:2], [*slabs, *pushed])
-        upload = StreamEvent(self._inward)
+        sources = [deque(buffers), deque(pushed)] if pushed else [deque(buffers)]
+        for portion in cut_portions(tensors, MAX_FLAT_ELEMENTS):
+            upload = self._upload(portion, sources)
         self._uploads.append(upload)
-        self._uploaded = [*slabs, *pushed]
+        self._uploaded = [*buffers, *pushed]
+
+    def _download(self, portion: Sequence[Tensor], unfilled: deque[Tensor]) -> StreamEvent:
+        """Copies a portion into the front of ``unfilled``, and returns the transfer's end."""
+        (flat,) = self._allocate(1, portion)
+        training = self._training
+        StreamEvent(self._inward).precede(training)
+        pack(portion, flat)
+        StreamEvent(training).precede(self._outward)
+        with using(self._outward):
+            _copy_parts(_take_front(unfilled, len(flat)), [flat])
+        arrival = StreamEvent(self._outward)
+        self._loans.append(_Loan(flat, self._inward, arrival))
+        return arrival
+
+    def _upload(self, portion: Sequence[Tensor], sources: list[deque[Tensor]]) -> StreamEvent:
+        """Writes a portion, and returns the transfer's end.
+
+        ``sources`` holds the rest of the update, and then that of the pushed copy if there is one.
+        """
+        keeps_steps = len(sources) > 1
+        _end_loans(self._loans, keep=1)  # One portion is written while the next arrives.
+        flats = self._allocate(3 if keeps_steps else 1, portion)
+        with using(self._inward):
+            for flat, rest in zip(flats, sources, strict=False):
+                _copy_parts([flat], _take_front(rest, len(flat)))
+        upload = StreamEvent(self._inward)
         training = self._training
         upload.precede(training)
         values = flats[0]
-        if pushed:
+        if keeps_steps:
             published, before, now = flats
-            pack(tensors, now)
+            pack(portion, now)
             values = carried_over(now, before, published)
-        unpack(values, tensors)
+        unpack(values, portion)
         end = StreamEvent(training)
         self._loans.extend(_Loan(flat, self._inward, end) for flat in flats)
+        return upload
 
-    def _allocate(self, count: int, size: int) -> list[Tensor]:
+    def _allocate(self, count: int, portion: Sequence[Tensor]) -> list[Tensor]:
         """Returns flat vectors for use on the inward stream, in the room of the oldest loans.
 
         PyTorch reuses device memory only on the stream that allocated it, so that is always one.
         """
         _end_loans(self._loans, keep=MAX_ON_DEVICE - count)
+        size = sum(map(Tensor.numel, portion))
         with using(self._inward):
             return [
                 torch.empty(size, dtype=torch.float32, device=self.device) for _ in range(count)
@@ -154,18 +180,18 @@ class SideStream:
     def _training(self) -> torch.Stream:
         return torch.accelerator.current_stream(self.device)
 
-    def _slabs(self, size: int, reusable: list[Tensor]) -> list[Tensor]:
-        """Returns slabs for a vector. It takes those that are long enough out of ``reusable``."""
+    def _take_buffers(self, size: int, reusable: list[Tensor]) -> list[Tensor]:
+        """Returns buffers for a vector. It takes those that are long enough out of ``reusable``."""
         reusable.sort(key=len)
-        slabs = []
-        for start in range(0, size, SLAB_ELEMENTS):
-            length = min(SLAB_ELEMENTS, size - start)
+        buffers = []
+        for start in range(0, size, PINNED_BUFFER_ELEMENTS):
+            length = min(PINNED_BUFFER_ELEMENTS, size - start)
             fitting = bisect.bisect_left(reusable, length, key=len)
             if fitting < len(reusable):
-                slabs.append(reusable.pop(fitting)[:length])
+                buffers.append(reusable.pop(fitting)[:length])
             else:
-                slabs.append(pinned_vector(length, torch.float32, self.device))
-        return slabs
+                buffers.append(pinned_vector(length, torch.float32, self.device))
+        return buffers
 
 
 def _end_loans(loans: deque[_Loan], *, keep: int) -> None:
@@ -184,10 +210,19 @@ def _copy_parts(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
     rest = deque(sources)
     for target in targets:
         at = 0
-        while at < len(target):
-            source = rest.popleft()
-            size = min(len(source), len(target) - at)
-            target[at : at + size].copy_(source[:size], non_blocking=True)
-            if size < len(source):
-                rest.appendleft(source[size:])
-            at += size
+        for source in _take_front(rest, len(target)):
+            target[at : at + len(source)].copy_(source, non_blocking=True)
+            at += len(source)
+
+
+def _take_front(parts: deque[Tensor], size: int) -> list[Tensor]:
+    """Removes the first ``size`` elements from the consecutive parts of a vector."""
+    front = []
+    while size:
+        part = parts.popleft()
+        if len(part) > size:
+            parts.appendleft(part[size:])
+            part = part[:size]
+        front.append(part)
+        size -= len(part)
+    return front

@@ -24,12 +24,12 @@ class Staged(NamedTuple):
 
     Attributes:
         vector: its values.
-        slabs: the same in pinned memory, if they have been pinned.
+        buffers: the same in pinned memory, if they have been pinned.
         pushed: earlier values of the tensors. What has changed since then is added to the vector.
     """
 
     vector: Tensor
-    slabs: Sequence[Tensor] = ()
+    buffers: Sequence[Tensor] = ()
     pushed: Staged | None = None
 
 
@@ -41,7 +41,7 @@ class _Run(NamedTuple):
 
 
 class _Arrival:
-    """Completes a vector from its pinned slabs, once it is read or the slabs are wanted."""
+    """Completes a vector from its pinned buffers, once it is read or the buffers are wanted."""
 
     def __init__(self, copies: list[tuple[HostCopy, list[Tensor]]]) -> None:
         self._copies = copies
@@ -158,7 +158,7 @@ class Transfers:
                 self._staged[fragment] = staged
 
     def take_staged(self, fragment: int, vector: Tensor, pushed: Tensor | None = None) -> Staged:
-        """Returns an update and its pushed copy, each with its slabs if it was staged."""
+        """Returns an update and its pushed copy, each with its buffers if it was staged."""
         staged = Staged(vector)
         with self._lock:
             if fragment in self._staged and self._staged[fragment].vector is vector:
@@ -175,9 +175,9 @@ class Transfers:
         self._pinning = next(iter(divided)) if len(divided) == 1 else None
         side = self._pinning
         pushed = staged.pushed
-        if side is not None and staged.slabs:
-            before = () if pushed is None else pushed.slabs or side.pin([pushed.vector])
-            side.to_device(staged.slabs, tensors, before)
+        if side is not None and staged.buffers:
+            before = () if pushed is None else pushed.buffers or side.pin([pushed.vector])
+            side.to_device(staged.buffers, tensors, before)
         elif pushed is None:
             _write_runs(divided)
         else:
@@ -235,8 +235,8 @@ def _carry_runs_over(
                 tensors = run.tensors
                 carry_over(tensors, cut_like(part, tensors), cut_like(run.part, tensors))
         else:
-            slabs = side.pin([run.part for run in runs])
-            side.to_device(slabs, _tensors_in(runs), side.pin(before))
+            buffers = side.pin([run.part for run in runs])
+            side.to_device(buffers, _tensors_in(runs), side.pin(before))
 
 
 def _tensors_in(runs: Iterable[_Run]) -> list[Tensor]:

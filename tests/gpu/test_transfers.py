@@ -39,7 +39,7 @@ def is_sound_without(call: str) -> bool:
     assert not call or source.count(call) == 1, "side_stream.py has changed"
     mutant = ModuleType("mutant")
     exec(source.replace(call, "pass") if call else source, vars(mutant))
-    mutant.SLAB_ELEMENTS = 8
+    mutant.PINNED_BUFFER_ELEMENTS = 8
     standin.events.clear()
     weights = torch.zeros(20, device="cuda")
     side = mutant.SideStream(weights.device)
@@ -69,7 +69,7 @@ def test_values_arrive_and_each_call_that_orders_the_streams_is_needed(on_standi
 
 
 def round_trips(device: str) -> None:
-    side_stream.SLAB_ELEMENTS = 64
+    side_stream.PINNED_BUFFER_ELEMENTS = 64
     model = nn.Sequential(*(nn.Linear(9, 9) for _ in range(12)))
     model[1].bfloat16()
     parameters = ModuleParameters(model)
@@ -95,6 +95,30 @@ def test_a_capture_has_the_update_but_not_the_next_step_wherever_the_layers_move
     on_device.run(round_trips, on_device.device)
 
 
+@torch.no_grad()
+def stream_large_fragment() -> int:
+    side_stream.PINNED_BUFFER_ELEMENTS = 300
+    side_stream.MAX_FLAT_ELEMENTS = 1024
+    shapes = [(100, 70), (), (0, 3), (3000,), (5, 5)]
+    values = [torch.randn(shape) for shape in shapes]
+    weights = [nn.Parameter(x.cuda()) for x in values]
+    now = torch.cat([x.flatten() for x in values])
+    published, pushed, found = torch.randn(3, len(now))
+    transfers = Transfers(weights)
+    before = standin.numbers.peak
+    for kept, expected in ((pushed, (now - pushed) + published), (None, published)):
+        standin.busy(0.01)
+        transfers.write(weights, transfers.take_staged(0, published, kept))
+        transfers.read(weights, found)()
+        assert torch.equal(found, expected)
+    return standin.numbers.peak - before
+
+
+def test_a_large_fragment_keeps_its_bits_in_bounded_device_memory(on_standin):
+    (added_bytes,) = on_standin.run(stream_large_fragment)
+    assert 0 < added_bytes <= MAX_ON_DEVICE * 1024 * 4
+
+
 class Recording(ModuleParameters):
     def write_fragment(self, fragment, vector):
         super().write_fragment(fragment, vector)
@@ -102,7 +126,7 @@ class Recording(ModuleParameters):
 
 
 def kept_steps(device: str, is_subclass: bool) -> None:
-    side_stream.SLAB_ELEMENTS = 64
+    side_stream.PINNED_BUFFER_ELEMENTS = 64
     model = nn.Sequential(*(nn.Linear(9, 9) for _ in range(12)))
     model[1].bfloat16()
     parameters = (Recording if is_subclass else ModuleParameters)(model)
@@ -174,7 +198,7 @@ def stage_all() -> list[bool]:
     transfers.write([vector.cuda()], transfers.pin(vector))
     for fragment in range(MAX_STAGED + 1):
         transfers.stage(fragment, vector)
-    return [bool(transfers.take_staged(x, vector).slabs) for x in range(MAX_STAGED + 1)]
+    return [bool(transfers.take_staged(x, vector).buffers) for x in range(MAX_STAGED + 1)]
 
 
 def test_only_the_first_updates_are_pinned_ahead(on_standin):

@@ -356,19 +356,21 @@ def test_ranks_divide_a_learners_work_and_pay_for_their_exchange(diloco) -> None
 
 
 def test_a_machine_pays_once_for_the_updates_and_checkpoints_of_its_replicas(diloco) -> None:
-    fragment = 4 * 70e9 / 24
+    fragment = 4 * 3e9 / 24
     for gpus in (1, 8):
-        rank = rank_of(diloco, f"--ranks {4 * gpus} --gpus-per-node {gpus} --ranks-per-replica 1")
-        assert rank["machine_bits_per_s"] == pytest.approx(32 * 70e9 / 48 * 3 / 4)
-        assert gpus * rank["checkpoint_bytes"] == pytest.approx(12 * 70e9)
+        ranks = f"--ranks {4 * gpus} --gpus-per-node {gpus} --ranks-per-replica 1"
+        rank = rank_of(diloco, f"--params 3e9 {ranks}")
+        assert rank["machine_bits_per_s"] == pytest.approx(32 * 3e9 / 48 * 3 / 4)
+        assert gpus * rank["checkpoint_bytes"] == pytest.approx(12 * 3e9)
         assert rank["device_bytes"] == pytest.approx(2 * fragment + fragment / (4 * gpus))
     assert "whole replicas of 3" in diloco(f"{ISLAND} --ranks 8 --ranks-per-replica 3", code=64)
 
 
 def test_the_plan_counts_the_fragments_in_flight_of_the_slowest_possible_learner(diloco) -> None:
-    rank, fragment = rank_of(diloco, "--ranks 8"), 4 * 70e9 / 24 / 8
+    rank, fragment = rank_of(diloco, "--ranks 16"), 4 * 70e9 / 24 / 16
     assert rank["device_bytes"] == pytest.approx(3 * fragment)
     assert rank["pinned_bytes"] == pytest.approx(39 * fragment)
+    assert rank_of(diloco, "--ranks 8")["device_bytes"] == 3 << 30, "its fragments are streamed"
 
 
 def test_error_feedback_adds_a_residual_to_each_rank(diloco, tmp_path) -> None:
