@@ -34,7 +34,9 @@ LABELS: Final = {
 BOUNDS: Final = {OURS: {"memory": 0.35, "cpu": 0.75, "step": 0.5}, ZERO: {"memory": 0.4}}
 """For the busiest of `RANKS` ranks over a single rank."""
 _ZERO_PYTHON: Final = ROOT / ".make/engines/bin/python"
-_STEP_S_PER_MILLION: Final = 1e-3
+RECIPE: Final = "finetune"
+"""For a learner, this is the default recipe. Two cores could not flatten such a model in time."""
+_STEP_S_PER_MILLION: Final = 2e-3
 _MIN_STEP_S: Final = 0.02
 
 Figures = Mapping[str, float]
@@ -63,10 +65,12 @@ def measure(
     environments: Path,
     step_s: float | None = None,
     *,
-    recipe: str = "classic",
+    recipe: str = RECIPE,
 ) -> list[Figures]:
     """Runs one island beside its hub; returns the figures of each rank."""
     step_s = step_s or max(millions * _STEP_S_PER_MILLION, _MIN_STEP_S)
+    if system == TORCHFT:
+        step_s /= 2  # Its sync has twice as many steps.
     programs = environments / system / "bin"
     python = str({OURS: sys.executable, ZERO: _ZERO_PYTHON}.get(system, programs / "python"))
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
@@ -143,7 +147,7 @@ def main(
         return by_ranks
 
     def show(name: str, model: str, system: str, seen: dict, figures: str) -> None:
-        markdown = f"{millions:g}M parameters in {model}, H = 24.\n\n{figures}"
+        markdown = f"{millions:g}M parameters in {model}, recipe `{RECIPE}`.\n\n{figures}"
         if write:
             found = {LABELS[x].partition(",")[0]: shares(seen[system], x) for x in BOUNDS[system]}
             figure = bars("the busiest rank's share", found)

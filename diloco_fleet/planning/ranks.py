@@ -32,16 +32,16 @@ class UnitCost(NamedTuple):
     cpu_ns: float
 
 
-ALONE: Final = UnitCost(memory_bytes=5.0, cpu_ns=7.6)
+ALONE: Final = UnitCost(memory_bytes=6.0, cpu_ns=7.6)
 """A learner of one rank in `make bench-island`, which uses `MEASURED_RUN`.
 
 The memory is rounded up to the published copy, plus a copy and an update for each round in flight.
 """
 
-EXCHANGE: Final = UnitCost(memory_bytes=1.4, cpu_ns=10.1)
+EXCHANGE: Final = UnitCost(memory_bytes=2.8, cpu_ns=10.1)
 """What R ranks together add to `ALONE`: R times the busiest rank's figure, less `ALONE`."""
 
-MEASURED_RUN: Final = RunSettings(codec_up="int4", codec_down="int4")
+MEASURED_RUN: Final = RunSettings.from_recipe("fast", num_learners=1)
 
 STATE_COPY_BYTES: Final = 3 * costs.FP32_BYTES
 """Per parameter, the one host copy that checkpoints, snapshots and donations share, with AdamW."""
@@ -167,11 +167,16 @@ def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
     wire = [costs.wire_bytes(x) for x in (run.codec_up, run.codec_down)]
     sync_s = run.sync_interval * model.step
 
-    span = _slowest_span(model, run)
+    is_needed = run.quorum >= run.num_learners + model.scavenged
+    span = _slowest_span(model, run, is_needed=is_needed)
     copy = STATE_COPY_BYTES * model.params * island.machine_share / island.per_machine
     replicated = model.params / per_replica - model.params / num_ranks
     memory = copy + own * _owner_bytes(run, span, is_island=num_ranks > 1)
     memory += replicated * _replica_bytes(run, span)
+    if run.keeps_delayed_steps and not is_needed:
+        # Its pushed copies wait beside the spares. A learner whom every round needs makes none.
+        retained = most_retained(run.overlap, span) / run.num_fragments
+        memory += (own + replicated) * costs.FP32_BYTES * retained
     memory += relayed * sum(wire) * _share_in_flight(run)
     fragment_bytes = costs.FP32_BYTES * model.params / run.num_fragments / num_ranks
     on_device = most_on_device(island.replicas, keeps_steps=run.keeps_delayed_steps)
@@ -221,18 +226,13 @@ def _owner_bytes(run: RunSettings, span: int, *, is_island: bool) -> float:
     in_flight = ALONE.memory_bytes - costs.FP32_BYTES + is_island * EXCHANGE.memory_bytes
     in_flight *= _share_in_flight(run, span) / _share_in_flight(MEASURED_RUN)
     memory = costs.FP32_BYTES * (1 + run.error_feedback) + in_flight
-    memory += _more_wire_bytes(run) * _share_in_flight(run)
-    if run.keeps_delayed_steps:
-        memory += costs.FP32_BYTES * most_retained(run.overlap, span) / run.num_fragments
-    return memory
+    return memory + _more_wire_bytes(run) * _share_in_flight(run)
 
 
 def _replica_bytes(run: RunSettings, span: int) -> float:
     """Returns a rank's peak memory per parameter that it holds beyond an even share."""
     updates = min(_REPLICA_UPDATES + span - 1, MAX_STAGED + 1, run.num_fragments)
-    copies = 0
-    if run.keeps_delayed_steps:
-        copies = run.overlap + span + most_retained(run.overlap, span)
+    copies = run.overlap + span if run.keeps_delayed_steps else 0
     return costs.FP32_BYTES * (updates + copies) / run.num_fragments
 
 
@@ -248,7 +248,7 @@ def _passing_ns(run: RunSettings) -> float:
     return 2 * wire * _ns_per_wire_byte()
 
 
-def _slowest_span(model: FleetModel, run: RunSettings) -> int:
+def _slowest_span(model: FleetModel, run: RunSettings, *, is_needed: bool) -> int:
     """Returns the span of the slowest learner, at the pace of the fastest."""
     step_s = model.step * (1.0 + model.speed_spread)
     if model.stragglers:
@@ -256,7 +256,7 @@ def _slowest_span(model: FleetModel, run: RunSettings) -> int:
     if model.slowdown_every < math.inf:
         step_s *= model.slowdown
     pace = Pace(run, run.num_fragments, step_s=model.step)
-    return span_of(step_s, pace, is_needed=run.quorum >= run.num_learners + model.scavenged)
+    return span_of(step_s, pace, is_needed=is_needed)
 
 
 def _share_in_flight(run: RunSettings, span: int = 1) -> float:
