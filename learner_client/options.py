@@ -125,14 +125,14 @@ class LearnerOptions:
             return ScriptSettings(
                 **{x.name: getattr(environ, x.name) for x in fields(ClientSettings)}
             )
-        places = {
+        locations = {
             "checkpoints": self.checkpoints,
             "resume_from": self.resume_from,
             "snapshots": None,
         }
         if self.is_local:  # The variables describe a fleet's storage.
-            places = {name: place or "" for name, place in places.items()}
-        return read_environment(environ, checkpoint_every_s=self.checkpoint_every_s, **places)
+            locations = {name: given or "" for name, given in locations.items()}
+        return read_environment(environ, checkpoint_every_s=self.checkpoint_every_s, **locations)
 
 
 def _resolve_fingerprints(given: Mapping[str, str], pairs: Sequence[str]) -> dict[str, str]:

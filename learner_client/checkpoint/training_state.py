@@ -202,7 +202,7 @@ def save_training_state(path: Path | Url | str, state: TrainingState) -> None:
 
 
 def _slices_of(state: TrainingState) -> Iterator[memoryview]:
-    entries = [safetensors_io.entry_of(*item) for item in state._flat().items()]
+    entries = [safetensors_io.make_lazy(*item) for item in state._flat().items()]
     metadata = {_DIGEST: _digest(entries)}
     if "origin" in state.learner:
         metadata["origin"] = json.dumps(json_from(state.learner["origin"]))
@@ -268,7 +268,7 @@ def _load(path: Path, source: Path | Url) -> TrainingState:
                 tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
         except (SafetensorError, ValueError, RuntimeError) as error:
             raise _corrupt(source, str(error)) from None
-    if metadata.get(_DIGEST) != _digest(safetensors_io.entries_of(tensors)):
+    if metadata.get(_DIGEST) != _digest(safetensors_io.make_all_lazy(tensors)):
         raise _corrupt(source, "its digest does not match")
     state = training_state_from(tensors)
     return replace(state, inner=noted(state.inner, notes))
@@ -303,7 +303,7 @@ def _check_model(state: Tensors, targets: Tensors) -> None:
 # -- files -----------------------------------------------------------------------------------
 
 
-def _digest(entries: list[safetensors_io.Entry]) -> str:
+def _digest(entries: list[safetensors_io.LazyTensor]) -> str:
     digest = hashlib.sha256()
     for entry in sorted(entries, key=lambda x: x.name):
         digest.update(f"{entry.name} {entry.dtype} {entry.shape}\n".encode())

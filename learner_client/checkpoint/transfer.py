@@ -19,7 +19,7 @@ from decoupled_diloco.v1 import types_pb2
 from learner_client.core.progress import ProgressMeter
 from learner_client.model import safetensors_io
 from learner_client.model.inner_state import not_safetensors
-from learner_client.model.safetensors_io import NotedTensors, entries_of, metadata_for, notes_of
+from learner_client.model.safetensors_io import NotedTensors, make_all_lazy, metadata_for, notes_of
 from learner_client.transport.runtime import Runtime
 
 _HASHED_AT_ONCE_BYTES: Final = 32 << 20
@@ -53,7 +53,7 @@ class OutgoingTensors:
 
     def __init__(self, state: Mapping[str, torch.Tensor]) -> None:
         metadata = metadata_for(notes_of(state))
-        self._views = deque(safetensors_io.iter_slices(entries_of(state), metadata, CHUNK_BYTES))
+        self._views = deque(safetensors_io.iter_slices(make_all_lazy(state), metadata, CHUNK_BYTES))
         self.num_bytes = sum(map(len, self._views))
 
     async def describe(self, runtime: Runtime, meter: ProgressMeter, /) -> types_pb2.Encoding:

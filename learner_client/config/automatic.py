@@ -36,32 +36,32 @@ _LEVELS: Final = {"all": (*SERVICES, *GUESSES), "declared": SERVICES, "none": ()
 _MISTAKES: Final = {"true": "all", "on": "all", "false": "none", "off": "none"}
 
 
-def select(entries: str | Iterable[str], base: Iterable[str] = _LEVELS["all"]) -> frozenset[str]:
+def select(items: str | Iterable[str], base: Iterable[str] = _LEVELS["all"]) -> frozenset[str]:
     """Returns the names that a value of ``automatic`` selects.
 
     Args:
-        entries: levels, ``+NAME`` and ``-NAME``, in a list or separated by commas. They apply in
+        items: levels, ``+NAME`` and ``-NAME``, in a list or separated by commas. They apply in
             their order. An empty list means ``none``.
-        base: the names before the first entry.
+        base: the names before the first item.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` for any other entry.
+        UsageError: ``CONFIG_INVALID`` for any other item.
     """
-    if not isinstance(entries, Iterable):
-        raise _invalid(entries, str(entries).lower())
-    text = entries if isinstance(entries, str) else ",".join(map(str, entries)) or "none"
+    if not isinstance(items, Iterable):
+        raise _invalid(items, str(items).lower())
+    text = items if isinstance(items, str) else ",".join(map(str, items)) or "none"
     names = set(base)
-    for entry in text.lower().replace(",", " ").split():
-        sign = entry[0]
-        name = entry[1:].replace("-", "_")
-        if entry in _LEVELS:
-            names = set(_LEVELS[entry])
+    for item in text.lower().replace(",", " ").split():
+        sign = item[0]
+        name = item[1:].replace("-", "_")
+        if item in _LEVELS:
+            names = set(_LEVELS[item])
         elif sign == "+" and name in _LEVELS["all"]:
             names.add(name)
         elif sign == "-" and name in _LEVELS["all"]:
             names.discard(name)
         else:
-            raise _invalid(text, entry)
+            raise _invalid(text, item)
     return frozenset(names)
 
 
@@ -72,10 +72,10 @@ def describe(names: frozenset[str]) -> str:
     return ",".join([level, *(f"{'+' if x in names else '-'}{x}" for x in changed)])
 
 
-def _invalid(value: object, entry: str) -> UsageError:
-    word = _MISTAKES.get(entry, entry.lstrip("+-"))
+def _invalid(value: object, item: str) -> UsageError:
+    word = _MISTAKES.get(item, item.lstrip("+-"))
     close = difflib.get_close_matches(word, [*_LEVELS, *_LEVELS["all"]], n=1)
-    if entry.startswith(tuple(f"{level}{sign}" for level in _LEVELS for sign in "+-")):
+    if item.startswith(tuple(f"{level}{sign}" for level in _LEVELS for sign in "+-")):
         remedy = "separate the entries with commas, as in declared,+same_batches"
     elif not close:
         names = ", ".join(_LEVELS["all"])

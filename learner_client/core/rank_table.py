@@ -80,15 +80,15 @@ class RankTable(Generic[V]):
             ranks[number].append(rank)
 
         @functools.cache
-        def column(*places: tuple[int, int]) -> Column[V]:
-            cells = ((rank, values[rank][at]) for number, at in places for rank in ranks[number])
+        def column(*positions: tuple[int, int]) -> Column[V]:
+            cells = ((rank, values[rank][at]) for number, at in positions for rank in ranks[number])
             return Column(dict(sorted(cells)))
 
         found = defaultdict[str, list[tuple[int, int]]](list)
         for number, pattern in enumerate(self.patterns):
             for name, at in pattern.items():
                 found[name].append((number, at))
-        return {name: column(*places) for name, places in found.items()}
+        return {name: column(*positions) for name, positions in found.items()}
 
     def grouped(self, group_of: Callable[[str], str]) -> dict[str, dict[str, Column[V]]]:
         """Returns the columns by group and name, such as those of the views of each tensor."""

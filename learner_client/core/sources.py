@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 
 class Source(Enum):
-    """A place that may have the state. The value describes it in a log."""
+    """Where the state may come from. The value describes it in a log."""
 
     DECLARED = "the script, which restores it by itself"
     GIVEN = "resume_from"

@@ -105,8 +105,8 @@ class IslandCopies(SavedCopies):
         cut = {}
         for part in self._exchange.parts(fragment, 0):
             pieces = [
-                _overlap(x, vector_start, part.elements.start, part.elements.stop)
-                for vector_start, x in saved
+                _overlap(vector, vector_start, part.elements.start, part.elements.stop)
+                for vector_start, vector in saved
             ]
             if any(map(len, pieces)):
                 cut[part.rank] = torch.cat(pieces)

@@ -344,8 +344,8 @@ def is_finite(tensor: torch.Tensor) -> bool:
     local = decoded(local_tensor(tensor))
     is_flat = local.is_cpu and local.layout == torch.strided and local.is_contiguous()
     is_split = is_flat and local.numel() > _CHECKED_AT_ONCE
-    slabs = local.view(-1).split(_CHECKED_AT_ONCE) if is_split else [local]  # type: ignore[no-untyped-call]
-    return all(bool(slab.isfinite().all()) for slab in slabs)
+    portions = local.view(-1).split(_CHECKED_AT_ONCE) if is_split else [local]  # type: ignore[no-untyped-call]
+    return all(bool(portion.isfinite().all()) for portion in portions)
 
 
 def check_finite(state: Mapping[str, torch.Tensor]) -> None:

@@ -24,8 +24,8 @@ from learner_client.private_names import has_names
 
 _LOG = logging.getLogger("learner_client")
 
-_ENTRY_BYTES: Final = 256
-"""Upper bound on a tensor's entry in a safetensors header, without its name."""
+_HEADER_BYTES_PER_TENSOR: Final = 256
+"""Upper bound on a tensor's description in a safetensors header, without its name."""
 
 
 def persistent_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
@@ -160,7 +160,9 @@ class ModuleBuffers:
     def _shared(self, sizes: Mapping[str, int | None]) -> list[str]:
         """Returns the names that fit into a set: the merged ones, and then the smallest."""
         merged = set(self.merged)
-        room = MAX_PAYLOAD_BYTES - sum(_ENTRY_BYTES + len(name.encode()) for name in sizes)
+        room = MAX_PAYLOAD_BYTES - sum(
+            _HEADER_BYTES_PER_TENSOR + len(name.encode()) for name in sizes
+        )
         room -= sum(len(name.encode()) for name in merged)
         ranked = sorted((name not in merged, n, name) for name, n in sizes.items() if n is not None)
         totals = itertools.accumulate(num_bytes for _, num_bytes, _ in ranked)

@@ -1,4 +1,4 @@
-"""The interface through which code outside the core follows the weights and holds them back."""
+"""The interface through which code outside the session follows the weights and holds them back."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from learner_client.model.regions import Regions
 
 
 class WeightObserver:
-    """Sees the core's writes into a model, and each inner step. The training thread calls it.
+    """Sees the session's writes into a model, and each inner step. The training thread calls it.
 
-    It takes effect as an entry of ``ModuleParameters.observers``. In an island, that is on rank 0.
+    It takes effect as an item of ``ModuleParameters.observers``. In an island, that is on rank 0.
     """
 
     def around_write(
         self, fragment: int, regions: Regions
     ) -> contextlib.AbstractContextManager[None]:
-        """Returns a context in which the core writes published values, from the join on."""
+        """Returns a context in which the session writes published values, from the join on."""
         return contextlib.nullcontext()
 
     def on_step(self) -> None:
-        """Runs before the core counts a step. It may raise, or call ``Session.discard_progress``.
+        """Runs before the session counts a step. It may raise or call ``Session.discard_progress``.
 
         Unlike the hooks of a guess, it runs once a sharded model is ready to be read, and all ranks
         of an island raise its errors.

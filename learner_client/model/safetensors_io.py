@@ -72,7 +72,7 @@ Allocate = Callable[[Sequence[Spec], NotedTensors], Iterator[npt.NDArray[np.uint
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class LazyTensor:
     """A tensor to be written; ``load`` returns its values on the CPU."""
 
     name: str
@@ -86,17 +86,17 @@ class Entry:
         return prod(self.shape) * self.dtype.itemsize
 
 
-def iter_file(entries: Sequence[Entry], metadata: Mapping[str, str]) -> Iterator[Payload]:
+def iter_file(tensors: Sequence[LazyTensor], metadata: Mapping[str, str]) -> Iterator[Payload]:
     """Yields the header of a safetensors file, then the bytes of each tensor.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` if no reader would accept so long a header.
     """
-    entries = sorted(entries, key=lambda entry: -entry.dtype.itemsize)  # Keeps each one aligned.
-    yield header_of([(x.name, x.shape, x.dtype) for x in entries], metadata)
-    for entry in entries:
-        if entry.num_bytes:
-            yield entry.load().reshape(-1).view(torch.uint8).numpy().data
+    tensors = sorted(tensors, key=lambda tensor: -tensor.dtype.itemsize)  # Keeps each one aligned.
+    yield header_of([(x.name, x.shape, x.dtype) for x in tensors], metadata)
+    for tensor in tensors:
+        if tensor.num_bytes:
+            yield tensor.load().reshape(-1).view(torch.uint8).numpy().data
 
 
 def header_of(specs: Sequence[Spec], metadata: Mapping[str, str]) -> bytes:
@@ -126,28 +126,28 @@ def specs_of(header: bytes, data_bytes: int) -> tuple[list[Spec], dict[str, Any]
         ValueError: the header is invalid.
     """
     try:
-        entries = dict(json.loads(header[_LENGTH_BYTES:]).items())
-        notes = notes_in(entries.pop("__metadata__", None) or {})
-        return _read_header(entries, data_bytes), notes
+        described = dict(json.loads(header[_LENGTH_BYTES:]).items())
+        notes = notes_in(described.pop("__metadata__", None) or {})
+        return _read_header(described, data_bytes), notes
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"its header is invalid ({type(error).__name__})") from None
 
 
-def entry_of(name: str, look_up: Callable[[], torch.Tensor]) -> Entry:
-    """Returns an entry that does not keep its CPU tensor alive."""
-    return Entry(name, tuple(look_up().shape), look_up().dtype, lambda: look_up().contiguous())
+def make_lazy(name: str, look_up: Callable[[], torch.Tensor]) -> LazyTensor:
+    """Describes a CPU tensor without keeping it alive."""
+    return LazyTensor(name, tuple(look_up().shape), look_up().dtype, lambda: look_up().contiguous())
 
 
-def entries_of(tensors: Mapping[str, torch.Tensor]) -> list[Entry]:
-    """Returns the entries of CPU tensors."""
-    return [Entry(name, tuple(x.shape), x.dtype, x.contiguous) for name, x in tensors.items()]
+def make_all_lazy(tensors: Mapping[str, torch.Tensor]) -> list[LazyTensor]:
+    """Describes CPU tensors, each of which is made contiguous only when it is written."""
+    return [LazyTensor(name, tuple(x.shape), x.dtype, x.contiguous) for name, x in tensors.items()]
 
 
 def iter_slices(
-    entries: Sequence[Entry], metadata: Mapping[str, str], max_bytes: int
+    tensors: Sequence[LazyTensor], metadata: Mapping[str, str], max_bytes: int
 ) -> Iterator[memoryview]:
     """Yields a safetensors file as views of its tensors, each at most ``max_bytes``."""
-    for part in iter_file(entries, metadata):
+    for part in iter_file(tensors, metadata):
         view = memoryview(part)
         for start in range(0, len(view), max_bytes):
             yield view[start : start + max_bytes]
@@ -155,7 +155,7 @@ def iter_slices(
 
 def encode(tensors: Mapping[str, torch.Tensor]) -> memoryview:
     """Returns CPU tensors as one safetensors payload."""
-    slices = iter_slices(entries_of(tensors), metadata_for(notes_of(tensors)), sys.maxsize)
+    slices = iter_slices(make_all_lazy(tensors), metadata_for(notes_of(tensors)), sys.maxsize)
     return np.concatenate([np.frombuffer(x, np.uint8) for x in slices]).data
 
 
@@ -249,13 +249,13 @@ def _read_header(header: Mapping[str, Any], data_bytes: int) -> list[Spec]:
     """Returns name, shape and dtype in stored order. The tensors must tile the data exactly."""
     specs: list[Spec] = []
     position = 0
-    for name, entry in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):
-        shape = list(entry["shape"])
-        dtype = _dtypes_by_code()[entry["dtype"]]
+    for name, fields in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):
+        shape = list(fields["shape"])
+        dtype = _dtypes_by_code()[fields["dtype"]]
         if len(shape) > _MAX_DIMENSIONS or not all(type(n) is int and n >= 0 for n in shape):
             raise ValueError(f"{name[:80]!r} has an invalid shape")
         end = position + prod(shape) * dtype.itemsize
-        if entry["data_offsets"] != [position, end]:
+        if fields["data_offsets"] != [position, end]:
             raise ValueError(f"the offsets of {name[:80]!r} do not fit its shape and position")
         specs.append((name, shape, dtype))
         position = end

@@ -72,7 +72,7 @@ class VectorFile:
 
 @dataclass(frozen=True)
 class FiledVector:
-    """The place of a vector in a `VectorFile`, in elements."""
+    """The location of a vector in a `VectorFile`, in elements."""
 
     file: VectorFile
     start: int

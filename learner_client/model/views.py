@@ -38,7 +38,7 @@ class View(nn.Parameter):
 
     Attributes:
         whole_shape: the shape of the whole tensor.
-        box: its place there.
+        box: its bounds there.
         stepped: the tensor that an optimizer steps for it. None if another rank has its master
             weights, in which case it receives updates and is never read.
         has_master: whether ``stepped`` holds master weights.
@@ -94,7 +94,7 @@ def views_of(parameter: nn.Parameter, placement: Placement) -> list[View]:
         UsageError: ``LAYOUT_IMPOSSIBLE`` if the placement contradicts itself or the memory.
     """
     blocks = blocks_of(placement)
-    shape, places = _concatenate(placement, blocks)
+    shape, local_boxes = _concatenate(placement, blocks)
     given = parameter if placement.weights is None else placement.weights
     weights = _range_of(placement.name, given, shape)
     has_master = placement.master is not None
@@ -108,25 +108,25 @@ def views_of(parameter: nn.Parameter, placement: Placement) -> list[View]:
             placement.name,
         )
     views = []
-    for span, is_stepped in _spans(shape, weights, stepped):
-        for block, place in zip(blocks, places, strict=True):
-            if (both := intersection(span, place)) is None:
+    for outer, is_stepped in _contiguous_boxes(shape, weights, stepped):
+        for block, local_box in zip(blocks, local_boxes, strict=True):
+            if (both := intersection(outer, local_box)) is None:
                 continue
-            read = partial(_cut_for(weights, shape, span, both), weights.tensor)
+            read = partial(_cut_for(weights, shape, outer, both), weights.tensor)
             view = View(read(), requires_grad=parameter.requires_grad)
-            corners = zip(index_within(both, place), block, strict=True)
+            corners = zip(index_within(both, local_box), block, strict=True)
             view.box = tuple((at + x.start, at + x.stop) for x, (at, _) in corners)
             view.whole_shape = tuple(placement.shape)
             view.weights = read
             view.stepped = stepped.tensor if is_stepped else None
             view.has_master = has_master
-            view.cut = _cut_for(stepped, shape, span, both)
+            view.cut = _cut_for(stepped, shape, outer, both)
             views.append(view)
     return views
 
 
 def _concatenate(placement: Placement, blocks: Sequence[Box]) -> tuple[tuple[int, ...], list[Box]]:
-    """Returns the shape of the rank's parameter, and the place of each block in it."""
+    """Returns the shape of the rank's parameter, and the box of each block in it."""
     whole = tuple(placement.shape)
     if not blocks or not all(
         len(block) == len(whole)
@@ -145,14 +145,16 @@ def _concatenate(placement: Placement, blocks: Sequence[Box]) -> tuple[tuple[int
             f"they are concatenated; they are {blocks}",
             placement.name,
         )
-    places = []
+    local_boxes = []
     at = 0
     for block in blocks:
-        place = [(0, stop - start) for start, stop in block]
+        local_box = [(0, stop - start) for start, stop in block]
         for dim in differing:
-            place[dim] = at, (at := at + place[dim][1])
-        places.append(tuple(place))
-    return tuple(stop for _, stop in places[-1]), places
+            length = local_box[dim][1]
+            local_box[dim] = at, at + length
+            at += length
+        local_boxes.append(tuple(local_box))
+    return tuple(stop for _, stop in local_boxes[-1]), local_boxes
 
 
 def _range_of(name: str, memory: Tensor | FlatRange, shape: tuple[int, ...]) -> FlatRange:
@@ -184,7 +186,7 @@ def _is_whole(memory: FlatRange, shape: tuple[int, ...]) -> bool:
     return is_all and local_tensor(memory.tensor).shape == shape
 
 
-def _spans(
+def _contiguous_boxes(
     shape: tuple[int, ...], weights: FlatRange, stepped: FlatRange
 ) -> Iterator[tuple[Box, bool]]:
     """Yields the boxes of the weights that are contiguous, and whether this rank steps each."""
@@ -193,14 +195,14 @@ def _spans(
         yield from ((x, False) for x in boxes_between(shape, start, stop))
 
 
-def _cut_for(memory: FlatRange, shape: tuple[int, ...], span: Box, box: Box) -> Cut:
-    """Returns the cut for a box of the rank's parameter, which lies within a contiguous span."""
+def _cut_for(memory: FlatRange, shape: tuple[int, ...], outer: Box, box: Box) -> Cut:
+    """Returns the cut for a box of the rank's parameter within the contiguous box ``outer``."""
     if _is_whole(memory, shape):
         index = index_within(box, whole_box(shape))
         return lambda tensor: local_tensor(tensor)[index]
-    first = sum(start * prod(shape[dim + 1 :]) for dim, (start, _) in enumerate(span))
+    first = sum(start * prod(shape[dim + 1 :]) for dim, (start, _) in enumerate(outer))
     at = memory.at + first - memory.start
-    size = volume(span)
-    sizes = [stop - start for start, stop in span]
-    index = index_within(box, span)
+    size = volume(outer)
+    sizes = [stop - start for start, stop in outer]
+    index = index_within(box, outer)
     return lambda tensor: local_tensor(tensor).view(-1)[at : at + size].view(sizes)[index]

@@ -17,7 +17,7 @@ from learner_client.errors import some_of
 from learner_client.model.export_names import ExportNames
 from learner_client.model.pretrained_files import CONFIG_FILE, TOKENIZER_FILES, unpack
 from learner_client.model.recipes import Recipe, evaluate, sources_of
-from learner_client.model.safetensors_io import Entry
+from learner_client.model.safetensors_io import LazyTensor
 from learner_client.published.model import PublishedModel
 
 Names = Literal["auto", "adapter", "state-dict", "parameters"]
@@ -32,7 +32,7 @@ class Contents:
     """One form of the model in an export: the whole model, or an adapter.
 
     Attributes:
-        entries: its tensors, which are read on demand.
+        tensors: its tensors, which are read on demand.
         folder: its folder below the export's directory; empty for that directory.
         adapter_config: the contents of ``adapter_config.json``; None for a whole model.
         files: the configuration and the tokenizer's files that go with it, by name.
@@ -40,7 +40,7 @@ class Contents:
         notes: sentences for the user about what is missing, each with its remedy.
     """
 
-    entries: list[Entry]
+    tensors: list[LazyTensor]
     folder: str = ""
     adapter_config: dict[str, Any] | None = None
     files: dict[str, bytes] = field(default_factory=dict)
@@ -102,47 +102,47 @@ def _add_files(forms: list[Contents], described: ExportNames, *, as_float32: boo
 
 
 class _Tensors:
-    """The parameters and buffers that a run holds, and the entries that recipes make of them."""
+    """The parameters and buffers that a run holds, and the tensors that recipes make of them."""
 
     def __init__(self, model: PublishedModel, as_float32: bool) -> None:
-        self.held = {entry.name: entry for entry in _held_by(model, as_float32)}
+        self.held = {tensor.name: tensor for tensor in _held_by(model, as_float32)}
         self.parameters = [spec.name for spec in model.layout.tensors]
         self._casts = not as_float32
         # The parts of a fused tensor follow each other, so it is read once.
         self._load = lru_cache(maxsize=1)(lambda name: self.held[name].load())
 
-    def entries(self, recipes: Mapping[str, Recipe]) -> tuple[list[Entry], list[str]]:
-        """Returns the entries that can be made, and the names of those that lack a source."""
-        entries = []
+    def make(self, recipes: Mapping[str, Recipe]) -> tuple[list[LazyTensor], list[str]]:
+        """Returns the tensors that can be made, and the names of those that lack a source."""
+        made = []
         lacking = []
         for name, recipe in recipes.items():
             if all(source in self.held for source in sources_of(recipe)):
                 blank = evaluate(recipe, self._blank, casts=self._casts)
                 load = partial(evaluate, recipe, self._load, casts=self._casts)
-                entries.append(Entry(name, tuple(blank.shape), blank.dtype, load))
+                made.append(LazyTensor(name, tuple(blank.shape), blank.dtype, load))
             else:
                 lacking.append(name)
-        return entries, lacking
+        return made, lacking
 
     def _blank(self, name: str) -> torch.Tensor:
         return torch.empty(self.held[name].shape, dtype=self.held[name].dtype, device="meta")
 
 
-def _held_by(model: PublishedModel, as_float32: bool) -> Iterator[Entry]:
+def _held_by(model: PublishedModel, as_float32: bool) -> Iterator[LazyTensor]:
     for spec in model.layout.tensors:
         dtype = torch.float32 if as_float32 else getattr(torch, spec.dtype)
         for name in (spec.name, *spec.aliases):
-            yield Entry(name, spec.shape, dtype, partial(model.parameter, spec, dtype))
+            yield LazyTensor(name, spec.shape, dtype, partial(model.parameter, spec, dtype))
     for name, tensor in sorted(model.buffers.items()):
         dtype = torch.float32 if as_float32 and tensor.is_floating_point() else tensor.dtype
-        yield Entry(name, tuple(tensor.shape), dtype, partial(tensor.to, dtype))
+        yield LazyTensor(name, tuple(tensor.shape), dtype, partial(tensor.to, dtype))
 
 
 def _whole_model(
     model: PublishedModel, tensors: _Tensors, described: ExportNames, *, notes_gaps: bool
 ) -> Contents:
     gone = {*described.removed, *described.added}
-    added, unmade = tensors.entries(described.added)
+    added, unmade = tensors.make(described.added)
     lacking = []
     notes = []
     for kind, names in (
@@ -171,8 +171,8 @@ def _whole_model(
         notes.append(
             f"this is not an adapter that PEFT can load ({why}); to get one, {_THROUGH_THE_MODEL}"
         )
-    kept = [entry for name, entry in tensors.held.items() if name not in gone]
-    return Contents(entries=kept + added, lacking=lacking, notes=notes)
+    kept = [tensor for name, tensor in tensors.held.items() if name not in gone]
+    return Contents(tensors=kept + added, lacking=lacking, notes=notes)
 
 
 def _looks_like_peft(tensors: _Tensors) -> bool:
@@ -191,8 +191,8 @@ def _adapters(model: PublishedModel, tensors: _Tensors, described: ExportNames) 
         if folder and not _FOLDER_NAME.fullmatch(folder):
             raise ValueError(f"adapter {name[:80]!r} cannot name a folder")
         merged = {key: x for x, key in adapter.buffers.items() if x in unsaved}
-        entries, lacking = tensors.entries(merged | adapter.tensors)
-        contents = Contents(entries=entries, folder=folder, adapter_config=adapter.config)
+        made, lacking = tensors.make(merged | adapter.tensors)
+        contents = Contents(tensors=made, folder=folder, adapter_config=adapter.config)
         if lacking:
             contents.notes.append(
                 f"not included: the adapter's frozen tensors {some_of(lacking)}, which the run "

@@ -19,7 +19,7 @@ from decoupled_diloco.storage.files import fsync_path, storage_errors
 from decoupled_diloco.values.urls import Url
 from learner_client.errors import some_of
 from learner_client.model.pretrained_files import TOKENIZER_FILES
-from learner_client.model.safetensors_io import Entry, iter_file
+from learner_client.model.safetensors_io import LazyTensor, iter_file
 from learner_client.published.contents import Contents, Names, contents_of
 from learner_client.published.model import PublishedModel
 
@@ -80,10 +80,10 @@ def write_export(
         folder = directory / contents.folder if contents.folder else directory
         if contents.adapter_config is None:
             _check_no_base_model(contents.lacking, (folder / x for x in _weights_in(folder)))
-            shards = _sharded(contents.entries, max_shard_bytes)
+            shards = _sharded(contents.tensors, max_shard_bytes)
             files = _weight_files(model, shards)
         else:
-            files = _weight_files(model, {ADAPTER_FILE: contents.entries})
+            files = _weight_files(model, {ADAPTER_FILE: contents.tensors})
             files[ADAPTER_CONFIG_FILE] = _json(contents.adapter_config)
         write_files(folder, files | _missing_files(folder, contents))
         export.files.extend(folder / name for name in files)
@@ -160,16 +160,16 @@ def upload_model(directory: Path, url: Url) -> None:
         write_files(url, {path.name: objects.blocks_of(path) for path in paths})
 
 
-def _sharded(entries: Iterable[Entry], max_shard_bytes: int) -> dict[str, list[Entry]]:
+def _sharded(tensors: Iterable[LazyTensor], max_shard_bytes: int) -> dict[str, list[LazyTensor]]:
     """Fills files in order; returns their tensors by file name."""
-    shards: list[list[Entry]] = []
+    shards: list[list[LazyTensor]] = []
     room = 0
-    for entry in entries:
-        if not shards or entry.num_bytes > room:
+    for tensor in tensors:
+        if not shards or tensor.num_bytes > room:
             shards.append([])
             room = max_shard_bytes
-        shards[-1].append(entry)
-        room -= entry.num_bytes
+        shards[-1].append(tensor)
+        room -= tensor.num_bytes
     if len(shards) == 1:
         return {MODEL_FILE: shards[0]}
     return {
@@ -179,7 +179,7 @@ def _sharded(entries: Iterable[Entry], max_shard_bytes: int) -> dict[str, list[E
 
 
 def _weight_files(
-    model: PublishedModel, shards: dict[str, list[Entry]]
+    model: PublishedModel, shards: dict[str, list[LazyTensor]]
 ) -> dict[str, objects.Blocks]:
     """Returns the blocks of each file by name."""
     metadata = {
@@ -189,16 +189,16 @@ def _weight_files(
     }
     # Streamed, because the safetensors library needs all tensors in memory.
     contents: dict[str, objects.Blocks] = {
-        name: iter_file(entries, metadata) for name, entries in shards.items()
+        name: iter_file(tensors, metadata) for name, tensors in shards.items()
     }
     if len(shards) > 1:
         contents[INDEX_FILE] = _index(shards)
     return contents
 
 
-def _index(shards: dict[str, list[Entry]]) -> Iterator[bytes]:
-    total = sum(entry.num_bytes for entries in shards.values() for entry in entries)
-    files = {entry.name: name for name, entries in shards.items() for entry in entries}
+def _index(shards: dict[str, list[LazyTensor]]) -> Iterator[bytes]:
+    total = sum(tensor.num_bytes for tensors in shards.values() for tensor in tensors)
+    files = {tensor.name: name for name, tensors in shards.items() for tensor in tensors}
     return _json({"metadata": {"total_size": total}, "weight_map": files})
 
 
@@ -208,7 +208,7 @@ def _json(value: object) -> Iterator[bytes]:
 
 def _holds_another_model(directory: Path | Url, contents: Contents) -> bool:
     """Whether a directory's weights have a tensor that would be lost with them."""
-    written = {"__metadata__", *(entry.name for entry in contents.entries)}
+    written = {"__metadata__", *(tensor.name for tensor in contents.tensors)}
     return not all(written.issuperset(_tensor_names(directory / x)) for x in _weights_in(directory))
 
 

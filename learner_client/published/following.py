@@ -145,9 +145,9 @@ class Follower:
         if names and not self._run.unshared_digests:
             _LOG.warning("the frozen weights are not compared; upgrade the synchronizer to 0.7.0")
         return [
-            RecordedWeight(names[entry.index], entry.digest.hex(), entry.dtype)
-            for entry in self._run.unshared_digests
-            if entry.index < len(names)
+            RecordedWeight(names[weight.index], weight.digest.hex(), weight.dtype)
+            for weight in self._run.unshared_digests
+            if weight.index < len(names)
         ]
 
     def record(self, term: int, step: int, num_tokens: int, values: Mapping[str, float]) -> bool:

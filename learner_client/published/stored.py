@@ -33,7 +33,7 @@ from learner_client.published.model import PublishedModel
 
 _LOG = logging.getLogger(__name__)
 
-_Place = TypeVar("_Place", Path, Url)
+_Location = TypeVar("_Location", Path, Url)
 
 _MAX_ATTEMPTS: Final = 100
 
@@ -62,7 +62,7 @@ def open_stored(path: Path) -> Iterator[PublishedModel]:
 # -- finding the cut ------------------------------------------------------------------------------
 
 
-def newest_snapshot(folder: _Place, complete: Sequence[_Place]) -> _Place:
+def newest_snapshot(folder: _Location, complete: Sequence[_Location]) -> _Location:
     """Returns the last of a folder's complete snapshots, which are given oldest first.
 
     It passes over those that a restore has discarded.

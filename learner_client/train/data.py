@@ -222,13 +222,13 @@ def _batch_unless(
     corpus: Corpus, windows: list[int], length: int, give_up: Callable[[], bool]
 ) -> tuple[Tensor, Tensor] | None:
     tokens = corpus.train
-    spans = [range(w * length, w * length + length + 1) for w in windows]
+    ranges = [range(w * length, w * length + length + 1) for w in windows]
     if isinstance(tokens, CachedTokens):
-        if (ids := tokens.read(spans, give_up)) is None:
+        if (ids := tokens.read(ranges, give_up)) is None:
             return None
     elif corpus.info.images:
         return images_of(tokens, windows, corpus.info.images)
     else:
-        ids = np.concatenate([tokens[x.start : x.stop] for x in spans], dtype=np.int64)
+        ids = np.concatenate([tokens[x.start : x.stop] for x in ranges], dtype=np.int64)
     found = torch.from_numpy(ids.reshape(len(windows), length + 1))
     return found[:, :-1].contiguous(), found[:, 1:].contiguous()

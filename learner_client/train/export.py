@@ -24,7 +24,7 @@ from torch import Tensor
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.files import storage_errors, write_atomically, write_file
 from learner_client.checkpoint.files import sha256_of
-from learner_client.model.safetensors_io import Entry, iter_file
+from learner_client.model.safetensors_io import LazyTensor, iter_file
 from learner_client.published.export import MODEL_FILE, write_files
 from learner_client.train.architecture import CONFIG_FILE, GENERATION_FILE, Architecture
 from learner_client.train.hf_model import HFModel, build_hf_model
@@ -86,11 +86,11 @@ def export_model(
             "export with the configuration that the run has",
         )
     # One tensor at a time leaves its device, so the host needs no second copy of the model.
-    entries = [
-        Entry(name, tuple(x.shape), x.dtype, partial(_on_host, x)) for name, x in state.items()
+    tensors = [
+        LazyTensor(name, tuple(x.shape), x.dtype, partial(_on_host, x)) for name, x in state.items()
     ]
-    write_files(directory, {MODEL_FILE: iter_file(entries, {"format": "pt"})})
-    dtype = str(entries[0].dtype).removeprefix("torch.")
+    write_files(directory, {MODEL_FILE: iter_file(tensors, {"format": "pt"})})
+    dtype = str(tensors[0].dtype).removeprefix("torch.")
     section = _section(directory, json.loads(config.to_json()), tokenizer, metadata)
     describe_model(directory, config, tokenizer, dtype=dtype, extra=section)
 

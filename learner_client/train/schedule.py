@@ -23,8 +23,8 @@ def learning_rate_at(global_step: float, settings: TrainSettings) -> float:
     """
     if global_step < settings.warmup_steps:
         return settings.learning_rate * (global_step + 1.0) / (settings.warmup_steps + 1.0)
-    span = settings.total_global_steps - settings.warmup_steps
-    progress = min((global_step - settings.warmup_steps) / span, 1.0)
+    decay_steps = settings.total_global_steps - settings.warmup_steps
+    progress = min((global_step - settings.warmup_steps) / decay_steps, 1.0)
     cosine = 0.5 * (1.0 + math.cos(math.pi * progress))
     floor = settings.min_learning_rate_ratio
     return settings.learning_rate * (floor + (1.0 - floor) * cosine)

@@ -16,7 +16,7 @@ from learner_client.train.tokens.shards import TokenShard
 from learner_client.train.tokens.splitting import (
     MAX_HELD_OUT,
     hold_out_ends,
-    read_spans,
+    read_ranges,
     spread,
     write_ids,
 )
@@ -55,7 +55,7 @@ def assemble(
     else:
         total = sum(x.num_tokens for x in shards)
         count = 0 if plan.held_out else min(max(2, round(total * fraction)), total)
-        trained, held_out = (read_spans(shards, scratch, x) for x in spread(total, count))
+        trained, held_out = (read_ranges(shards, scratch, x) for x in spread(total, count))
         num_tokens = write_ids(folder / TRAIN_FILE, trained, dtype)
     if plan.held_out:
         held_out = _sample([x.shard for x in parts[len(train) :]], scratch)
@@ -78,4 +78,4 @@ def _sample(shards: Sequence[TokenShard], scratch: Path) -> Iterable[Ids]:
     total = sum(x.num_tokens for x in shards)
     if total < 2:
         raise UsageError(Reason.DATA_EMPTY, "held_out_data has no text; give other files")
-    return read_spans(shards, scratch, spread(total, min(total, MAX_HELD_OUT))[1])
+    return read_ranges(shards, scratch, spread(total, min(total, MAX_HELD_OUT))[1])

@@ -49,29 +49,29 @@ class CachedTokens:
     def __len__(self) -> int:
         return len(self._whole)
 
-    def read(self, spans: Sequence[range], give_up: Callable[[], bool]) -> Ids | None:
-        """Returns the ids of all spans in a row, as int64. It waits for blocks that are missing.
+    def read(self, ranges: Sequence[range], give_up: Callable[[], bool]) -> Ids | None:
+        """Returns the ids of all ranges in a row, as int64. It waits for blocks that are missing.
 
         Args:
-            spans: ranges of token numbers.
+            ranges: the numbers of the tokens.
             give_up: polled while waiting. If it returns True, this call returns None.
 
         Raises:
             DilocoError: as `ShardIndex.read_block`.
         """
-        blocks = {key: self._request(key, is_urgent=True) for key in self._keys(spans)}
+        blocks = {key: self._request(key, is_urgent=True) for key in self._keys(ranges)}
         while wait(blocks.values(), _POLL_S).not_done:
             if give_up():
                 return None
         pieces = [
             blocks[shard, start // BLOCK_TOKENS].result()[start % BLOCK_TOKENS :][: stop - start]
-            for span in spans
-            for shard, start, stop in self._whole.pieces(span)
+            for token_range in ranges
+            for shard, start, stop in self._whole.pieces(token_range)
         ]
         return np.concatenate(pieces, dtype=np.int64, casting="unsafe")
 
     def read_ahead(self, current: Iterable[range], upcoming: Iterable[range]) -> None:
-        """Fetches the spans in use, and then as many of the upcoming ones as fit beside them."""
+        """Fetches the ranges in use, and then as many of the upcoming ones as fit beside them."""
         needed = self._keys(current)
         if len(needed) > self._capacity and not self._has_warned:
             self._has_warned = True
@@ -85,8 +85,8 @@ class CachedTokens:
         for key in sorted(wanted, key=lambda x: x not in self._blocks):
             self._request(key, is_urgent=False)
 
-    def _keys(self, spans: Iterable[range]) -> dict[_Key, None]:
-        pieces = (piece for span in spans for piece in self._whole.pieces(span))
+    def _keys(self, ranges: Iterable[range]) -> dict[_Key, None]:
+        pieces = (piece for token_range in ranges for piece in self._whole.pieces(token_range))
         return {(shard, start // BLOCK_TOKENS): None for shard, start, _ in pieces}
 
     def _request(self, key: _Key, *, is_urgent: bool) -> Future[Ids]:

@@ -39,7 +39,7 @@ class _Source:
         self._key = key
 
     def group_at(self, count: int) -> tuple[int, int]:
-        """Returns the epoch of the sample with this count, and the first place of its group."""
+        """Returns the epoch of the sample with this count, and the first slot of its group."""
         epoch, at = divmod(count, len(self._own))
         return epoch, self._own[at] // self._group * self._group
 
@@ -52,17 +52,17 @@ class _Source:
         epoch, first = self.group_at(count)
         size = min(self._group, len(self._windows) - first)
         within = self._own[count % len(self._own)] - first
-        place = first + _permutation(size, *self._key, epoch, first)[within]
-        return self._chunk_at(epoch, place)[place % self._chunk]
+        slot = first + _permutation(size, *self._key, epoch, first)[within]
+        return self._chunk_at(epoch, slot)[slot % self._chunk]
 
     def chunks_of(self, epoch: int, first: int) -> list[range]:
         stop = min(first + self._group, len(self._windows))
-        return [self._chunk_at(epoch, place) for place in range(first, stop, self._chunk)]
+        return [self._chunk_at(epoch, slot) for slot in range(first, stop, self._chunk)]
 
-    def _chunk_at(self, epoch: int, place: int) -> range:
-        number = place // self._chunk
+    def _chunk_at(self, epoch: int, slot: int) -> range:
+        number = slot // self._chunk
         num_full = len(self._windows) // self._chunk
-        if number < num_full:  # A shorter last chunk keeps its place.
+        if number < num_full:  # A shorter last chunk keeps its slot.
             number = _permutation(num_full, *self._key, epoch)[number]
         return self._windows[number * self._chunk : (number + 1) * self._chunk]
 
@@ -136,9 +136,9 @@ class Mixture:
         if self._groups.get(source) != (group := source.group_at(count)):
             self._groups[source] = group
             upcoming = {x: x.group_after(*now) for x, now in self._groups.items()}
-            self._tokens.read_ahead(self._spans(self._groups), self._spans(upcoming))
+            self._tokens.read_ahead(self._ranges(self._groups), self._ranges(upcoming))
         return source.window_at(count)
 
-    def _spans(self, groups: dict[_Source, tuple[int, int]]) -> list[range]:
+    def _ranges(self, groups: dict[_Source, tuple[int, int]]) -> list[range]:
         chunks = (x for source, group in groups.items() for x in source.chunks_of(*group))
         return [range(x.start * self._length, x.stop * self._length + 1) for x in chunks]

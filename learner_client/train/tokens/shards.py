@@ -89,13 +89,13 @@ class Concatenation:
     def __len__(self) -> int:
         return self._starts[-1]
 
-    def pieces(self, span: range) -> Iterator[tuple[int, int, int]]:
-        """Yields the number of a shard and the bounds within it, for each block of a span."""
-        at = span.start
-        while at < span.stop:
+    def pieces(self, token_range: range) -> Iterator[tuple[int, int, int]]:
+        """Yields the number of a shard and the bounds within it, for each block of a range."""
+        at = token_range.start
+        while at < token_range.stop:
             shard = bisect.bisect_right(self._starts, at) - 1
             start = at - self._starts[shard]
-            end = min(span.stop, self._starts[shard + 1])
+            end = min(token_range.stop, self._starts[shard + 1])
             length = min(end - at, BLOCK_TOKENS - start % BLOCK_TOKENS)
             yield shard, start, start + length
             at += length

@@ -18,7 +18,7 @@ _MAX_PIECES: Final = 64
 
 
 def spread(num_all: int, num_held_out: int) -> tuple[list[range], list[range]]:
-    """Returns the spans to train on, and evenly spaced ones to hold out."""
+    """Returns the ranges to train on, and evenly spaced ones to hold out."""
     num_pieces = min(max(num_held_out // _PIECE_TOKENS, 1), _MAX_PIECES)
     train = []
     held_out = []
@@ -50,11 +50,13 @@ def hold_out_ends(
     return result
 
 
-def read_spans(shards: Sequence[TokenShard], folder: Path, spans: Iterable[range]) -> Iterator[Ids]:
-    """Yields spans of the concatenated shards, block by block."""
+def read_ranges(
+    shards: Sequence[TokenShard], folder: Path, ranges: Iterable[range]
+) -> Iterator[Ids]:
+    """Yields ranges of the concatenated shards, block by block."""
     whole = Concatenation(shards)
-    for span in spans:
-        for shard, start, stop in whole.pieces(span):
+    for token_range in ranges:
+        for shard, start, stop in whole.pieces(token_range):
             yield shards[shard].read(folder, start, stop)
 
 
