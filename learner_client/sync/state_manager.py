@@ -144,6 +144,7 @@ class StateManager:
         self._checkpoint_id = ""
         self._origin = Origin()
         self._snapshot_read: Future[Found | None] | None = None
+        self._snapshot_read_for = Origin()
         self._writer: PeriodicWriter | None = None
         self._donor: Donor | None = None
         self._recoverer: Recoverer | None = None
@@ -395,11 +396,14 @@ class StateManager:
                 pool = thread_pool(1, "checkpoint")
                 directory = self._exchange.snapshots.directory
                 self._snapshot_read = pool.submit(finder.read_restored, origin, directory)
+                self._snapshot_read_for = origin
                 pool.shutdown(wait=False)
             if not self._snapshot_read.done():
                 return
             found = self._snapshot_read.result()
             self._snapshot_read = None
+            if self._snapshot_read_for != origin:
+                return  # The run was restored again meanwhile. The next step reads that snapshot.
             with finder.noting_failure():
                 self._load_from_snapshot(found, origin.restored_snapshot)
             self._warn_of_damage(finder)

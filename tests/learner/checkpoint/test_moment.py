@@ -13,6 +13,7 @@ from torch.optim import lr_scheduler as schedulers
 
 from learner_client import load_training_state
 from learner_client.checkpoint import training_state
+from learner_client.checkpoint.finder import Finder
 from learner_client.checkpoint.transfer import OutgoingTensors
 from learner_client.services.schedule import GlobalSchedule
 from synchronizer_server.node.restore import restore_store
@@ -130,6 +131,42 @@ async def test_a_learner_that_trains_through_a_restore_goes_back_with_the_run(tm
             assert again.num_steps > at_cut
             assert "its own checkpoint, because" in again.learner.status.state_reason
     assert "WEIGHTS_REPLACED" not in caplog.text
+
+
+@pytest.mark.asyncio
+@pytest.mark.release
+async def test_a_second_restore_replaces_one_whose_file_is_still_being_read(tmp_path, monkeypatch):
+    snapshots = tmp_path / "snapshots"
+    store = tmp_path / "store"
+    may_read = threading.Event()
+    read = Finder.read_restored
+    monkeypatch.setattr(Finder, "read_restored", lambda *x: may_read.wait(120) and read(*x))
+    async with running(store, 1, SETTINGS, snapshots=snapshots) as fleet:
+        script = await Script(fleet, tmp_path, snapshots=snapshots).__aenter__()
+        await script.rounds(2)
+        earlier = str(await take_snapshot(fleet, script))
+        await script.rounds(2)
+        later = asyncio.ensure_future(fleet.engine.snapshots.take("another request"))
+        await script.train_until(lambda: len(list(snapshots.glob("*/manifest.json"))) == 2)
+    session = script.learner._session
+
+    async def follow(fleet, snapshot):
+        session._components.search.leadership.add_addresses([fleet.address])
+        exchange = session.exchange
+        await script.train_until(lambda: exchange.grant.origin.restored_snapshot == snapshot)
+        descend(script.model, script.optimizer)
+
+    restore_store(store, SETTINGS.run_id, snapshots, str(await later))
+    async with running(store, 1, SETTINGS, snapshots=snapshots) as fleet:
+        await follow(fleet, str(await later))
+    restore_store(store, SETTINGS.run_id, snapshots, earlier)
+    async with running(store, 1, SETTINGS, snapshots=snapshots) as fleet:
+        await follow(fleet, earlier)
+        may_read.set()
+        await script.train_until(lambda: script.learner.status.state_source == "snapshot")
+        await script.learner.aclose()
+    saved = load_training_state(snapshots / earlier / "a.safetensors")
+    assert script.num_steps == saved.inner["optimizer.1.weight.step"]
 
 
 @pytest.fixture
