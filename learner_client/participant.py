@@ -61,7 +61,7 @@ Step = tuple[int, float | None, int | None]
 class Participant(ABC):
     """The members that ``Learner`` and ``Island`` share. In an island, every rank has one.
 
-    It puts three layers together. The core is the `Session` on rank 0, and a subclass says how
+    It puts three layers together. The first is the `Session` on rank 0, and a subclass says how
     calls reach it. The services and the guesses belong to each process.
     """
 

@@ -33,7 +33,7 @@ class Script:
         rank: 0 for a single process.
         model: the model as the script gave it; of several pipeline stages, the first.
         optimizers: those that the script has named.
-        session: the core. Only rank 0 has it.
+        session: the connection to the run. Only rank 0 has it.
     """
 
     options: LearnerOptions
@@ -78,7 +78,7 @@ class Guess:
     its `Script`, and calls `warn` whenever it changes what the script would have done.
 
     Attributes:
-        name: its entry in the setting ``automatic``.
+        name: its name in the setting ``automatic``.
     """
 
     name: ClassVar[str]
@@ -93,7 +93,7 @@ class Guess:
         """Takes each batch that ``batches`` yields."""
 
     def before_step(self) -> None:
-        """Runs after the optimizer's step, before the core counts it and writes updates."""
+        """Runs after the optimizer's step, before the session counts it and writes updates."""
 
     def after_step(self) -> None:
         """Runs last, before the script's next step."""

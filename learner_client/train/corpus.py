@@ -217,11 +217,11 @@ def _refuse_occupied(destination: Path) -> None:
 
 def _tokenizer_for(tasks: Sequence[Task], tokenizer: Tokenizer) -> Tokenizer | None:
     """Returns the tokenizer of the corpus, or None for ids whose tokenizer is not named."""
-    entries = [entry for task in tasks for entry in task.entries]
-    with_ids = [x.file.name for x in entries if x.holds_ids]
+    listed_files = [listed for task in tasks for listed in task.listed_files]
+    with_ids = [x.file.name for x in listed_files if x.holds_ids]
     if not with_ids or tokenizer.name != BYTES:
         return tokenizer
-    if len(with_ids) < len(entries):
+    if len(with_ids) < len(listed_files):
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"{with_ids[0]} holds token ids and other sources hold text; give the --tokenizer "

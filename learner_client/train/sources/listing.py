@@ -22,7 +22,7 @@ from learner_client.train.sources.token_shards import AUTO, ShardLayout, layout_
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Entry:
+class ListedFile:
     """A file to read.
 
     Attributes:
@@ -45,13 +45,13 @@ class Listing:
     """The files of all sources.
 
     Attributes:
-        entries: the files to read, in order.
+        listed_files: the files to read, in order.
         skipped: the reason for each file that is left out, by name.
         doubtful: the names of files that look like validation or test data, but are no split.
         warnings: doubts about the choice of files.
     """
 
-    entries: list[Entry] = field(default_factory=list)
+    listed_files: list[ListedFile] = field(default_factory=list)
     skipped: dict[str, str] = field(default_factory=dict)
     doubtful: set[str] = field(default_factory=set)
     warnings: list[str] = field(default_factory=list)
@@ -77,18 +77,18 @@ def list_sources(
         UsageError: DATA_MISSING for a source that names nothing or a folder that lacks a shard;
             and as `Selection` and `layout_of`.
     """
-    found: dict[str, Entry] = {}
+    found: dict[str, ListedFile] = {}
     listing = Listing()
     for number, source in enumerate(sources):
         chosen = _choose(source, text_field, split, listing)
-        for entry in _entries(chosen, number, text_field, token_dtype):
-            found.setdefault(entry.file.identity, entry)
-    listing.entries = list(found.values())
-    for entry in listing.entries:
-        listing.skipped.pop(entry.file.name, None)
-    _check_widths(listing.entries)
-    if len(listing.entries) > 1 or any(map(glob.has_magic, sources)):
-        listing.warnings += incomplete_series(x.file.name for x in listing.entries)
+        for listed in _describe_files(chosen, number, text_field, token_dtype):
+            found.setdefault(listed.file.identity, listed)
+    listing.listed_files = list(found.values())
+    for listed in listing.listed_files:
+        listing.skipped.pop(listed.file.name, None)
+    _check_widths(listing.listed_files)
+    if len(listing.listed_files) > 1 or any(map(glob.has_magic, sources)):
+        listing.warnings += incomplete_series(x.file.name for x in listing.listed_files)
     return listing
 
 
@@ -121,9 +121,9 @@ def _choose(source: str, text_field: str, split: Split, listing: Listing) -> dic
     return {by_path[x]: kind for x, kind in selection.formats.items()}
 
 
-def _entries(
+def _describe_files(
     chosen: dict[DataFile, Format], source: int, text_field: str, token_dtype: str
-) -> list[Entry]:
+) -> list[ListedFile]:
     shards = [file for file, kind in chosen.items() if kind is Format.TOKENS]
     with ThreadPoolExecutor(REQUESTS_AT_ONCE) as pool:
         layouts = dict(pool.map(lambda file: (file, layout_of(file, token_dtype)), shards))
@@ -133,7 +133,7 @@ def _entries(
         if kind not in holds_ids and (records := first_records(file, kind, text_field)):
             holds_ids[kind] = not isinstance(records[0], str)
     return [
-        Entry(
+        ListedFile(
             file=file,
             format=kind,
             source=source,
@@ -144,11 +144,11 @@ def _entries(
     ]
 
 
-def _check_widths(entries: Sequence[Entry]) -> None:
+def _check_widths(listed_files: Sequence[ListedFile]) -> None:
     """Refuses a series of bare shards that seem to have different types."""
     widths: dict[tuple[str, str], int] = {}
-    for entry in entries:
-        if entry.layout and entry.layout.num_tokens is None:
-            series = posixpath.dirname(entry.file.name), series_of(entry.file.name)
-            if widths.setdefault(series, width := entry.layout.dtype.itemsize) != width:
-                raise unknown_width(entry.file, "it looks unlike the other shards of its series")
+    for listed in listed_files:
+        if listed.layout and listed.layout.num_tokens is None:
+            series = posixpath.dirname(listed.file.name), series_of(listed.file.name)
+            if widths.setdefault(series, width := listed.layout.dtype.itemsize) != width:
+                raise unknown_width(listed.file, "it looks unlike the other shards of its series")

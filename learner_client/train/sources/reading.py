@@ -11,7 +11,7 @@ import numpy as np
 
 from learner_client.train.sources.encoder import Encoder
 from learner_client.train.sources.formats import Format
-from learner_client.train.sources.listing import Entry
+from learner_client.train.sources.listing import ListedFile
 from learner_client.train.sources.records import BadRecord, read_plain, read_records
 from learner_client.train.sources.streams import OnBytes, unreadable
 from learner_client.train.sources.summary import FileSummary, Summary
@@ -65,49 +65,49 @@ class TokenReader:
         self._reading = reading
         self._on_bytes = on_bytes
 
-    def read_file(self, listed: Entry) -> Iterator[Ids]:
+    def read_file(self, listed: ListedFile) -> Iterator[Ids]:
         """Yields the ids of a file.
 
         Raises:
             UsageError: DATA_BINARY for an id outside the vocabulary; and as the readers.
         """
-        entry = FileSummary(name=listed.file.name, format=listed.format.value)
-        return self._counted(entry, self._read_file(listed, entry))
+        counts = FileSummary(name=listed.file.name, format=listed.format.value)
+        return self._counted(counts, self._read_file(listed, counts))
 
     def read_texts(self, name: str, texts: Iterable[str]) -> Iterator[Ids]:
         """Yields the ids of documents that are in memory."""
-        entry = FileSummary(name=name, format=Format.TEXT.value)
-        return self._counted(entry, (ids for x in texts for ids in self._document([x], entry)))
+        counts = FileSummary(name=name, format=Format.TEXT.value)
+        return self._counted(counts, (ids for x in texts for ids in self._document([x], counts)))
 
-    def _counted(self, entry: FileSummary, chunks: Iterator[Ids]) -> Iterator[Ids]:
-        self.summary.files.append(entry)
+    def _counted(self, counts: FileSummary, chunks: Iterator[Ids]) -> Iterator[Ids]:
+        self.summary.files.append(counts)
         for ids in chunks:
             self.highest = max(self.highest, int(ids.max(initial=0)))
             if ids.dtype.kind == "i" and (lowest := int(ids.min(initial=0))) < 0:
                 why = f"holds the negative token id {lowest}; give ids without labels or padding"
-                raise unreadable(entry.name, why)
+                raise unreadable(counts.name, why)
             if self.highest >= (vocab_size := self._reading.vocab_size):
                 raise unreadable(
-                    entry.name,
+                    counts.name,
                     f"holds the token id {self.highest}, outside 0 to {vocab_size - 1}; give the "
                     "--tokenizer that wrote it",
                 )
-            entry.num_tokens += len(ids)
+            counts.num_tokens += len(ids)
             yield ids
 
-    def _read_file(self, listed: Entry, entry: FileSummary) -> Iterator[Ids]:
+    def _read_file(self, listed: ListedFile, counts: FileSummary) -> Iterator[Ids]:
         file = listed.file
         if listed.layout:
-            return self._shard(read_ids(file, listed.layout, self._on_bytes), entry)
+            return self._shard(read_ids(file, listed.layout, self._on_bytes), counts)
         if listed.format is Format.TEXT:
-            return self._document(read_plain(file, self._on_bytes), entry)
+            return self._document(read_plain(file, self._on_bytes), counts)
         records = read_records(file, listed.format, self._reading.text_field, self._on_bytes)
         if listed.holds_ids:
-            return self._good(records, np.ndarray, entry)
-        return self._records(self._good(records, str, entry))
+            return self._good(records, np.ndarray, counts)
+        return self._records(self._good(records, str, counts))
 
-    def _shard(self, blocks: Iterable[Ids], entry: FileSummary) -> Iterator[Ids]:
-        entry.num_documents = 1
+    def _shard(self, blocks: Iterable[Ids], counts: FileSummary) -> Iterator[Ids]:
+        counts.num_documents = 1
         num_zeros = 0
         for ids in blocks:
             runs = ids[len(ids) % _SUSPICIOUS_ZEROS :].reshape(-1, _SUSPICIOUS_ZEROS)
@@ -115,34 +115,34 @@ class TokenReader:
             yield ids
         if num_zeros:
             self.summary.warnings.append(
-                f"{entry.name} has {num_zeros:,} or more zeros in long runs; unless they are "
+                f"{counts.name} has {num_zeros:,} or more zeros in long runs; unless they are "
                 "padding, its download is incomplete"
             )
 
     def _good(
-        self, records: Iterable[object], kind: type[RecordT], entry: FileSummary
+        self, records: Iterable[object], kind: type[RecordT], counts: FileSummary
     ) -> Iterator[RecordT]:
         for number, record in enumerate(records, 1):
             if isinstance(record, kind):
-                entry.num_documents += not isinstance(record, str) or bool(record.strip())
+                counts.num_documents += not isinstance(record, str) or bool(record.strip())
                 yield record
                 continue
-            mixed = f"record {number} of {entry.name} mixes text and token ids in one source"
+            mixed = f"record {number} of {counts.name} mixes text and token ids in one source"
             problem = str(record) if isinstance(record, BadRecord) else mixed
-            entry.num_bad_records += 1
+            counts.num_bad_records += 1
             self.summary.first_bad_record = self.summary.first_bad_record or problem
-            if entry.num_bad_records % _EARLY_CHECK_EVERY == 0:
+            if counts.num_bad_records % _EARLY_CHECK_EVERY == 0:
                 # Bad records may be clustered, so only a majority stops the reading early.
                 self.summary.check_bad_records(max(self._reading.max_bad_fraction, 0.5))
 
-    def _document(self, pieces: Iterable[str], entry: FileSummary) -> Iterator[Ids]:
+    def _document(self, pieces: Iterable[str], counts: FileSummary) -> Iterator[Ids]:
         tokenizer, separator = self._separator()
         has_text = False
         from_first_text = (x for x in pieces if (has_text := has_text or bool(x.strip())))
         while batch := list(itertools.islice(from_first_text, self._reading.pieces_at_once)):
             yield from tokenizer.encode_batch(batch)
         if has_text:
-            entry.num_documents += 1
+            counts.num_documents += 1
             yield separator
 
     def _records(self, texts: Iterable[str]) -> Iterator[Ids]:

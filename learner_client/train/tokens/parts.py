@@ -13,7 +13,7 @@ from typing import IO, Any, Final
 import numpy as np
 
 from decoupled_diloco.storage.files import fsync_path, storage_errors, write_file
-from learner_client.train.sources.listing import Entry
+from learner_client.train.sources.listing import ListedFile
 from learner_client.train.sources.reading import Reading, TokenReader
 from learner_client.train.sources.streams import OnBytes
 from learner_client.train.sources.summary import Summary
@@ -46,41 +46,44 @@ class Task:
     """Consecutive files of one source.
 
     Attributes:
-        entries: the files.
+        listed_files: the files.
         avoids_copy: True for a single token shard that stays where it is, if it can.
     """
 
-    entries: list[Entry]
+    listed_files: list[ListedFile]
     avoids_copy: bool
 
     @property
     def size(self) -> int:
         """Stored bytes."""
-        return sum(x.file.size for x in self.entries)
+        return sum(x.file.size for x in self.listed_files)
 
     def key(self, reading: Reading) -> str:
         """Returns a name that changes with anything that the result depends on."""
         tokenizer = reading.tokenizer and (reading.tokenizer.name, reading.tokenizer.end_of_text)
         files = [
-            (x.file.name, x.file.path, x.file.size, x.file.revision, x.source) for x in self.entries
+            (x.file.name, x.file.path, x.file.size, x.file.revision, x.source)
+            for x in self.listed_files
         ]
         # Equal types can print differently, as "<u2" and "uint16" do.
-        layouts = [(y.dtype.str, y.offset, y.num_tokens) for x in self.entries if (y := x.layout)]
+        layouts = [
+            (y.dtype.str, y.offset, y.num_tokens) for x in self.listed_files if (y := x.layout)
+        ]
         inputs = ascii((tokenizer, reading.text_field, self.avoids_copy, files, layouts))
         return hashlib.sha256(inputs.encode()).hexdigest()[:32]
 
 
-def tasks_for(entries: Sequence[Entry], *, in_place: bool) -> list[Task]:
+def tasks_for(listed_files: Sequence[ListedFile], *, in_place: bool) -> list[Task]:
     """Groups files in a way that depends only on their order and sizes."""
     tasks: list[Task] = []
     room = 0
-    for entry in entries:
-        is_alone = in_place and entry.layout is not None
-        if is_alone or room <= 0 or tasks[-1].entries[0].source != entry.source:
+    for listed in listed_files:
+        is_alone = in_place and listed.layout is not None
+        if is_alone or room <= 0 or tasks[-1].listed_files[0].source != listed.source:
             tasks.append(Task([], is_alone))
             room = 0 if is_alone else PART_BYTES
-        tasks[-1].entries.append(entry)
-        room -= entry.file.size
+        tasks[-1].listed_files.append(listed)
+        room -= listed.file.size
     return tasks
 
 
@@ -100,13 +103,13 @@ def run_task(task: Task, reading: Reading, folder: Path, on_bytes: OnBytes) -> N
     """Reads the files, and leaves the result for `finished_part`. Raises like `TokenReader`."""
     reader = TokenReader(reading, on_bytes)
     key = task.key(reading)
-    first = task.entries[0]
-    chunks = (ids for entry in task.entries for ids in reader.read_file(entry))
+    first = task.listed_files[0]
+    chunks = (ids for listed in task.listed_files for ids in reader.read_file(listed))
     with storage_errors(folder, "writing"):
         if task.avoids_copy and first.layout and (location := first.file.location()):
             part = _part(reader, chunks, location, first.layout.dtype, first.layout.offset)
         else:
-            width = max(x.layout.dtype.itemsize if x.layout else 4 for x in task.entries)
+            width = max(x.layout.dtype.itemsize if x.layout else 4 for x in task.listed_files)
             vocab_size = min(reading.vocab_size, 256**width)
             part = write_part(reader, chunks, folder / f"{key}.npy", vocab_size)
         part = dataclasses.replace(part, shard=dataclasses.replace(part.shard, source=first.source))

@@ -11,7 +11,7 @@ from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.errors import some_of
-from learner_client.train.sources.listing import Entry, list_sources
+from learner_client.train.sources.listing import ListedFile, list_sources
 from learner_client.train.sources.splits import EVALUATION, Split, splits_among
 from learner_client.train.sources.streams import without_credentials
 from learner_client.train.sources.summary import MAX_BAD_FRACTION, Summary
@@ -96,25 +96,25 @@ def plan_corpus(sources: Sequence[str], options: CorpusOptions) -> Plan:
         list_sources(x, options.text_field, token_dtype=options.token_dtype, split=split)
         for x, split in ((sources, Split.TRAIN), (options.held_out_data, Split.VALIDATION))
     )
-    reserved = {x.file.identity: x.file.name for x in held_out.entries}
-    entries = [x for x in train.entries if x.file.identity not in reserved]
-    if sources and not entries:
+    reserved = {x.file.identity: x.file.name for x in held_out.listed_files}
+    listed_files = [x for x in train.listed_files if x.file.identity not in reserved]
+    if sources and not listed_files:
         raise UsageError(
             Reason.DATA_EMPTY,
             "held_out_data takes all files of the data; name a validation split, or leave it out",
         )
-    used = {x.file.name for x in (*entries, *held_out.entries)}
+    used = {x.file.name for x in (*listed_files, *held_out.listed_files)}
     skipped = {x: why for x, why in (held_out.skipped | train.skipped).items() if x not in used}
     notes = [
         f"{share:.2%} of the samples come from {without_credentials(source)}"
         for source, share in zip(sources, shares, strict=False)
     ]
     notes += [f"held out {some_of(list(reserved.values()))}"] if reserved else []
-    warnings = train.warnings + _split_warnings(entries, sources, train.doubtful)
-    is_indexed = _is_indexed(options, sum(x.file.size for x in entries))
+    warnings = train.warnings + _split_warnings(listed_files, sources, train.doubtful)
+    is_indexed = _is_indexed(options, sum(x.file.size for x in listed_files))
     return Plan(
-        train=tasks_for(entries, in_place=is_indexed),
-        held_out=tasks_for(held_out.entries, in_place=True),
+        train=tasks_for(listed_files, in_place=is_indexed),
+        held_out=tasks_for(held_out.listed_files, in_place=True),
         shares=shares,
         is_indexed=is_indexed,
         summary=Summary(skipped=skipped, warnings=warnings, notes=notes),
@@ -122,10 +122,10 @@ def plan_corpus(sources: Sequence[str], options: CorpusOptions) -> Plan:
 
 
 def _split_warnings(
-    entries: Sequence[Entry], sources: Sequence[str], doubtful: Collection[str]
+    listed_files: Sequence[ListedFile], sources: Sequence[str], doubtful: Collection[str]
 ) -> list[str]:
     """Warns of training data that may be meant for evaluation."""
-    names = [x.file.name for x in entries]
+    names = [x.file.name for x in listed_files]
     given = set(map(posixpath.normpath, sources))
     warnings = []
     if unsure := [x for x in names if x in doubtful and x not in given]:

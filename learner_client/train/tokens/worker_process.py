@@ -24,7 +24,7 @@ import numpy as np
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.train.sources.formats import Format
-from learner_client.train.sources.listing import Entry
+from learner_client.train.sources.listing import ListedFile
 from learner_client.train.sources.reading import Reading
 from learner_client.train.sources.streams import DataFile, OnBytes, read_errors
 from learner_client.train.sources.token_shards import ShardLayout
@@ -63,7 +63,10 @@ class WorkerProcess:
 
     def run(self, task: Task, on_bytes: OnBytes) -> None:
         """Runs a task. Raises like `run_task`, and UNAVAILABLE if the worker dies."""
-        _send(self._requests, _fields(task) | {"entries": list(map(_encode_entry, task.entries))})
+        _send(
+            self._requests,
+            _fields(task) | {"listed_files": list(map(_encode_listed, task.listed_files))},
+        )
         while (line := self._replies.readline()).endswith(b"\n"):
             match json.loads(line):
                 case ["progress", num_bytes]:
@@ -75,8 +78,8 @@ class WorkerProcess:
                     raise kind(Reason(reason), message, **details)
         raise DilocoError(
             Reason.UNAVAILABLE,
-            f"the process that read {task.entries[0].file.name} died, perhaps for lack of memory; "
-            "prepare again to continue, on fewer cores if need be (see taskset)",
+            f"the process that read {task.listed_files[0].file.name} died, perhaps for lack of "
+            "memory; prepare again to continue, on fewer cores if need be (see taskset)",
         )
 
     def kill(self) -> None:
@@ -97,20 +100,20 @@ def _send(pipe: IO[bytes], message: object) -> None:
         pipe.flush()
 
 
-def _fields(value: Reading | Task | Entry | DataFile | ShardLayout) -> dict[str, Any]:
+def _fields(value: Reading | Task | ListedFile | DataFile | ShardLayout) -> dict[str, Any]:
     return {x.name: getattr(value, x.name) for x in dataclasses.fields(value)}
 
 
-def _encode_entry(entry: Entry) -> dict[str, Any]:
-    filesystem = entry.file.filesystem
-    layout = entry.layout
-    return _fields(entry) | {
-        "file": _fields(entry.file) | {"filesystem": filesystem and filesystem.to_json()},
+def _encode_listed(listed: ListedFile) -> dict[str, Any]:
+    filesystem = listed.file.filesystem
+    layout = listed.layout
+    return _fields(listed) | {
+        "file": _fields(listed.file) | {"filesystem": filesystem and filesystem.to_json()},
         "layout": layout and _fields(layout) | {"dtype": layout.dtype.str},
     }
 
 
-def _decode_entry(values: dict[str, Any]) -> Entry:
+def _decode_listed(values: dict[str, Any]) -> ListedFile:
     file = values["file"]
     layout = values["layout"]
     if file["filesystem"]:
@@ -123,7 +126,7 @@ def _decode_entry(values: dict[str, Any]) -> Entry:
         "format": Format(values["format"]),
         "layout": layout and ShardLayout(**layout | {"dtype": np.dtype(layout["dtype"])}),
     }
-    return Entry(**values | decoded)
+    return ListedFile(**values | decoded)
 
 
 def _receive(requests: queue.SimpleQueue[bytes]) -> None:
@@ -139,7 +142,7 @@ def _serve(requests: queue.SimpleQueue[bytes], replies: IO[bytes], folder: Path)
     reading = Reading(**settings | {"tokenizer": load_tokenizer(settings["tokenizer"], folder)})
     while True:
         values = json.loads(requests.get())
-        task = Task(**values | {"entries": list(map(_decode_entry, values["entries"]))})
+        task = Task(**values | {"listed_files": list(map(_decode_listed, values["listed_files"]))})
         run_task(task, reading, folder, lambda x: _send(replies, ["progress", x]))
         _send(replies, ["done"])
 

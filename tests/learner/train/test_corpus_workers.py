@@ -28,13 +28,13 @@ READING = Reading(tokenizer=ByteTokenizer(), text_field="text", max_bad_fraction
 PARENT = """
 import pathlib, sys
 from learner_client.train.tokens.workers import *
-from learner_client.train.tokens.worker_process import DataFile, Entry, Format
+from learner_client.train.tokens.worker_process import DataFile, ListedFile, Format
 
-entry = Entry(
+listed = ListedFile(
     file=DataFile.at(sys.argv[1]), format=Format.TEXT, source=0, holds_ids=False, layout=None
 )
 reading = Reading(tokenizer=ByteTokenizer(), text_field="text", max_bad_fraction=0)
-WorkerProcess(reading, pathlib.Path(sys.argv[1]).parent, 1).run(Task([entry], False), print)
+WorkerProcess(reading, pathlib.Path(sys.argv[1]).parent, 1).run(Task([listed], False), print)
 """
 
 

@@ -290,7 +290,7 @@ def test_a_folder_gives_its_data_and_lists_the_rest(folder, chosen, skipped):
     names = [*chosen.split(), *skipped.split(), ".hidden.txt", ".git/a.txt"]
     path = folder({x: CONTENTS.get(x.rpartition(".")[2], b"words") for x in reversed(names)})
     listing = list_sources([path])
-    assert [x.file.name for x in listing.entries] == [f"{path}/{x}" for x in chosen.split()]
+    assert [x.file.name for x in listing.listed_files] == [f"{path}/{x}" for x in chosen.split()]
     assert set(listing.skipped) == {f"{path}/{x}" for x in skipped.split()}
 
 
@@ -363,7 +363,7 @@ def test_a_csv_row_is_not_taken_for_the_header(folder, read, header):
 def test_named_files_keep_their_order_and_are_read_once(folder):
     path = folder({"README.md": CARD, "b.txt": b"b", "sub/c.rst": b"c", "d.png": b"d"})
     listing = list_sources([f"{path}/**/*.rst", path, f"{path}/sub/../b.txt", f"{path}/d.png"])
-    assert [x.file.name for x in listing.entries] == [
+    assert [x.file.name for x in listing.listed_files] == [
         f"{path}/{x}" for x in ("sub/c.rst", "b.txt", "d.png")
     ]
     assert list(listing.skipped) == [f"{path}/README.md"]
@@ -426,7 +426,9 @@ def test_an_http_folder_gives_the_index_of_its_local_copy(folder, server, tmp_pa
 
 
 def chosen_in(path, source=""):
-    return [x.file.name.removeprefix(f"{path}/") for x in list_sources([path + source]).entries]
+    return [
+        x.file.name.removeprefix(f"{path}/") for x in list_sources([path + source]).listed_files
+    ]
 
 
 @pytest.mark.parametrize("pattern", ["", "/*.arrow"])
