@@ -28,7 +28,8 @@ class NoteSender:
 
     def __init__(self) -> None:
         self._starts: tuple[str, ...] = ()
-        self._fits = False
+        self._packed_starts = b""
+        self._has_sent_starts = False
 
     def add(self, step: pb.InnerStep, notes: LoaderNotes | None) -> None:
         """Adds the notes if they are of that step. Newer ones go with the next report."""
@@ -37,10 +38,15 @@ class NoteSender:
         record = pb.LoaderRecord(local_step=notes.local_step, places=_pack(notes.places))
         if notes.starts != self._starts:
             self._starts = notes.starts
-            record.starts = _pack(notes.starts)
-            self._fits = record.ByteSize() <= MAX_LOADER_RECORD_BYTES
-        if not self._fits:
+            self._packed_starts = _pack(notes.starts)
+            self._has_sent_starts = False
+        # The leader forgets a larger record, and ``places`` may grow or shrink with any step.
+        fits = len(self._packed_starts) + len(record.places) <= MAX_LOADER_RECORD_BYTES
+        if not fits:
             record.starts = record.places = _pack(_TOO_LARGE)
+        elif not self._has_sent_starts:
+            record.starts = self._packed_starts
+        self._has_sent_starts = fits
         step.loaders.CopyFrom(record)
 
 
