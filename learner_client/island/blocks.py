@@ -44,7 +44,10 @@ _MAX_COMPARISONS: Final = 1_000
 
 
 class Run(NamedTuple):
-    """A box of a tensor that lies in a vector, flattened row by row."""
+    """A box of a tensor that lies in a vector, flattened row by row.
+
+    ``placement`` says which ranks hold which boxes of that tensor.
+    """
 
     box: Box
     placement: Holders
@@ -167,18 +170,19 @@ class Vector:
         if max(sizes) > _MAX_IMBALANCE * min(sizes) or num_shards > _MAX_COMPARISONS:
             return ranges
         overlap = Counter[tuple[Range, int]]()
-        for number, (part, rank, num_elements) in enumerate(self._overlaps(ranges)):
-            if number == _MAX_COMPARISONS:
+        for num_compared, (owned, rank, num_elements) in enumerate(self._overlaps(ranges)):
+            if num_compared == _MAX_COMPARISONS:
                 return ranges
-            overlap[part, rank] += num_elements
+            overlap[owned, rank] += num_elements
         free_ranks = {x.shard for x in ranges}
         owners = dict[Range, int]()
-        for part, rank in sorted(
+        for owned, rank in sorted(
             overlap, key=lambda pair: (-overlap[pair], pair[0].start, pair[1])
         ):
-            if rank in free_ranks and part not in owners:
-                owners[part] = rank
+            if rank in free_ranks and owned not in owners:
+                owners[owned] = rank
                 free_ranks.remove(rank)
+        # The ranges without a match go to the remaining ranks, in order.
         owners |= zip([x for x in ranges if x not in owners], sorted(free_ranks), strict=True)
         return tuple(x._replace(shard=owners[x]) for x in ranges)
 
@@ -212,6 +216,7 @@ class Vector:
         for run, shard, block in self._blocks_within(start, stop):
             sharding = run.placement.sharding
             group = self._group_of(sharding, shard, rank)
+            # The loop meets a block once for each of its holders, but a group needs only one.
             if _choose_receiver(rank, group) == shard.rank:
                 parcels[group].append(block)
             if sharding.source_for(shard.box, rank, len(self._machines)) == shard:
@@ -236,15 +241,15 @@ class Vector:
 
     def _overlaps(self, ranges: Iterable[Range]) -> Iterator[tuple[Range, int, int]]:
         """Yields the range, the rank and the number of elements of each block of a source."""
-        for part in ranges:
-            for index in self._runs_within(part.start, part.stop):
+        for owned in ranges:
+            for index in self._runs_within(owned.start, owned.stop):
                 run = self._runs[index]
                 run_start = self.starts[index]
                 sharding = run.placement.sharding
-                for cut in _cut_into_boxes(run, part.start - run_start, part.stop - run_start):
+                for cut in _cut_into_boxes(run, owned.start - run_start, owned.stop - run_start):
                     for box in sharding.meeting(cut):
                         size = volume(intersection(cut, box) or ())
-                        yield from ((part, x.rank, size) for x in sharding.sources.get(box, ()))
+                        yield from ((owned, x.rank, size) for x in sharding.sources.get(box, ()))
 
     def _blocks_within(self, start: int, stop: int) -> Iterator[tuple[Run, Shard, Block]]:
         """Yields all holders' blocks of one range."""
@@ -283,6 +288,7 @@ class Vector:
                         yield owner, sharding, shard, block
 
     def _runs_within(self, start: int, stop: int) -> range:
+        """Returns the indices of the runs that overlap an interval of the vector."""
         first = bisect.bisect_right(self.starts, start) - 1
         return range(first, bisect.bisect_left(self.starts, stop))
 
@@ -336,9 +342,9 @@ def _blocks_of(run: Run, shard: Shard, cuts: Iterable[Box], run_offset: int) -> 
     for cut in cuts:
         if (overlap := intersection(cut, shard.box)) is not None:
             yield Block(
-                run.placement.name_of(shard),
-                index_within(overlap, shard.box),
-                shape_of(overlap),
-                dense_strides(shape_of(run.box)),
-                run_offset + _position_in(run, (low for low, _ in overlap)),
+                name=run.placement.name_of(shard),
+                region=index_within(overlap, shard.box),
+                shape=shape_of(overlap),
+                strides=dense_strides(shape_of(run.box)),
+                offset=run_offset + _position_in(run, (low for low, _ in overlap)),
             )

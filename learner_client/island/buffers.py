@@ -2,6 +2,8 @@
 
 Each buffer is read from its *owner*, the lowest rank that has it, and written on all that have it.
 Rank 0 calls the base class's methods, and orders the other training threads to take part.
+``ranks.run`` calls a method on all ranks. ``ranks.order`` calls it only on the others, while rank 0
+does its own side in the ``with`` block.
 """
 
 from __future__ import annotations
@@ -28,15 +30,21 @@ class IslandBuffers(ModuleBuffers):
     def __init__(self, ranks: Ranks, model: nn.Module) -> None:
         super().__init__(model)
         self._ranks = ranks
-        distinct, positions = ranks.share_distinct(super()._sizes())
-        by_rank = {positions.index(i): sizes for i, sizes in enumerate(distinct)}
+        # An all-gather that lists equal values once, and gives each rank's index in that list.
+        distinct_sizes, index_by_rank = ranks.share_distinct(super()._sizes())
+        sizes_by_first_rank = {
+            index_by_rank.index(i): sizes for i, sizes in enumerate(distinct_sizes)
+        }
         self._owners: dict[str, int] = {}
-        for rank, sizes in by_rank.items():
+        for rank, sizes in sizes_by_first_rank.items():
             for name in sizes:
                 self._owners.setdefault(name, rank)
         self._remote_sizes = {
-            name: by_rank[rank][name] for name, rank in self._owners.items() if rank != ROOT_RANK
+            name: sizes_by_first_rank[rank][name]
+            for name, rank in self._owners.items()
+            if rank != ROOT_RANK
         }
+        # Registers the methods that rank 0 may have the other ranks call.
         ranks.orders.add(self._receive, self._start_own_copy, self._send_own_copy)
 
     def write(self, tensors: Mapping[str, torch.Tensor]) -> None:
@@ -49,6 +57,7 @@ class IslandBuffers(ModuleBuffers):
         return super()._sizes() | self._remote_sizes
 
     def _start_copy(self, names: Collection[str]) -> None:
+        """Has each owner begin its copy. No order is needed if rank 0 owns every buffer."""
         if self._remote_sizes:
             self._ranks.run(self._start_own_copy, list(names))
         else:
@@ -62,7 +71,7 @@ class IslandBuffers(ModuleBuffers):
         copies = super()._finish_copy()
         if self._remote_sizes:
             with self._ranks.order(self._send_own_copy):
-                copies |= self._gather({})
+                copies |= self._gather(own={})  # Rank 0 sends nothing to itself.
         return copies
 
     def _send_own_copy(self) -> None:
@@ -73,7 +82,7 @@ class IslandBuffers(ModuleBuffers):
         ranks = self._ranks
         copies: dict[str, torch.Tensor] = {}
         payload = bytearray(safetensors.torch.save(own) if own else b"")
-        sizes = ranks.share(len(payload))
+        sizes = ranks.share(len(payload))  # An all-gather.
         with reaching_ranks():
             if payload:
                 dist.send(_as_tensor(payload), ROOT_RANK, ranks.group)
@@ -91,8 +100,9 @@ class IslandBuffers(ModuleBuffers):
         with reaching_ranks():
             dist.broadcast(_as_tensor(payload), ROOT_RANK, self._ranks.group)
         tensors = safetensors.torch.load(bytes(payload))
-        elsewhere = self._owners.keys() - persistent_buffers(self.module).keys()
-        super().write({name: x for name, x in tensors.items() if name not in elsewhere})
+        only_on_other_ranks = self._owners.keys() - persistent_buffers(self.module).keys()
+        # The payload also has the buffers of other pipeline stages.
+        super().write({name: x for name, x in tensors.items() if name not in only_on_other_ranks})
 
 
 def _as_tensor(payload: bytearray) -> torch.Tensor:

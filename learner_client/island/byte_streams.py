@@ -1,7 +1,8 @@
 """Reads and writes tensors that are spread over the ranks as one sequence of bytes.
 
 The bytes are those of the whole tensors, end to end. A rank sees them a *window* at a time, so none
-needs more memory than that.
+needs more memory than that. A *job* is a function that background threads of all ranks run
+together, and its `Call` exchanges tensors among them.
 """
 
 from __future__ import annotations
@@ -78,9 +79,11 @@ class ByteStream:
         transfers.unpack(routing.writes, self._bytes_of, flat)
 
     def _routing(self, windows: Windows) -> Routing:
+        """Returns which slices this rank sends and receives to fill or empty the windows."""
         return self._vector.routing(self._rank, {x.rank: (x.start, x.stop) for x in windows})
 
     def _bytes_of(self, name: str) -> Tensor:
+        """Returns a local shard as uint8, with a last dimension for the bytes of an element."""
         tensor = self.local[name]
         return tensor.reshape(-1).view(torch.uint8).view(*tensor.shape, tensor.dtype.itemsize)
 

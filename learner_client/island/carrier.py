@@ -3,8 +3,11 @@
 A fragment is a part of the model as one vector, of which each rank owns a *range*. Rank 0 refers to
 a value, such as the run's *published copy* of a fragment, by a *handle*, and the ranks know it by
 that handle's number. They free their shares once the handle is gone, so a method must keep it until
-their job has ended.
+their job has ended. ``held.add`` makes an object the handle of a new value, which a job then fills.
+``calls.run`` runs a *job* on all ranks, and returns their results by rank. ``calls.transfer`` does
+the same for a coroutine that talks to the synchronizer.
 
+A *push* uploads the learner's change to a fragment, and an *update* brings the next published copy.
 A *part* is what one rank exchanges with one shard of the synchronizer, or with a leader that has no
 shards. Each rank sends and fetches its own parts. If one cannot, or the synchronizer takes no
 parts, rank 0 *relays*: it joins the encoded parts of a push, and cuts each update. The ranks still
@@ -87,8 +90,8 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         self._connections = connections if calls.world_size > 1 else None
         self.fetches_parts = self._connections is not None
         self._member: Membership | None = None
-        self._name = ""
-        self._has_warned = False
+        self._learner_id = ""
+        self._has_warned_of_relaying = False
         self.are_connected = False
         self._probing: asyncio.Task[None] | None = None
 
@@ -110,11 +113,11 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         self._connections.own_routes = routes
         await self.aclose()
         self._member = Membership(leader, caller)
-        self._name = caller.watcher_id
+        self._learner_id = caller.watcher_id
         if is_first:
             await self._probe()
         if not self.are_connected:
-            self._probing = asyncio.create_task(self._keep_probing(is_due=not is_first))
+            self._probing = asyncio.create_task(self._keep_probing(begins_at_once=not is_first))
 
     async def aclose(self) -> None:
         """Stops the attempts to connect the other ranks."""
@@ -136,6 +139,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         return self._member
 
     async def _probe(self) -> None:
+        """Has every rank ping the leader, and sets `are_connected` if all succeed."""
         try:
             await self._calls.transfer(self.connections.reach, self.member)
         except DilocoError as error:
@@ -143,16 +147,16 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         else:
             self.are_connected = True
 
-    async def _keep_probing(self, *, is_due: bool = False) -> None:
+    async def _keep_probing(self, *, begins_at_once: bool = False) -> None:
         backoff = Backoff(first_s=1.0, most_s=_MOST_RETRY_S)
-        if is_due:
+        if begins_at_once:
             await self._probe()
         while not self.are_connected:
-            await asyncio.sleep(backoff.failed(1.0))
+            await asyncio.sleep(backoff.failed(random=1.0))  # Without jitter.
             await self._probe()
 
     def _fall_back_to_relaying(self, error: DilocoError) -> None:
-        _LOG.info("%s: rank 0 takes over a transfer: %s", self._name, error)
+        _LOG.info("%s: rank 0 takes over a transfer: %s", self._learner_id, error)
         self.are_connected = False
         if self._probing is None or self._probing.done():
             self._probing = asyncio.create_task(self._keep_probing())
@@ -171,9 +175,11 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         return all(x.siblings <= max_parts for x in parts)
 
     def _warn_of_relaying(self, why: str) -> None:
-        if not self._has_warned:
-            _LOG.warning("%s: rank 0 carries the bytes of all ranks, because %s", self._name, why)
-        self._has_warned = True
+        if not self._has_warned_of_relaying:
+            _LOG.warning(
+                "%s: rank 0 carries the bytes of all ranks, because %s", self._learner_id, why
+            )
+        self._has_warned_of_relaying = True
 
     # -- published copies ------------------------------------------------------------------
 
@@ -182,8 +188,8 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         copy = self._held.add(Handle())
         published = self._held.add(PublishedHandle())
         self._mover.copy(fragment, copy)
-        number = self._held.number
-        self._calls.run(self._shares.publish, number(copy), number(published))
+        number_of = self._held.number
+        self._calls.run(self._shares.publish, number_of(copy), number_of(published))
         return published
 
     def write(
@@ -208,9 +214,10 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         replies = self._calls.run(self._shares.digest, self._held.number(published))
         return self._join_digests(fragment, replies)
 
-    def _join_digests(self, fragment: Fragment, replies: Sequence[bytes]) -> bytes:
+    def _join_digests(self, fragment: Fragment, slab_digests_by_rank: Sequence[bytes]) -> bytes:
+        """Combines the ranks' partial digests, in the order of their ranges in the fragment."""
         ranges = self._mover.parts(fragment)
-        return digest_of_slabs(replies[x.rank] for x in ranges)
+        return digest_of_slabs(slab_digests_by_rank[x.rank] for x in ranges)
 
     # -- pushes ----------------------------------------------------------------------------
 
@@ -242,6 +249,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
     def _encode(self, fragment: Fragment, wanted: PushFormat, values: PushValues) -> Encoded:
         """Has each rank encode its parts, and keep them for upload or return them for relaying."""
         parts = self._mover.parts(fragment, count_shards(wanted.shards))
+        # Without a handle to keep their payloads under, the ranks return them to rank 0.
         payloads = (
             self._held.add(Handle()) if self._can_ranks_transfer(parts, wanted.max_parts) else None
         )
@@ -256,12 +264,16 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         by_shard: dict[int, list[types_pb2.Encoding]] = {}
         for part, encoding in zip(parts, encodings, strict=True):
             by_shard.setdefault(part.elements.shard, []).append(encoding)
-        ranges = [combine_encodings(of_shard, has_parts=True) for of_shard in by_shard.values()]
+        range_encodings = [
+            combine_encodings(of_shard, has_parts=True) for of_shard in by_shard.values()
+        ]
         upload = partial(self._upload, parts, encodings, payloads)
         if not wanted.shards:
-            return Encoded(ranges[0], Parts((), ranges[0].payload_bytes, upload), frozen=frozen)
-        whole = combine_encodings(ranges)
-        body = Parts(ranges, whole.payload_bytes, upload, wanted.shards)
+            whole = range_encodings[0]  # The leader takes the fragment as one range.
+            body = Parts(ranges=(), num_bytes=whole.payload_bytes, upload=upload)
+            return Encoded(whole, body, frozen=frozen)
+        whole = combine_encodings(range_encodings)
+        body = Parts(range_encodings, whole.payload_bytes, upload, addresses=wanted.shards)
         return Encoded(whole, body, frozen=frozen)
 
     async def _upload(  # noqa: PLR0917 - bound by position
@@ -275,7 +287,8 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         upload: Upload,
     ) -> None:
         """Has each rank send its parts. If one fails, rank 0 collects and sends them all."""
-        key = pb.PushHeader(
+        # The ranks need only the fields that identify the push.
+        short_header = pb.PushHeader(
             learner_id=header.learner_id,
             incarnation=header.incarnation,
             global_step=header.global_step,
@@ -287,7 +300,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
                 payloads,
                 self.connections.upload,
                 self.member,
-                key,
+                short_header,
                 shards,
                 upload.chunk_bytes,
                 number,
@@ -299,10 +312,13 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
                 parts, encodings, _order_like(parts, replies), strict=True
             ):
                 part_upload = Upload(upload.chunk_bytes)
-                await routes.upload(key, part_payload(part, encoding, payload, shards), part_upload)
+                await routes.upload(
+                    short_header, part_payload(part, encoding, payload, shards), part_upload
+                )
         upload.record_sent()
 
     def _take_payloads(self, payloads: Handle) -> list[list[Payload]]:
+        """Returns each rank's payloads. It takes the handle, which so outlives a cancelled push."""
         return self._calls.run(self._shares.read_payloads, self._held.number(payloads))
 
     # -- updates ---------------------------------------------------------------------------
@@ -323,9 +339,9 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         if (ranges := await routes.fetch(header, request, shard_ranges)) is None:
             return None
 
-        def apply(result: Version, held: PublishedHandle | None) -> PublishedHandle:
+        def apply(result: Version, base: PublishedHandle | None) -> PublishedHandle:
             return self._apply_relayed(
-                fragment, parts, [decode_range(x) for x in ranges], result, held
+                fragment, parts, [decode_range(x) for x in ranges], result, base
             )
 
         return Fetched(sum(x.num_bytes for x in ranges), apply)
@@ -333,12 +349,13 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
     async def _fetch_parts(
         self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
     ) -> Fetched[PublishedHandle] | None:
+        """Has each rank download its parts. Returns None if any finds the update outdated."""
         fetched = self._held.add(Handle())
-        number = self._held.number
+        number_of = self._held.number
         counting = asyncio.create_task(self._count_chunks(routes))
         try:
             sizes = await self._calls.transfer_keeping(
-                fetched, self.connections.fetch, self.member, header, request, number(fetched)
+                fetched, self.connections.fetch, self.member, header, request, number_of(fetched)
             )
         finally:
             await cancel(counting)
@@ -349,7 +366,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
 
         def run(values: UpdateValues) -> list[bytes]:
             return self._calls.run(
-                self._shares.apply_fetched, number(fetched), fragment.index, values
+                self._shares.apply_fetched, number_of(fetched), fragment.index, values
             )
 
         return Fetched(num_bytes, partial(self._apply, run, fragment))
@@ -371,7 +388,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         """Divides an update that rank 0 has received among the ranks, and returns the new copy."""
         change = update.decode(held)
         parts = self._mover.parts(fragment)
-        base = None if held is None else held[1]
+        _, base = held or (None, None)
         return self._apply_relayed(fragment, parts, [change], update.result, base)
 
     def _apply_relayed(
@@ -380,8 +397,9 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         parts: Sequence[Part],
         changes: Sequence[RangeChange],
         result: Version,
-        held: PublishedHandle | None,
+        base: PublishedHandle | None,
     ) -> PublishedHandle:
+        """Sends each rank its slice of an update that rank 0 holds, and has it applied."""
         rows, data = cut_changes(parts, changes)
 
         def run(values: UpdateValues) -> list[bytes]:
@@ -389,27 +407,29 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
                 data, self._shares.apply_relayed, rows, fragment.index, values
             )
 
-        return self._apply(run, fragment, result, held)
+        return self._apply(run, fragment, result, base)
 
     def _apply(
         self,
         run: Callable[[UpdateValues], Sequence[bytes]],
         fragment: Fragment,
         result: Version,
-        held: PublishedHandle | None,
+        base: PublishedHandle | None,
     ) -> PublishedHandle:
         """Runs a job that applies and stages an update, and checks the whole fragment's digest."""
         published = self._held.add(PublishedHandle())
+        # Staging sends the result on to the ranks that will write it into the model. ``blocks`` is
+        # None if too many fragments are staged already.
         with self._mover.staging(fragment, published) as blocks:
             values = UpdateValues(
-                base=self._held.number_or_none(held),
+                base=self._held.number_or_none(base),
                 result=self._held.number(published),
                 blocks=self._held.number_or_none(blocks),
             )
             replies = run(values)
             if DigestKind.of(result.digest) is DigestKind.XXH3:
                 digest = self._join_digests(fragment, replies)
-            else:
+            else:  # The digest of an earlier release.
                 digest = self._compute_sha256(fragment, published)
             check_digest(fragment.index, digest, result)
         return published

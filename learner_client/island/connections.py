@@ -6,6 +6,9 @@ of a call in its own *lane*.
 
 Rank 0 starts each public method of `Connections` on all ranks at once, in their background event
 loops. The bytes stay on their ranks, in ``calls.held``, and ``number`` is their key there.
+
+A *push* uploads the learner's change to a fragment, and an *update* brings the merged result. The
+*leader* is the synchronizer that merges.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import aclosing
 from typing import Any, Final, NamedTuple, TypeVar
 
+from decoupled_diloco.compat.wire import EMPTY_FETCH
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -30,7 +34,7 @@ from learner_client.sync.push_messages import RangePayload
 from learner_client.sync.routes import CHUNK_PATIENCE_S, PATIENCE_S, Routes
 from learner_client.sync.uplink import Upload
 from learner_client.transport.leaders import LeaderSearch
-from learner_client.transport.tasks import cancel
+from learner_client.transport.tasks import cancel, ends_within
 
 T = TypeVar("T")
 
@@ -49,7 +53,7 @@ def search_of(options: LearnerOptions) -> Search | None:
         name="",
         security=options.load_security(),
         connect=options.connect,
-        connections=options.connections or 0,
+        connections=options.connections or 0,  # 0 chooses the number by the link.
     )
 
 
@@ -60,7 +64,7 @@ class Membership(NamedTuple):
     caller: pb.WatchRequest
 
 
-class _Dialed(NamedTuple):
+class _LeaderConnection(NamedTuple):
     leader: str
     search: LeaderSearch
     routes: Routes
@@ -87,14 +91,15 @@ class Connections:
         self._shares = calls.held.shares
         self._exchange = exchange
         self.own_routes: Routes | None = None
-        self._dialed: _Dialed | None = None
+        self._dialed: _LeaderConnection | None = None
+        # Registers the methods that rank 0 may start on all ranks.
         calls.transfers.add(self.reach, self.upload, self.fetch, self.count_chunks)
         calls.transfers.add(self.send_window, self.receive_window)
         calls.on_close = self._aclose
 
     async def reach(self, member: Membership) -> None:
         """Raises ``DilocoError`` unless this rank reaches the leader."""
-        if self.own_routes is None:
+        if self.own_routes is None:  # Rank 0's learner is connected already.
             await self._routes_for(member)
             await self._ping(member.caller, PATIENCE_S)
 
@@ -127,6 +132,7 @@ class Connections:
             header,
             request,
             [x.elements for x in parts],
+            # Extra connections pay only while few ranks, the siblings, talk to one shard.
             may_stripe=all(x.siblings <= MAX_STRIPED_SIBLINGS for x in parts),
         )
         if (ranges := await self._while_reachable(member.caller, fetch)) is None:
@@ -167,6 +173,7 @@ class Connections:
             incarnation=member.caller.incarnation,
             window=window,
         )
+        # The lanes are spread over the shards. An empty address means the leader.
         address = shards[rank % len(shards)] if shards else ""
         return Lane(await self._routes_for(member), address, hello)
 
@@ -178,11 +185,11 @@ class Connections:
             search = self._search(member.leader)
             name = member.caller.watcher_id
             routes = Routes(f"{name}, rank {self._calls.rank}", search.transport, search.dial)
-            await self._aclose(_Dialed(member.leader, search, routes))
+            await self._aclose(replacement=_LeaderConnection(member.leader, search, routes))
             return routes
         return self._dialed.routes
 
-    async def _aclose(self, replacement: _Dialed | None = None) -> None:
+    async def _aclose(self, replacement: _LeaderConnection | None = None) -> None:
         dialed = self._dialed
         self._dialed = replacement
         if dialed is not None:
@@ -195,23 +202,24 @@ class Connections:
             return await work
         task = asyncio.create_task(work)
         wait_s = _CHECK_AFTER_S
-        check: asyncio.Task[None] | None = None
+        ping: asyncio.Task[None] | None = None
         try:
-            while not (await asyncio.wait([task], timeout=wait_s))[0]:
-                check = asyncio.create_task(self._ping(caller, CHUNK_PATIENCE_S))
-                either: list[asyncio.Task[Any]] = [task, check]
+            while not await ends_within(task, wait_s):
+                ping = asyncio.create_task(self._ping(caller, CHUNK_PATIENCE_S))
+                either: list[asyncio.Task[Any]] = [task, ping]
                 await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
                 if not task.done():
-                    check.result()
+                    ping.result()  # Raises if the ping has failed.
                 wait_s = PATIENCE_S
             return task.result()
         finally:
-            await cancel(task, *([check] if check else []))
+            await cancel(task, *([ping] if ping else []))
 
     async def _ping(self, caller: pb.WatchRequest, limit_s: float) -> None:
         """Raises ``DilocoError`` unless the leader accepts this rank as a part of the learner."""
         assert self._dialed is not None, "the transfer has dialed"
-        request = pb.WatchRequest(asks_for_stripes=True, fetch=types_pb2.UpdateName())
+        # The question about extra connections serves as a ping. Its answer is ignored.
+        request = pb.WatchRequest(asks_for_stripes=True, fetch=EMPTY_FETCH)
         request.MergeFrom(caller)
         try:
             stream = self._dialed.search.transport.watch(request)
@@ -233,9 +241,16 @@ def part_payload(
     address = shards[part.elements.shard] if shards else ""
     may_stripe = part.siblings <= MAX_STRIPED_SIBLINGS
     return RangePayload(
-        part.elements.shard, address, encoding, payload, part.number, may_stripe, len(shards) or 1
+        shard=part.elements.shard,
+        address=address,
+        encoding=encoding,
+        payload=payload,
+        part=part.number,
+        may_stripe=may_stripe,
+        num_shards=len(shards) or 1,
     )
 
 
 async def _all_of(uploads: Sequence[Coroutine[Any, Any, None]]) -> None:
+    """Wraps ``gather`` in a coroutine, which ``create_task`` requires."""
     await asyncio.gather(*uploads)

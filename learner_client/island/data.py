@@ -59,10 +59,12 @@ class IslandData:
         ``LeasedData.batch`` for them and for the errors.
         """
         check_not_in_worker()
-        sizes = self._ranks.reduce("data.batch", int(num_samples), list)
+        # An all-gather, which raises if some rank is in a call of another name.
+        sizes = self._ranks.reduce("data.batch", int(num_samples), combine=list)
         if min(sizes) < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_samples by rank is {sizes}; at least 0")
         group_sizes = [max(sizes[rank] for rank in group) for group in self._batch_groups]
+        # Rank 0 takes the samples of all groups, and broadcasts them.
         samples = self._ranks.on_root(
             lambda: self._take(sum(group_sizes), length, shuffle_seed, mixture), may_wait=True
         )
@@ -73,6 +75,7 @@ class IslandData:
             i for i, group in enumerate(self._batch_groups) if self._ranks.rank in group
         )
         start = sum(group_sizes[:own_group])
+        # The broadcast's JSON has turned the pairs into lists.
         return [(epoch, index) for epoch, index in samples[start : start + num_samples]]
 
     def indices(self, *, length: int = 0, shuffle_seed: int | None = None) -> Iterator[Index]:
@@ -89,7 +92,9 @@ class IslandData:
     def _take(
         self, num_samples: int, length: int, shuffle_seed: int | None, mixture: Mixture | None
     ) -> list[Index] | None:
+        """Takes samples from the learner's leases, on rank 0. Returns None after the run."""
         leased = self._leased()
         leased.ignores_epochs = self.ignores_epochs
+        # The only message that a rank ever sends there is that of `note_failure`.
         leased.has_failed = lambda: self._has_failed or self._failures.has_unread()
         return leased.batch(num_samples, length=length, shuffle_seed=shuffle_seed, mixture=mixture)

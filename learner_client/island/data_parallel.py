@@ -68,22 +68,26 @@ def find_batch_groups(
         index, count = given
         return _Coordinate(int(index), int(count), holding=None)
 
-    rows = [_Coordinate(*row) for row in ranks.share(ranks.on_each(locate))]
+    # Each rank locates itself, all raise if one fails, and the results are all-gathered.
+    coordinates = [_Coordinate(*row) for row in ranks.share(ranks.on_each(locate))]
     num_replicas = Counter[tuple[int, str | None]]()
     group_of_rank = []
-    for index, count, holding in rows:
+    for index, count, holding in coordinates:
+        # The n-th replica of a coordinate belongs to the n-th set of ``count`` groups.
         group_of_rank.append(index + count * num_replicas[index, holding])
         if holding is not None:
             num_replicas[index, holding] += 1
-    group_counts = {count * max(num_replicas[index, holding], 1) for index, count, holding in rows}
+    group_counts = {
+        count * max(num_replicas[index, holding], 1) for index, count, holding in coordinates
+    }
     num_groups = min(group_counts)
     if len(group_counts) > 1 or set(group_of_rank) != set(range(num_groups)):
         how = "are" if given is not None else "seem to be"
         raise UsageError(
             Reason.CONFIG_INVALID,
-            f"the data-parallel ranks {how} {[tuple(x[:2]) for x in rows]}, as (index, count) by "
-            "rank; check that all ranks have the same model, or pass data_parallel on every rank, "
-            "with one count and every index below it",
+            f"the data-parallel ranks {how} {[tuple(x[:2]) for x in coordinates]}, as "
+            "(index, count) by rank; check that all ranks have the same model, or pass "
+            "data_parallel on every rank, with one count and every index below it",
         )
     groups: list[list[int]] = [[] for _ in range(num_groups)]
     for rank, index in enumerate(group_of_rank):
@@ -101,23 +105,27 @@ def combine_steps(steps: Sequence[Step], groups: BatchGroups) -> Step:
         UsageError: ``CONFIG_INVALID`` for a negative count, or if only some ranks count samples.
     """
     tokens, _, samples = zip(*steps, strict=True)
-    counted = [n for n in samples if n is not None]
-    is_counted_by_some = 0 < len(counted) < len(steps)
-    if min(*tokens, *counted, 0) < 0 or is_counted_by_some:
+    sample_counts = [n for n in samples if n is not None]
+    is_counted_by_some = 0 < len(sample_counts) < len(steps)
+    if min(*tokens, *sample_counts, 0) < 0 or is_counted_by_some:
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"by rank, num_tokens is {tokens} and num_samples {samples}; each must be >= 0, and "
             "num_samples must be given by all ranks or by none",
         )
-    sizes = [max(tokens[rank] for rank in group) for group in groups]
+    group_tokens = [max(tokens[rank] for rank in group) for group in groups]
     losses = [
         (size, loss)
-        for size, group in zip(sizes, groups, strict=True)
+        for size, group in zip(group_tokens, groups, strict=True)
         if size and (loss := _loss_of([steps[rank] for rank in group])) is not None
     ]
     mean = sum(n * loss for n, loss in losses) / sum(n for n, _ in losses) if losses else None
-    num_samples = sum(max(counted[rank] for rank in group) for group in groups) if counted else None
-    return sum(sizes), mean, num_samples
+    num_samples = (
+        sum(max(sample_counts[rank] for rank in group) for group in groups)
+        if sample_counts
+        else None
+    )
+    return sum(group_tokens), mean, num_samples
 
 
 def _loss_of(steps: Sequence[Step]) -> float | None:
@@ -132,7 +140,7 @@ def _loss_of(steps: Sequence[Step]) -> float | None:
 
 def _infer_coordinate(parts: Sequence[nn.Module], blocks: object) -> _Coordinate:
     """Returns this rank's coordinate in its largest data-parallel group."""
-    # Experts are sharded over fewer data-parallel ranks than the other parameters.
+    # The largest counts, because experts are sharded over fewer ranks than other parameters.
     groups = ((size, index) for part in parts for index, size in _find_data_parallel_groups(part))
     count, index = max(groups, default=(1, 0))
     holding = [(name, box_of(name, x)) for part in parts for name, x in part.named_parameters()]
@@ -153,6 +161,7 @@ def _fsdp_ranks_of(module: Any) -> list[list[int]]:  # noqa: ANN401 - FSDP2's pr
 
 @functools.cache
 def _warn_of_unknown_meshes(name: str) -> None:
+    """Warns that FSDP2 lacks a private attribute. The cache makes it warn only once."""
     log_warning(
         Reason.FEATURE_DISABLED,
         f"FSDP2 lacks {name} in this version of torch, so only the names of a mesh's dimensions "
@@ -171,6 +180,7 @@ def _find_data_parallel_groups(model: nn.Module) -> Iterator[tuple[int, int]]:
     for mesh in {x.device_mesh for x in model.parameters() if isinstance(x, DTensor)}:
         index = 0
         count = 1
+        # Not strict: a mesh may lack names, or not include this rank. It then yields (0, 1).
         dimensions = zip(
             mesh.mesh_dim_names or (), mesh.get_coordinate() or (), mesh.shape, strict=False
         )

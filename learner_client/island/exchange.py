@@ -10,6 +10,10 @@ at their owners for a push, and `spread` the run's *published copy* back before 
 
 An update that keeps the steps since a push writes ``(now - pushed) + published``. Each replica
 subtracts its own copy of the pushed step, which removes whatever difference they had at that step.
+
+Rank 0 names every value by a number, under which each rank keeps its own share in ``_shares``. The
+arguments ``number``, ``published`` and ``pushed`` are such numbers. ``calls.in_order`` holds back
+later jobs until the training thread has finished with those values.
 """
 
 from __future__ import annotations
@@ -107,6 +111,7 @@ class FragmentExchange:
     def __init__(self, calls: Calls, own: ModuleParameters, model: WholeModel) -> None:
         self._calls = calls
         self._own = own
+        self._device_io = own.transfers
         self._model = model
         self._rank = calls.rank
         self._shares = calls.held.shares
@@ -114,6 +119,7 @@ class FragmentExchange:
         self._plans: dict[int, _Plan] = {}
         self._ranges: dict[int, tuple[Range, ...]] = {}
         self.pieces: dict[int, Sequence[Piece]] = {}
+        # Registers the methods that rank 0 may run as jobs.
         calls.jobs.add(self.plan, self.spread, self.add_pushed, self.refresh)
 
     def parts(self, fragment: int, num_shards: int) -> tuple[Part, ...]:
@@ -136,30 +142,37 @@ class FragmentExchange:
         plan = self._plans[fragment]
         with self._calls.in_order():
             self._calls.held.drop(released)
-            read = self._read_devices if self._own.transfers.has_devices else self._read_host
+            read = self._read_devices if self._device_io.has_devices else self._read_host
             self._shares[number] = read(plan, plan.replicas if may_be_kept else {})
 
     def _read_devices(self, plan: _Plan, replicas: Blocks) -> _Copy:
+        """Starts one copy to the host, of the blocks to send and then of ``replicas``."""
         weights = self._own.weights_in(plan.reads)
         if replicas:
             weights += self._own.weights_in(plan.replica_regions)
         num_sent = transfers.size_of(plan.routing.reads)
-        both = host_vector(num_sent + transfers.size_of(replicas))
-        wait = self._own.transfers.read(weights, both)
-        return _Copy(plan.routing, both[:num_sent], both[num_sent:], wait=wait)
+        sent_and_replicas = host_vector(num_sent + transfers.size_of(replicas))
+        wait = self._device_io.read(weights, sent_and_replicas)
+        return _Copy(
+            plan.routing,
+            flat=sent_and_replicas[:num_sent],
+            replicas=sent_and_replicas[num_sent:],
+            wait=wait,
+        )
 
     def _read_host(self, plan: _Plan, replicas: Blocks) -> _Copy:
+        """Copies blocks of a CPU model. Those that this rank owns go straight into its range."""
         weights = self._own.weights
         flat = host_vector(transfers.size_of(plan.travelling.reads))
-        unsent = host_vector(transfers.size_of(replicas))
+        replicas_flat = host_vector(transfers.size_of(replicas))
         pairs = transfers.pair_with_flat(plan.travelling.reads, weights, flat)
-        pairs += transfers.pair_with_flat(replicas, weights, unsent)
-        vector = None
+        pairs += transfers.pair_with_flat(replicas, weights, replicas_flat)
+        own_range = None
         if staying := plan.routing.reads.get(self._rank):
-            vector = host_vector(plan.routing.size)
-            pairs += transfers.pair_with_range(staying, weights, vector)
+            own_range = host_vector(plan.routing.size)
+            pairs += transfers.pair_with_range(staying, weights, own_range)
         copy_all(pairs)
-        return _Copy(plan.travelling, flat, unsent, vector)
+        return _Copy(plan.travelling, flat, replicas=replicas_flat, vector=own_range)
 
     @torch.no_grad()
     def write(self, fragment: int, number: int, keeps_steps: bool) -> None:
@@ -167,16 +180,18 @@ class FragmentExchange:
         regions = self._plans[fragment].writes
         with self._calls.in_order():
             if isinstance(module := self._own.module, PlacedModel):
+                # The script's own sharding, such as ZeRO 3, may have gathered copies to drop.
                 specs = (self._model.specs[x.tensor] for x in self.pieces[fragment])
                 module.before_write({name for x in specs for name in (x.name, *x.aliases)})
             staged = self._shares.pop(number)
             if not keeps_steps:
                 staged = staged._replace(pushed=None)
-            if isinstance(staged, Staged):
+            if isinstance(staged, Staged):  # In pinned memory, for a model on a device.
                 with self._own.overwriting(fragment, regions) as blocks:
-                    self._own.transfers.write(blocks, staged)
+                    self._device_io.write(blocks, staged)
                 return
-            self._own.transfers.follow(regions.parameters)
+            # If the model has moved to a device since, later copies take the faster path.
+            self._device_io.follow(regions.parameters)
             with self._own.overwriting(fragment, regions) as blocks:
                 self._write_on_host(fragment, staged, blocks)
 
@@ -186,6 +201,7 @@ class FragmentExchange:
         if staged.pushed is None:
             copy_all(zip(blocks, published, strict=True))
         else:
+            # Each block becomes ``(now - pushed) + published``.
             carry_over(blocks, [staged.pushed[key] for key in keys], published)
 
     # -- in jobs ---------------------------------------------------------------------------
@@ -201,9 +217,9 @@ class FragmentExchange:
         """Brings each rank the blocks of a published copy that it is going to `write`."""
         plan = self._plans[fragment]
         vector = self._shares[published]
-        if self._own.transfers.has_devices:
+        if self._device_io.has_devices:
             flat = transfers.spread(call, self._rank, plan.routing, vector)
-            self._shares[number] = self._own.transfers.pin(flat)
+            self._shares[number] = self._device_io.pin(flat)
         else:
             self._shares[number] = _OnHost(self._spread_blocks(call, plan, vector))
 
@@ -229,7 +245,7 @@ class FragmentExchange:
             blocks = self._collect_pushed_blocks(call, plan, pushed)
             flat = host_vector(len(staged.vector))
             pack([blocks[key] for key in keys_of(plan.routing.writes)], flat)
-        self._shares[number] = staged._replace(pushed=self._own.transfers.pin(flat))
+        self._shares[number] = staged._replace(pushed=self._device_io.pin(flat))
 
     def _collect_pushed_blocks(
         self, call: Call, plan: _Plan, number: int
@@ -238,6 +254,7 @@ class FragmentExchange:
         copy: _Copy = self._shares[number]
         blocks = {}
         if plan.has_receivers:
+            # A receiver has made no copy, so it gets the pushed values by way of their owner.
             blocks = self._spread_blocks(call, plan, self.gather(call, number))
         blocks |= transfers.views_of_flat(copy.routing.reads, copy.flat)
         blocks |= transfers.views_of_flat(plan.replicas, copy.replicas)
@@ -268,14 +285,18 @@ class FragmentExchange:
             if source not in staying
         }
         call.exchange(sends.items(), receives.items())
-        view = host_vector(routing.size)
+        rounded = host_vector(routing.size)
         for source, codes in (receives | staying).items():
             for block, code in zip(routing.sources[source], codes.tolist(), strict=True):
-                block.within(view).copy_(block.within(vector).to(_DTYPES[code]))
-        return view
+                block.within(rounded).copy_(block.within(vector).to(_DTYPES[code]))
+        return rounded
 
     def refresh(self, call: Call) -> None:
-        """Copies weights from the ranks that train them to the receivers, after a restore."""
+        """Copies weights from the ranks that train them to the receivers, after a restore.
+
+        The tensors pass through the ranks in portions, which bounds the memory. Each rank owns one
+        portion at a time, gathers it from the ranks that train it, and spreads it to all holders.
+        """
         runs = [
             Run(whole_box(self._model.specs[name].shape), placement)
             for name, placement in self._model.placements.items()
@@ -306,6 +327,7 @@ class FragmentExchange:
         ranges = cut_fragment(fragment, vector.starts[-1], self._calls.world_size)
         ranges = relieve_root(fragment, vector.assign_nearest_owners(ranges))
         self._ranges[fragment] = ranges
+        # In these ranges, ``shard`` is the owning rank.
         routing = vector.routing(self._rank, {x.shard: (x.start, x.stop) for x in ranges})
         replicas = self._replicas_in(routing)
         self._plans[fragment] = _Plan(
@@ -320,6 +342,7 @@ class FragmentExchange:
         )
 
     def _replicas_in(self, routing: Routing) -> Blocks:
+        """Returns the blocks that this rank trains, but that another rank sends to their owner."""
         sent = set(keys_of(routing.reads))
         replicas: dict[int, list[Block]] = {}
         for owner, blocks in routing.writes.items():
@@ -333,6 +356,7 @@ class FragmentExchange:
 
 
 def _box_of(piece: Piece) -> Box:
+    """Returns a piece's start and stop in each dimension. A piece is cut along at most one."""
     box = whole_box(piece.shape)
     return tuple((piece.start, piece.stop) if dim == piece.dim else x for dim, x in enumerate(box))
 

@@ -1,4 +1,4 @@
-"""Describes an island's frozen parameters for the join. The ranks share the hashing.
+"""Describes an island's frozen parameters when it joins a run. The ranks share the hashing.
 
 The synchronizer compares the digests of all learners' frozen weights, so a digest must not depend
 on the sharding. A tensor that some ranks hold *whole* is hashed by one of them, in turns. A tensor
@@ -39,17 +39,20 @@ class IslandFrozen:
         self._model = model
         self._own = own.frozen
         is_spread = {name: isinstance(x, DTensor | View) for name, x in own.frozen.items()}
-        tensors = ranks.share_table(is_spread).grouped(model.name_of)
-        self._is_shared = all(ranks.share(own.shares_frozen or not own.frozen))
-        self._names = list(tensors)
-        self._whole: dict[str, str] = {}
+        # An all-gather. A tensor gets one column of the ranks' flags for each of its tied names.
+        columns_by_tensor = ranks.share_table(is_spread).grouped(model.name_of)
+        # Whether every rank with frozen weights wants the run to distribute them.
+        self._wants_sharing = all(ranks.share(own.shares_frozen or not own.frozen))
+        self._names = list(columns_by_tensor)
+        self._local_names: dict[str, str] = {}
+        """The whole tensors that this rank hashes: its own name for each, by the model's name."""
         self._spread: list[SpreadTensor] = []
         whole_holders = functools.cache(_whole_holders)
-        for turn, (name, columns) in enumerate(tensors.items()):
+        for turn, (name, columns) in enumerate(columns_by_tensor.items()):
             if holders := whole_holders(*columns.values()):
                 rank, name_index = holders[turn % len(holders)]
                 if rank == ranks.rank:
-                    self._whole[name] = list(columns)[name_index]
+                    self._local_names[name] = list(columns)[name_index]
             elif name in model.specs:  # Others cannot be read.
                 self._spread.append(self._spread_tensor(name))
         _warn_of_unequal_replicas(ranks, own, model)
@@ -60,17 +63,18 @@ class IslandFrozen:
         """Has all ranks hash, and returns each readable frozen tensor. Only rank 0 calls it."""
         calls = self._calls
         specs = self._model.specs
+        # ``calls.run`` calls a method on all ranks, and returns their results.
         replies = calls.run(self._hash_whole) if self._names else []
         for first in range(0, len(self._spread), calls.world_size):
             replies += calls.run(self._hash_spread, first)
-            note_progress()
+            note_progress()  # Keeps the join from timing out.
         digests = {name: x for reply in replies for name, x in reply.items() if x}
         return tuple(
             FrozenTensor(
                 name=name,
                 digest=digests[name],
                 spec=specs.get(name),
-                shared=self._is_shared and name in specs,
+                shared=self._wants_sharing and name in specs,
             )
             for name in self._names
             if name in digests
@@ -82,7 +86,7 @@ class IslandFrozen:
         return SpreadTensor(name, spec.shape, dtype, self._model.placements[name])
 
     def _hash_whole(self, _: Call) -> dict[str, bytes]:
-        return _hash_all({name: self._own[local] for name, local in self._whole.items()})
+        return _hash_all({name: self._own[local] for name, local in self._local_names.items()})
 
     def _hash_spread(self, call: Call, first: int) -> dict[str, bytes]:
         """Hashes the tensors from number ``first`` on, one on each rank."""
@@ -94,6 +98,7 @@ class IslandFrozen:
         starts = self._stream.starts[first : first + len(tensors) + 1]
         windows = [Window(i, starts[i], starts[i + 1]) for i in range(len(tensors))]
         data = self._stream.read(call, windows).clone()  # A view may be unaligned.
+        # The slice is empty on a rank for which no tensor is left.
         return _hash_all(
             {x.name: data.view(x.dtype).view(x.shape) for x in tensors[rank : rank + 1]}
         )
@@ -105,6 +110,7 @@ def _whole_holders(*columns: Column[bool]) -> list[tuple[int, int]]:
 
 
 def _hash_all(tensors: Mapping[str, torch.Tensor]) -> dict[str, bytes]:
+    """Returns each tensor's digest, which is empty if its values cannot be read."""
     return {name: digest_of_weights(x) or b"" for name, x in tensors.items()}
 
 
@@ -113,11 +119,12 @@ def _warn_of_unequal_replicas(ranks: Ranks, own: ModuleParameters, model: WholeM
 
     The join makes them equal only if the run shares its frozen weights.
     """
-    fixed = [] if own.shares_frozen else [x for x in own.frozen if x in own.named]
+    unshared_names = [] if own.shares_frozen else [x for x in own.frozen if x in own.named]
+    # An all-gather, in which the equal lists of several ranks appear once.
     rows, _ = ranks.share_distinct(
         [
             (name, repr(model.boxes[name]), _hash_sample(own.named[name]))
-            for name in fixed
+            for name in unshared_names
             if model.has_replicas(name)
         ]
     )
@@ -135,5 +142,6 @@ def _warn_of_unequal_replicas(ranks: Ranks, own: ModuleParameters, model: WholeM
 
 
 def _hash_sample(tensor: torch.Tensor) -> str:
+    """Returns a digest of a few elements, or an empty one if they cannot be read."""
     is_offloaded = not local_tensor(tensor).untyped_storage().nbytes()
     return "" if is_offloaded else (digest_of_weights(spread_elements(tensor)) or b"").hex()

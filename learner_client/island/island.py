@@ -5,6 +5,11 @@ meet, rank 0 calls its session, and the others follow its orders meanwhile. Rank
 the learner's state. All ranks read only that broadcast, so they see the run end at the same step.
 
 A *guess* is an optional inference about the script, such as that plain tensors are replicas.
+
+``ranks.on_each`` runs a function on every rank, and raises on all if it fails on one.
+``ranks.on_root`` runs one on rank 0, and returns its result on all. ``ranks.meet`` is a barrier,
+and ``ranks.share`` an all-gather. The base class's ``_root`` is rank 0's session. To *join* is to
+be admitted to the run and load its weights. A learner that is *draining* has been asked to leave.
 """
 
 from __future__ import annotations
@@ -188,6 +193,7 @@ class Island(Participant):
         )
         _check_same_behaviors(ranks, resolved)
         placement = placement or getattr(inner_state, "placement", None)
+        # Unless the script describes its weights itself, a DeepSpeed engine may do so.
         if not (placement or weight_copies or getattr(inner_state, "weight_copies", None)):
             placement, inner_state = ranks.on_each(
                 lambda: describe_engine(model, inner_state, is_hooked=optimizer is not None)
@@ -195,20 +201,20 @@ class Island(Participant):
         module = ranks.on_each(lambda: placed(model, placement))
         if placement is not None and isinstance(inner_state, OptimizerState):
             inner_state.use_model(module)
-        declared_groups = data_parallel and find_batch_groups(ranks, (), data_parallel)
+        declared_groups = data_parallel and find_batch_groups(ranks, parts=(), given=data_parallel)
         hooks = StepHooks(module, optimizer, tokens_per_step, weight_copies)
-        copies = optimizer_options(inner_state, hooks, weight_copies)
+        copy_options = optimizer_options(inner_state, hooks, weight_copies)
         super().__init__(
             resolved,
             hooks,
             GlobalSchedule(scheduler, scheduler_steps),
             guesses_among(resolved.behaviors),
             model=parts_of(model)[0],
-            optimizers=copies.get("optimizers", ()),
+            optimizers=copy_options.get("optimizers", ()),
             rank=ranks.rank,
         )
         self._versions: dict[int, Version] = {}
-        self._notes = [EncodedPosition()] * ranks.world_size
+        self._positions_by_rank = [EncodedPosition()] * ranks.world_size
         with contextlib.ExitStack() as on_failure:
             self._calls = on_failure.enter_context(contextlib.closing(Calls(ranks)))
             self._parameters = IslandParameters(
@@ -221,31 +227,41 @@ class Island(Participant):
                 search=search_of(resolved),
                 frozen_weights=resolved.frozen_weights,
                 check_updates=check_updates,
-                **copies,
+                **copy_options,
             )
             self._transfers = self._parameters.own.transfers
             blocks = blocks_in(module)
-            groups = declared_groups or find_batch_groups(ranks, parts_of(model), None, blocks)
+            groups = declared_groups or find_batch_groups(
+                ranks, parts_of(model), given=None, blocks=blocks
+            )
             self._batch_groups = groups
             own_group = next(index for index, group in enumerate(groups) if ranks.rank in group)
             self.data_parallel = own_group, len(groups)
             self.data = IslandData(
                 ranks, groups, lambda: self._root.exchange.data, self._share_state
             )
-            if (local := inner_state or hooks.inner_state) is not None:
-                states = module, local, stateful, self._position, copies["weight_copies"]
-                self._registry = IslandRegistry(ranks, self._calls, self._parameters, *states)
+            if (own_state := inner_state or hooks.inner_state) is not None:
+                registry_arguments = (
+                    module,
+                    own_state,
+                    stateful,
+                    self._position,
+                    copy_options["weight_copies"],
+                )
+                self._registry = IslandRegistry(
+                    ranks, self._calls, self._parameters, *registry_arguments
+                )
             self._attach_guesses(parts_of(model))
             self._calls.serve()
             self._has_checkpoints = ranks.on_root(
                 lambda: self._open_session(self._parameters, self._registry)
             )
-            on_failure.pop_all()
+            on_failure.pop_all()  # Nothing has failed, so the channel stays open.
 
     def _attach_guesses(self, parts: Sequence[nn.Module]) -> None:
         own = self._parameters.own
-        saved = None if self._registry is None else self._registry.copies
-        attach_all(self._guesses, own, saved)
+        saved_weight_copies = None if self._registry is None else self._registry.copies
+        attach_all(self._guesses, own, saved_weight_copies)
         check_undeclared_copies(own, self._script.warn)
         self._island_guesses = [x for x in self._guesses if isinstance(x, IslandGuess)]
         for guess in self._island_guesses:
@@ -280,6 +296,7 @@ class Island(Participant):
         """Leaves like ``Learner.close``. All ranks must call it."""
         self._settle()
         self._joined_guesses.close()
+        # The last checkpoint needs all ranks, so they follow rank 0's orders while it closes.
         if self._saves_at_stop:
             try:
                 self._ranks.meet("close")
@@ -287,9 +304,10 @@ class Island(Participant):
                     self._ranks.on_root(lambda: self._root.close(reason, timeout_s), may_wait=True)
             except (DilocoError, ValueError) as error:  # ValueError: the groups are destroyed.
                 _LOG.warning("rank %d: no last checkpoint was written: %s", self.rank, error)
-        self._calls.wait_for_root()
+        self._calls.wait_for_root()  # Rank 0 may need this rank to finish an upload.
         self._leave(reason, timeout_s)
         if termination.is_requested():
+            # After SIGTERM the ranks exit together, or a launcher might kill the slower ones.
             termination.end_together(self._meet_at_exit)
 
     def _settle(self) -> None:
@@ -353,7 +371,7 @@ class Island(Participant):
         self._settle()
         starts = None if encoded.starts == self._sent_starts else encoded.starts
         self._sent_starts = encoded.starts
-        row = _RankStep(
+        own_step = _RankStep(
             step=step,
             is_terminated=termination.is_requested(),
             loader_starts=starts,
@@ -361,7 +379,8 @@ class Island(Participant):
             warnings=warnings,
             descriptions=[guess.describe_step() for guess in self._island_guesses],
         )
-        is_terminated = self._adopt_state(self._ranks.reduce("step", row, self._step_on_root))
+        # ``reduce`` gathers the steps on rank 0, and broadcasts the result of `_step_on_root`.
+        is_terminated = self._adopt_state(self._ranks.reduce("step", own_step, self._step_on_root))
         self._after_call()
         return is_terminated
 
@@ -370,18 +389,19 @@ class Island(Participant):
             guess.after_call()
 
     def _step_on_root(self, received: Sequence[_RankStep]) -> dict[str, Any] | None:
+        """Passes all ranks' steps to the session as one, and returns the state to broadcast."""
         rows = [_RankStep(*row) for row in received]  # JSON has turned them into lists.
         for index, guess in enumerate(self._island_guesses):
             guess.judge_step([row.descriptions[index] for row in rows])
         for rank, row in enumerate(rows):
-            starts = row.loader_starts or self._notes[rank].starts
-            self._notes[rank] = EncodedPosition(starts, row.loader_places)
+            starts = row.loader_starts or self._positions_by_rank[rank].starts
+            self._positions_by_rank[rank] = EncodedPosition(starts, row.loader_places)
         # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.
         if any(row.is_terminated for row in rows):
             termination.request()
         self._script.relay(itertools.chain.from_iterable(row.warnings for row in rows))
         self._step_session(
-            combine_steps([row.step for row in rows], self._batch_groups), self._notes
+            combine_steps([row.step for row in rows], self._batch_groups), self._positions_by_rank
         )
         if termination.is_requested():
             self._root.drain()
@@ -422,7 +442,7 @@ class Island(Participant):
             return False
         view = state["view"]
         self._status = state["status"]
-        if view["settings"] is None:
+        if view["settings"] is None:  # Unchanged since the last broadcast.
             settings = self._view.settings
         else:
             message = types_pb2.RunSettings.FromString(bytes.fromhex(view["settings"]))
@@ -435,7 +455,8 @@ class Island(Participant):
         for fragment, term, global_step, digest in self._status["versions"]:
             self._versions[fragment] = Version(term, global_step, bytes.fromhex(digest))
         if self._registry is not None:
-            self._registry.finish_restore()  # Only after the join, and before the schedule moves.
+            # A restore can end only after the join, and must end before the scheduler is stepped.
+            self._registry.finish_restore()
         if state["is_terminated"]:
             termination.request()
         return bool(state["is_terminated"])

@@ -28,12 +28,16 @@ def link_launchers(ranks: Ranks) -> None:
     # A torchrun that restarts its ranks means to outlive the loss of another machine.
     restarts = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
     launcher = _connect(name, token) if name and not restarts else None
-    names = ranks.share(name if launcher else "")
-    # The lowest rank under each other launcher passes its connection to rank 0 on.
-    first_ranks = [names.index(x) for x in set(names) - {"", names[ROOT_RANK]}]
-    if names[ROOT_RANK] and first_ranks:
-        star = ranks.new_star()
+    # An all-gather. An empty name means that a rank has no launcher to link.
+    launcher_names = ranks.share(name if launcher else "")
+    # Under each other launcher, the lowest rank hands over its own connection to rank 0.
+    first_ranks = [
+        launcher_names.index(x) for x in set(launcher_names) - {"", launcher_names[ROOT_RANK]}
+    ]
+    if launcher_names[ROOT_RANK] and first_ranks:
+        star = ranks.new_star()  # A TCP connection between rank 0 and each other rank.
         if launcher and ranks.is_root:
+            # Marks the island as one that ends as a whole, and admits no replacement machine.
             ranks.group.get_group_store().set(LINKED_KEY, "")
             for rank in first_ranks:
                 socket.send_fds(launcher, [token.encode() + FROM_ROOT], [star.descriptor(rank)])
@@ -47,6 +51,7 @@ def _connect(name: str, token: str) -> socket.socket | None:
     """Returns a connection to the launcher; None if this rank runs out of its reach."""
     launcher = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with contextlib.suppress(OSError):
+        # The leading zero byte selects Linux's abstract namespace, which needs no file.
         launcher.connect(f"\0{name}")
         launcher.send(token.encode() + HELLO, socket.MSG_NOSIGNAL)
         return launcher

@@ -1,11 +1,14 @@
 """Rank 0's side of `FragmentExchange`: it tells all ranks which fragment to move, and when.
 
-Each rank owns a range of the run's *published copy* of a fragment. Before that can be written into
-the model, it must be *spread*, as *blocks*, to the ranks that hold those elements. *Staging* does
-so in the background, so that the step only copies. It costs memory, so at most `MAX_STAGED`
-fragments are staged, and `write` spreads any other itself.
+A *fragment* is a part of the model as one vector. Each rank owns a range of its *published copy*,
+the run's shared version. A *pushed* copy has the weights that the learner last uploaded. Before a
+published copy can be written into the model, it must be *spread*, as *blocks*, to the ranks that
+hold those elements. *Staging* does so in the background, so that the step only copies. It costs
+memory, so at most `MAX_STAGED` fragments are staged, and `write` spreads any other itself.
 
-Rank 0 refers to all these values by *handles*. The ranks free a value once its handle is gone.
+Rank 0 refers to all these values by *handles*. The ranks free a value once its handle is gone, and
+know it by ``held.number(handle)``. ``ranks.run`` calls a method on the training threads of all
+ranks, and ``calls.run`` on their background threads.
 """
 
 from __future__ import annotations
@@ -67,6 +70,7 @@ class FragmentMover:
         """Has all ranks copy a fragment from the model, as the value of a handle."""
         index = self.plan(fragment)
         may_be_kept = isinstance(copy, Capture) and copy.may_be_kept
+        # The order also frees the values whose handles are gone, before the new copy takes memory.
         released = self._held.take_released()
         self._ranks.run(self._exchange.copy, index, self._held.number(copy), released, may_be_kept)
 
@@ -97,17 +101,19 @@ class FragmentMover:
         They first exchange whatever was not staged. Call it inside `Ranks.on_root`.
         """
         index = self.plan(fragment)
-        number = self._held.number
+        number_of = self._held.number
         staged = self._staged.pop(index, None)
         if staged is None or staged.published is not published:
             staged = _Spread(published, self._held.add(Handle()))
-            self._calls.run(self._exchange.spread, index, number(published), number(staged.blocks))
+            self._calls.run(
+                self._exchange.spread, index, number_of(published), number_of(staged.blocks)
+            )
         if pushed is not None and staged.pushed is not pushed:
             self._add_pushed(index, pushed, staged.blocks)
         self._ranks.run(
-            self._exchange.write, index, number(staged.blocks), keeps_steps=pushed is not None
+            self._exchange.write, index, number_of(staged.blocks), keeps_steps=pushed is not None
         )
 
     def _add_pushed(self, fragment: int, pushed: Capture, blocks: Handle) -> None:
-        number = self._held.number
-        self._calls.run(self._exchange.add_pushed, fragment, number(pushed), number(blocks))
+        number_of = self._held.number
+        self._calls.run(self._exchange.add_pushed, fragment, number_of(pushed), number_of(blocks))

@@ -78,14 +78,17 @@ class IslandParameters(DividedModel):
         self.buffers = IslandBuffers(ranks, model)
         self._fsdp = [x for x in model.modules() if isinstance(x, FSDPModule)]
         self._placed = model if isinstance(model, PlacedModel) else None
+        # FSDP2's shards are visible only after `settle`, which itself reads this flag.
         self._is_offloaded = False
         self.settle()
         shards = (x for x in model.parameters() if isinstance(x, DTensor))
         self._is_offloaded = any(x.is_cpu and x.device_mesh.device_type != "cpu" for x in shards)
         if embedding_names is not None:
+            # A pipeline stage has only some of the embeddings. `WholeModel` checks the rest.
             named = model.named_parameters(remove_duplicate=False)
             names = {whole_name(plain_name(x)) for x, _ in named}
             options["embedding_names"] = [x for x in embedding_names if plain_name(x) in names]
+        # If one rank's model is refused, ``on_each`` raises on all ranks.
         self.own = own = ranks.on_each(lambda: ModuleParameters(model, **options))
         self.observers = own.observers
         self.model = WholeModel(
@@ -95,8 +98,9 @@ class IslandParameters(DividedModel):
             embedding_names=embedding_names or (),
             batch_groups=batch_groups,
         )
-        described, _ = ranks.share_distinct(describe_names(model).to_json())
-        self.export_names = ExportNames.combined([ExportNames.from_json(x) for x in described])
+        # An all-gather, in which the equal values of several ranks appear once.
+        names_by_stage, _ = ranks.share_distinct(describe_names(model).to_json())
+        self.export_names = ExportNames.combined([ExportNames.from_json(x) for x in names_by_stage])
         self._frozen = IslandFrozen(ranks, calls, own, self.model)
         self.exchange = exchange = FragmentExchange(calls, own, self.model)
         shares = Shares(calls, exchange)
@@ -108,13 +112,13 @@ class IslandParameters(DividedModel):
         )
 
     def settle(self) -> None:
-        """Makes this rank's shards safe to read and write. All ranks call it before orders."""
+        """Makes this rank's shards safe to read and write. Each rank calls it before any copy."""
         # After a forward pass without a backward pass, FSDP2 keeps its gathered copies and would
         # ignore anything written into the shards.
         for module in self._fsdp:
             module.reshard()
-        # The device may have yet to read offloaded shards for such a pass. After a step it is
-        # idle anyway, because the optimizer on the host has waited for the gradients.
+        # That forward pass may still be copying shards from the host to the device. After a
+        # training step this wait is free, because the optimizer on the host has waited already.
         if self._is_offloaded:
             torch.accelerator.synchronize()
         if self._placed is not None:

@@ -48,6 +48,7 @@ def relieve_root(fragment: int, owned: tuple[Range, ...]) -> tuple[Range, ...]:
         return owned
     for turn in range(min(_RELIEF_SLABS, num_slabs.get(ROOT_RANK, 0) // 3)):
         num_slabs[ROOT_RANK] -= 1
+        # The turns begin at another rank for each fragment, which evens out the extra work.
         num_slabs[others[(fragment + turn) % len(others)]] += 1
     borders = (
         min(x * SLAB, owned[-1].stop) for x in itertools.accumulate(num_slabs.values(), initial=0)
@@ -70,6 +71,8 @@ def parts_of(fragment: int, owned: tuple[Range, ...], num_shards: int) -> tuple[
     seen = Counter[int]()
     parts = []
     for rank, elements in overlaps:
-        parts.append(Part(rank, elements, seen[elements.shard], totals[elements.shard]))
+        parts.append(
+            Part(rank, elements, number=seen[elements.shard], siblings=totals[elements.shard])
+        )
         seen[elements.shard] += 1
     return tuple(parts)

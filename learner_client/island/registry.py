@@ -2,12 +2,18 @@
 
 Rank 0's learner calls the public methods. Each sends an *order*, which makes all training threads
 run the same private method, so those may use collectives. Whatever can fail on one rank runs in
-`_on_each`, so that all ranks raise together and none is left waiting.
+`_on_each`, so that all ranks raise together and none is left waiting. ``ranks.run`` calls a method
+on all ranks, and ``ranks.order`` only on the others, while rank 0 runs the ``with`` block.
+``share`` is an all-gather. ``share_distinct`` lists equal values only once, and ``share_table``
+gathers values by tensor name.
 
 Each rank copies and writes only its own state. Rank 0's file has an index of which rank saved which
 *box*, or slice, of each tensor, so an island of another size can load it. A peer gets whole tensors
 instead, as one stream of bytes. Such a stream lies in ``calls.held`` under a ``number``, and
 ``released`` lists the values there that may be freed.
+
+The *inner* state is the optimizer's, and its *notes* are JSON metadata. *Merged* parameters are
+those that the run synchronizes, and *published* copies are the run's shared values of them.
 """
 
 from __future__ import annotations
@@ -84,17 +90,17 @@ class IslandRegistry(Registry):
     def __init__(self, ranks: Ranks, calls: Calls, parameters: IslandParameters, *own: Any) -> None:  # noqa: ANN401
         super().__init__(*own)
         self._ranks = ranks
-        self._background = ranks.for_another_thread()
+        self._background_ranks = ranks.for_another_thread()
         self._rank = ranks.rank
         self._world_size = ranks.world_size
-        # One thread, so that the ranks use `_background` in the same order.
+        # One thread, so that the ranks use `_background_ranks` in the same order.
         self._pool = thread_pool(1, "island-checkpoint")
         self._calls = calls
         self._transfers = StateTransfers(calls, parameters.carrier)
         self.saved_copies: IslandCopies = parameters.saved_copies
-        self._whole = model = parameters.model
+        self._whole_model = model = parameters.model
         self._own_shards = {
-            k: TensorShard(*self._whole_of(k), box) for k, box in model.boxes.items()
+            k: TensorShard(*self._whole_name_and_shape(k), box) for k, box in model.boxes.items()
         }
         self._always_merged = {x.name for x in model.tensors}
         self._exchange = parameters.exchange
@@ -142,11 +148,15 @@ class IslandRegistry(Registry):
         return self._ranks.run(self._measure, self._frozen_among(merged))
 
     def restore(self, main: TrainingState, path: Location, extent: Extent) -> None:
-        """Has all ranks load their shards of the checkpoint whose main file rank 0 has read."""
+        """Has all ranks load their shards of the checkpoint whose main file rank 0 has read.
+
+        ``extent`` says how much is loaded. With "published", the model stays as it is.
+        """
         index = index_of(main)
         with self._ranks.order(self._follow_load, str(path), extent):
             self._load(str(path), extent, index, main)
         if extent != "published":
+            # A rank may hold copies of weights that another rank trains and has just restored.
             self._calls.run(self._exchange.refresh)
 
     @property
@@ -157,19 +167,22 @@ class IslandRegistry(Registry):
     def outgoing(self, donate: pb.Donate) -> OutgoingTensors:
         """Has the ranks copy the optimizer's state for a peer, and returns its sender."""
         held = self._calls.held
-        state = held.add(NotedTensors())
-        state.notes = self._ranks.run(self._copy_for_peer, held.number(state), held.take_released())
-        return self._transfers.outgoing(state, donate)
+        # This object stays empty. The ranks keep their copies for as long as it exists.
+        handle = held.add(NotedTensors())
+        handle.notes = self._ranks.run(
+            self._copy_for_peer, held.number(handle), held.take_released()
+        )
+        return self._transfers.outgoing(handle, donate)
 
     def incoming(self, header: pb.RecoverHeader, max_bytes: int) -> Incoming:
         """Returns the receiver of a peer's state. The ranks allocate once its shapes are known."""
 
-        def expect(specs: Sequence[Spec], state: NotedTensors) -> None:
+        def expect(specs: Sequence[Spec], handle: NotedTensors) -> None:
             self._check_not_empty([name for name, _, _ in specs])
             rows = [(key, shape, _name_of(dtype)) for key, shape, dtype in specs]
-            number = self._calls.held.number(self._calls.held.add(state))
+            number = self._calls.held.number(self._calls.held.add(handle))
             with self._ranks.order(self._follow_allocate, number):
-                self._allocate_for_peer(number, header=(rows, state.notes))
+                self._allocate_for_peer(number, header=(rows, handle.notes))
 
         return self._transfers.incoming(header, max_bytes, expect)
 
@@ -191,6 +204,7 @@ class IslandRegistry(Registry):
     # -- on every rank: files --------------------------------------------------------------
 
     def _measure(self, frozen: list[str]) -> list[CopyNeed]:
+        """Returns, by rank, the bytes that `_save` would copy and the memory limits that apply."""
         sizes = self._copied_sizes(self._always_merged.union(frozen))
         signature = digest_of_values(
             socket.gethostname(), sorted(self._own_shards.items()), sorted(sizes.items())
@@ -223,24 +237,25 @@ class IslandRegistry(Registry):
         ``keep``.
         """
         self._free(released)
-        weights, extra = self.objects.capture()
-        changed, _ = self._ranks.share_distinct(sorted(self._on_each(self._changed_frozen)))
-        merged = self._always_merged.union(frozen, *changed)
-        live = self._on_each(lambda: self._tensors(merged) | weights)
+        object_weights, extra = self.objects.capture()
+        changed_frozen, _ = self._ranks.share_distinct(sorted(self._on_each(self._changed_frozen)))
+        # Frozen parameters are saved too if the script has changed them on any rank.
+        merged = self._always_merged.union(frozen, *changed_frozen)
+        live = self._on_each(lambda: self._tensors(merged) | object_weights)
         boxes = self._on_each(lambda: self._boxes(live))
         inner, kinds = self._describe_inner()
         buffers = {k: x for k, x in live.items() if _is_buffer(k, x)}
         all_weights = [x for name, x in live.items() if name not in buffers]
-        source = self._first_equal_rank((boxes, kinds, notes_of(inner)), all_weights)
-        if source != self._rank:
-            live = buffers
+        saving_rank = self._first_equal_rank((boxes, kinds, notes_of(inner)), all_weights)
+        if saving_rank != self._rank:
+            live = buffers  # Buffers, such as BatchNorm's statistics, differ even between replicas.
             inner = {}
             kinds = {}
         state = self._on_each(lambda: self._copy(live, inner, extra, may_overlap=may_overlap))
         state = replace(state, learner=self.saved_copies.own_ranges(published))
         index = Index(
             token=checkpoint_id,
-            sources=self._ranks.share(source),
+            sources=self._ranks.share(saving_rank),
             is_partitioned=self._is_partitioned,
             boxes=self._ranks.share_table({name: boxes[name] for name in live}).to_json(),
             kinds=self._ranks.share_table(kinds).to_json(),
@@ -252,7 +267,8 @@ class IslandRegistry(Registry):
                 remove_leftovers(main, keep=keep, rank=self._rank)
                 write_checkpoint(rank_file(main, checkpoint_id, self._rank), state)
 
-        written = self._pool.submit(self._background.on_each, write)
+        # Rank 0 takes part without writing, so that its future ends when all other files exist.
+        written = self._pool.submit(self._background_ranks.on_each, write)
         return replace(state, extra=extra | {INDEX: json_tensor(index)}, other_ranks=written)
 
     def _first_equal_rank(self, description: object, weights: list[Tensor]) -> int:
@@ -274,14 +290,18 @@ class IslandRegistry(Registry):
     def _load(
         self, path: str, extent: Extent, index: Index | None, main: TrainingState | None
     ) -> None:
-        shared = self._ranks.broadcast(index)
+        """Loads this rank's shards. Only rank 0 passes ``index`` and ``main``."""
+        shared_index = self._ranks.broadcast(index)
 
         def read() -> Callable[[], None]:
             with self._sharing_progress():
-                reader = ShardReader(path_or_url(path), shared, self._rank, main, self._names())
+                reader = ShardReader(
+                    path_or_url(path), shared_index, self._rank, main, self._names()
+                )
                 return self._read(reader, extent)
 
         if isinstance(self._model, PlacedModel):
+            # The script's own sharding, such as ZeRO 3, may have gathered copies to drop.
             self._model.before_write(self._model.blocks)
         # All ranks validate first, so that either all restore or none does.
         restore = self._on_each(read)
@@ -300,7 +320,7 @@ class IslandRegistry(Registry):
             rows: list[tuple[bool, int]] = [(False, 0)]
             while not all(is_done for is_done, _ in rows):
                 before = rows
-                rows = self._background.share((done.wait(_PROGRESS_EVERY_S), meter.count))
+                rows = self._background_ranks.share((done.wait(_PROGRESS_EVERY_S), meter.count))
                 if rows != before:
                     note_progress()
 
@@ -322,25 +342,32 @@ class IslandRegistry(Registry):
         with self._calls.in_order():
             self._free(released)
             inner, kinds = self._describe_inner()
-            boxes = self._ranks.share_table(self._whole.boxes)
-            wholes = resharding.combine(boxes, self._ranks.share_table(kinds), self._whole_of)
-            given = _pick_one_per_box(wholes)
+            boxes = self._ranks.share_table(self._whole_model.boxes)
+            whole_tensors = resharding.combine(
+                boxes, self._ranks.share_table(kinds), self._whole_name_and_shape
+            )
+            assigned = _pick_one_per_box(whole_tensors)
             own = {
                 key: inner[key]
-                for whole in given.values()
+                for whole in assigned.values()
                 for key in whole.holders.boxes_of(self._rank)
             }
+            # A plain optimizer's tensors are live. A script's own ``capture`` has copied already.
             state = self._on_each(lambda: own if self._plain_optimizer is None else copied(own))
             # Wide dtypes come first, so that every tensor is aligned in the stream.
-            order = sorted(given, key=lambda key: -getattr(torch, given[key].dtype).itemsize)
-            self._hold_as_stream(number, {key: given[key] for key in order}, state)
+            order = sorted(assigned, key=lambda key: -getattr(torch, assigned[key].dtype).itemsize)
+            self._hold_as_stream(number, {key: assigned[key] for key in order}, state)
         notes = dict(notes_of(inner))
-        notes["forms"] = {whole_key(self._whole, k): x for k, x in notes.get("forms", {}).items()}
-        distinct, _ = self._ranks.share_distinct(notes)
-        holders = _partial_holders(wholes, boxes)
-        needs_layout = self._ranks.is_root and (holders or resharding.has_own_state(wholes))
+        # The peer knows parameters by their names in the whole model, and not by this rank's.
+        notes["forms"] = {
+            whole_key(self._whole_model, k): x for k, x in notes.get("forms", {}).items()
+        }
+        distinct_notes, _ = self._ranks.share_distinct(notes)
+        holders = _partial_holders(whole_tensors, boxes)
+        # If the state differs by rank, the peer must check that it is sharded like this island.
+        needs_layout = self._ranks.is_root and (holders or resharding.has_own_state(whole_tensors))
         layout = self._sharding_digest if needs_layout else ""
-        return resharding.merged_notes(distinct) | {"layout": layout, "holders": holders}
+        return resharding.merged_notes(distinct_notes) | {"layout": layout, "holders": holders}
 
     def _follow_allocate(self, number: int) -> None:
         """Runs `_allocate_for_peer` on the other ranks, to which rank 0 broadcasts the header."""
@@ -352,30 +379,43 @@ class IslandRegistry(Registry):
         kinds = {key: (tuple(shape), dtype) for key, shape, dtype in specs}
 
         def select() -> dict[str, tuple[str, Box]]:
+            """Returns the peer's key and the box to take from it, for each of this rank's keys."""
             # State that differs by rank fits only an island that is sharded like the donor.
             is_sharded_alike = notes.get("layout") and notes["layout"] == self._sharding_digest
-            rank = self._rank if is_sharded_alike else None
-            holders = notes["holders"] if is_sharded_alike else {}
-            shapes = {
-                key: shape for key, shape, _ in specs if key not in holders or rank in holders[key]
-            }
-            stepped = self._own_shards if self._optimizer is None else self._optimizer.local_names()
-            shards = {name: x for name, x in self._own_shards.items() if name in stepped}
-            return resharding.select(shapes, shards, elsewhere=self._whole.specs, rank=rank)
+            matching_donor_rank = self._rank if is_sharded_alike else None
+            shapes = {key: shape for key, shape, _ in specs}
+            if is_sharded_alike:
+                # A tensor that only some of the donor's ranks had goes to the same ranks here.
+                holders = notes["holders"]
+                shapes = {
+                    key: shape
+                    for key, shape in shapes.items()
+                    if key not in holders or self._rank in holders[key]
+                }
+            optimized_names = (
+                self._own_shards if self._optimizer is None else self._optimizer.local_names()
+            )
+            shards = {name: x for name, x in self._own_shards.items() if name in optimized_names}
+            # The state of the model's other parameters is no error, because other ranks take it.
+            return resharding.select(
+                shapes, shards, elsewhere=self._whole_model.specs, rank=matching_donor_rank
+            )
 
         def allocate() -> NotedTensors:
             state = NotedTensors()
             for key, (peer_key, box) in taken.items():
-                dtype = getattr(torch, kinds[peer_key][1])
+                _, dtype_name = kinds[peer_key]
+                dtype = getattr(torch, dtype_name)
                 state[key] = torch.empty(shape_of(box), dtype=dtype, device="cpu")
             forms = resharding.own_forms(notes.get("forms", {}), self._own_shards)
             state.notes = notes | {"forms": forms}
-            state.is_disposable = True
+            state.is_disposable = True  # The optimizer may adopt the tensors without a copy.
             return state
 
         with self._calls.in_order():
             taken = self._on_each(select)
             takers = self._share_takers(taken)
+            # A tensor that no rank takes still has its bytes in the stream.
             nobody = Holders(Sharding([]), [])
             wholes = {key: Whole(*x, takers.get(key, nobody)) for key, x in kinds.items()}
             self._hold_as_stream(number, wholes, self._on_each(allocate))
@@ -389,10 +429,10 @@ class IslandRegistry(Registry):
         table = self._ranks.share_table(
             {f"{key}\n{peer_key}": box for key, (peer_key, box) in taken.items()}
         )
-        shared = functools.cache(sharding_of)
+        cached_sharding_of = functools.cache(sharding_of)
         return {
             peer_key: Holders(
-                shared(*columns.values()), (keys.partition("\n")[0] for keys in columns)
+                cached_sharding_of(*columns.values()), (keys.partition("\n")[0] for keys in columns)
             )
             for peer_key, columns in table.grouped(lambda keys: keys.partition("\n")[2]).items()
         }
@@ -405,8 +445,8 @@ class IslandRegistry(Registry):
         """
         shards_by_rank = (
             [
-                (own_name, name, self._whole.specs[name].shape, box)
-                for name, holders in self._whole.placements.items()
+                (own_name, name, self._whole_model.specs[name].shape, box)
+                for name, holders in self._whole_model.placements.items()
                 for own_name, box in holders.boxes_of(rank).items()
                 if volume(box)
             ]
@@ -415,6 +455,7 @@ class IslandRegistry(Registry):
         return digest_sharding(shards_by_rank, is_partitioned=self._is_partitioned)
 
     def _restore_from_peer(self, number: int) -> None:
+        """Loads the shards that the stream ``number`` has received into this rank's optimizer."""
         with self._calls.in_order():
             state = self._calls.held.shares.pop(number).local
             # All ranks validate first, so that either all restore or none does.
@@ -430,10 +471,11 @@ class IslandRegistry(Registry):
         return box_of(name, tensor)
 
     def _first_name(self, name: str) -> str:
-        return self._whole.name_of(name)
+        """Returns a parameter's name in the whole model, which is the first of its tied names."""
+        return self._whole_model.name_of(name)
 
-    def _whole_of(self, name: str) -> tuple[str, Shape]:
-        spec = self._whole.specs[self._whole.name_of(name)]
+    def _whole_name_and_shape(self, name: str) -> tuple[str, Shape]:
+        spec = self._whole_model.specs[self._whole_model.name_of(name)]
         return spec.name, spec.shape
 
     def _free(self, released: list[int]) -> None:
@@ -444,9 +486,11 @@ class IslandRegistry(Registry):
     def _describe_inner(self) -> tuple[Tensors, dict[str, Kind]]:
         """Returns this rank's optimizer state, and each tensor's shape, dtype and digest."""
         inner = self._on_each(self._inner_tensors)
-        return inner, self._on_each(lambda: StateKinds(self._ranks, self._whole, inner)).compare()
+        kinds = self._on_each(lambda: StateKinds(self._ranks, self._whole_model, inner))
+        return inner, kinds.compare()
 
     def _hold_as_stream(self, number: int, wholes: Mapping[str, Whole], own: Tensors) -> None:
+        """Keeps this rank's shards ``own`` of whole tensors, for jobs to read or fill as bytes."""
         tensors = [
             SpreadTensor(key, shape, getattr(torch, dtype), holders)
             for key, (shape, dtype, holders) in wholes.items()
@@ -485,7 +529,7 @@ def _pick_one_per_box(wholes: Mapping[str, Whole]) -> dict[str, Whole]:
     picked = {}
     for key, whole in wholes.items():
         turns = turns_of(whole.holders.sharding)
-        # A scalar is not worth a turn.
+        # Unlike ``hash``, a CRC is the same on all ranks. Scalars are too small to be spread.
         turn = zlib.crc32(key.encode()) % len(turns) if whole.shape else 0
         picked[key] = whole._replace(holders=Holders(turns[turn], whole.holders.names))
     return picked
@@ -496,13 +540,14 @@ def _partial_holders(wholes: Mapping[str, Whole], boxes: RankTable[Box]) -> dict
     found = {}
     for key, (_, _, holders) in wholes.items():
         sharding = holders.sharding
-        parameter = boxes.columns.get(parameter_of(holders.name_of(sharding.shards[0])))
-        if parameter is not None and len(sharding.by_rank) < len(parameter.by_rank):
+        parameter_boxes = boxes.columns.get(parameter_of(holders.name_of(sharding.shards[0])))
+        if parameter_boxes is not None and len(sharding.by_rank) < len(parameter_boxes.by_rank):
             found[key] = sorted(sharding.by_rank)
     return found
 
 
 def _is_buffer(name: str, tensor: Tensor) -> bool:
+    # The marks denote tensors of ``stateful`` objects, and copies such as master weights.
     is_weight = name.startswith(OBJECT_MARK) or COPY_MARK in name
     return not is_weight and not isinstance(tensor, torch.nn.Parameter)
 

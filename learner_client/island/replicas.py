@@ -1,7 +1,8 @@
 """Verifies that the tensors which an island takes for replicas are replicas.
 
-The join overwrites all replicas with the same weights. If they are really shards, as with tensor
-parallelism over plain tensors, that destroys the model without any error.
+An *island* is a distributed job that acts as one learner. When it *joins* a run, it overwrites all
+replicas with the run's weights, as each later *update* does for some of them. If they are really
+shards, as with tensor parallelism over plain tensors, that destroys the model without any error.
 
 Every rank therefore samples a few elements around a step, and rank 0 compares them in *pairs* of
 supposed replicas. Shards give themselves away in one of two ways. They *drift* apart, because their
@@ -106,28 +107,38 @@ class ReplicaCheck:
         self._parts = parts
         self._num_steps = 0
         self._has_warned = False
-        # Sharding that the island knows of explains the collectives of a forward pass.
-        is_spread = any(isinstance(x, DTensor | View) for x in own.named.values())
-        plain = [k for k, x in own.named.items() if x.requires_grad and not isinstance(x, DTensor)]
+        # Known shards communicate in the forward pass anyway, so `_judge_first_step` could conclude
+        # nothing. A rank that has any therefore takes no initial samples.
+        has_known_shards = any(isinstance(x, DTensor | View) for x in own.named.values())
+        plain_names = [
+            k for k, x in own.named.items() if x.requires_grad and not isinstance(x, DTensor)
+        ]
         ignored = _ignored_by_ddp(parts)
-        self._ignored = {name for name in plain if own.named[name] in ignored}
-        checked = plain if _leads_ddp(parts) else sorted(self._ignored)
-        self._pairs = _pair_replicas(parameters, checked)
-        self._names = {x.name for pair in self._pairs for x in pair if x.rank == ranks.rank}
-        initial = ranks.share({} if is_spread else self._sample())
+        self._names_ignored_by_ddp = {name for name in plain_names if own.named[name] in ignored}
+        # DDP keeps its group equal, so the first rank stands for all, except in what DDP ignores.
+        checked_names = (
+            plain_names if _is_first_ddp_replica(parts) else sorted(self._names_ignored_by_ddp)
+        )
+        self._pairs = _pair_replicas(parameters, checked_names)
+        self._sampled_names = {x.name for pair in self._pairs for x in pair if x.rank == ranks.rank}
+        # An all-gather.
+        initial_by_rank = ranks.share({} if has_known_shards else self._sample())
         self._initially_unequal = [
             (a, b)
             for a, b in self._pairs
-            if initial[a.rank]
-            and initial[b.rank]
-            and initial[a.rank][a.name] != initial[b.rank][b.name]
+            if initial_by_rank[a.rank]
+            and initial_by_rank[b.rank]
+            and initial_by_rank[a.rank][a.name] != initial_by_rank[b.rank][b.name]
         ]
-        # Only such a script may be using local SGD, whose replicas drift until it averages them.
-        self._may_step_locally = not (is_spread or self._ignored or self._initially_unequal)
+        # Under local SGD, true replicas drift until the script averages them. That is plausible
+        # only if nothing else hints at shards.
+        self._may_step_locally = not (
+            has_known_shards or self._names_ignored_by_ddp or self._initially_unequal
+        )
         self._suspects: list[Pair] = []
-        self._suspected_at = 0
-        self._followed_step = 0
-        ranks.orders.add(self._sample_next_step)
+        self._suspected_at_step = 0
+        self._extra_sampled_step = 0
+        ranks.orders.add(self._sample_next_step)  # Lets rank 0 call it on all ranks.
         self._before: Samples = {}
         self._used: Samples = {}
         self._first_step = _FirstStep(warn)
@@ -140,12 +151,12 @@ class ReplicaCheck:
         """
         self.close()
         self._before = self._sample() if self._is_due(self._num_steps + 1) else {}
-        if self._followed_step > self._num_steps:
+        if self._extra_sampled_step > self._num_steps:
             # A hook on the parameters sees every loop, whatever it calls and however it steps.
             trained = (x for part in self._parts for x in part.parameters() if x.requires_grad)
             for parameter in trained:
                 self._hooks.enter_context(parameter.register_hook(self._on_gradient))  # type: ignore[no-untyped-call]
-        if self._initially_unequal and not self._num_steps:
+        if self._initially_unequal and self._num_steps == 0:
             for part in self._parts:
                 hook = part.register_forward_pre_hook(self._first_step.on_input, with_kwargs=True)
                 self._hooks.enter_context(hook)
@@ -169,7 +180,8 @@ class ReplicaCheck:
         Raises:
             UsageError: ``LAYOUT_MISMATCH`` if the first steps show that they are no replicas.
         """
-        if results[0] is None or self._has_warned:
+        is_sampled = results[0] is not None  # All ranks sample the same steps.
+        if not is_sampled or self._has_warned:
             return ""
         rows = [_RankSamples(*x) for x in results]
         warning = self._judge_first_step(rows) if self._num_steps == 1 else ""
@@ -177,24 +189,25 @@ class ReplicaCheck:
             warning = self._judge_suspects(rows)
         else:
             self._suspects = list(self._find_drifting(rows))
-            self._suspected_at = self._num_steps
+            self._suspected_at_step = self._num_steps
         if self._suspects:
-            self._ranks.run(self._sample_next_step)
+            self._ranks.run(self._sample_next_step)  # On all ranks.
         return warning
 
     @property
     def is_undecided(self) -> bool:
         """Whether this step has new suspects, so that the next one may refuse the model."""
-        return bool(self._suspects) and self._suspected_at == self._num_steps <= _STRICT_STEPS
+        return bool(self._suspects) and self._suspected_at_step == self._num_steps <= _STRICT_STEPS
 
     def _sample_next_step(self) -> None:
         """Has the next step compared too, with the weights that it uses."""
-        self._followed_step = self._num_steps + 1
+        self._extra_sampled_step = self._num_steps + 1
         self._used = {}
 
     @torch.utils.hooks.unserializable_hook  # type: ignore[untyped-decorator]
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _on_gradient(self, _: Tensor) -> None:
+        """Samples the weights at the step's first gradient, after any averaging by the script."""
         self._used = self._used or self._sample()
 
     def _judge_suspects(self, rows: Sequence[_RankSamples]) -> str:
@@ -212,13 +225,13 @@ class ReplicaCheck:
                 suspects.append(pair)
                 if before:  # Otherwise an update has made them equal, which says nothing.
                     apart.append(pair)
-        num_waited = self._num_steps - self._suspected_at
+        num_waited = self._num_steps - self._suspected_at_step
         self._suspects = suspects if num_waited < _MAX_LOCAL_STEPS else []
         if not apart:
             return ""
         a, b = apart[0]
         error = _mismatch_error(a.name, f"drifts apart between ranks {a.rank} and {b.rank}")
-        if self._suspected_at > _STRICT_STEPS:
+        if self._suspected_at_step > _STRICT_STEPS:
             self._has_warned = True
             self._suspects = []
             return error.message
@@ -250,7 +263,7 @@ class ReplicaCheck:
         inputs, in_forward, after_forward = zip(*(x.first_step or () for x in rows), strict=True)
         warning = ""
         for a, b in self._initially_unequal:
-            if a.name in self._ignored:
+            if a.name in self._names_ignored_by_ddp:
                 finding = "is ignored by DDP and began with different weights on the ranks"
                 warning = warning or _mismatch_error(a.name, finding).message
             if inputs[a.rank] != inputs[b.rank] or b.rank not in in_forward[a.rank]:
@@ -283,12 +296,13 @@ class ReplicaCheck:
                 yield pair
 
     def _is_due(self, step: int) -> bool:
+        """Whether the replicas are compared at a step."""
         is_regular = step <= _STRICT_STEPS or step.bit_count() == 1  # A power of two.
-        return bool(self._pairs) and (is_regular or step == self._followed_step)
+        return bool(self._pairs) and (is_regular or step == self._extra_sampled_step)
 
     def _sample(self) -> Samples:
-        copy = LateCopy(spread_elements(self._own.weights(name)) for name in self._names)
-        return dict(zip(self._names, map(_encode, copy.result()), strict=True))
+        copy = LateCopy(spread_elements(self._own.weights(name)) for name in self._sampled_names)
+        return dict(zip(self._sampled_names, map(_encode, copy.result()), strict=True))
 
 
 class _FirstStep:
@@ -296,7 +310,7 @@ class _FirstStep:
 
     def __init__(self, warn: Warn) -> None:
         self._warn = warn
-        self._input = ""
+        self._input_digest = ""
         self._can_count = True
         self._counts: dict[tuple[int, ...], float] = {}
         self._in_forward: set[int] = set()
@@ -304,10 +318,11 @@ class _FirstStep:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def on_input(self, _: nn.Module, *arguments: object) -> None:
+        """Before a forward pass: counts collectives since the last one, or begins to record."""
         self._after_forward |= self._take_peers()
-        if not self._input and torch.is_grad_enabled():
+        if not self._input_digest and torch.is_grad_enabled():
             tensors = (x for x in leaves_of(arguments) if type(x) is Tensor)
-            self._input = b"".join(digest_of_weights(x) or b"" for x in tensors).hex()
+            self._input_digest = b"".join(digest_of_weights(x) or b"" for x in tensors).hex()
             self._counts = self._count()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -316,11 +331,11 @@ class _FirstStep:
 
     def result(self) -> _Communication:
         after_forward = self._after_forward | self._take_peers()
-        return _Communication(self._input, list(self._in_forward), list(after_forward))
+        return _Communication(self._input_digest, list(self._in_forward), list(after_forward))
 
     def _take_peers(self) -> set[int]:
         """Returns the ranks of the groups that have been used since the last call."""
-        if not self._input:
+        if not self._input_digest:  # The recording has not begun.
             return set()
         before = self._counts
         self._counts = self._count()
@@ -332,6 +347,7 @@ class _FirstStep:
         }
 
     def _count(self) -> dict[tuple[int, ...], float]:
+        """Returns `_count_collectives`. After one failure it stays empty, and warns no more."""
         counts = _count_collectives(self._warn) if self._can_count else None
         self._can_count = counts is not None
         return counts or {}
@@ -343,11 +359,14 @@ def _pair_replicas(parameters: IslandParameters, names: Sequence[str]) -> list[P
     ``names`` are the parameters that this rank wants to have compared.
     """
     model = parameters.model
-    distinct, positions = parameters.ranks.share_distinct(list(filter(model.has_replicas, names)))
-    name_sets = list(map(set, distinct))
-    names_by_rank = [name_sets[position] for position in positions]
+    # An all-gather that lists equal values once, and gives each rank's index in that list.
+    distinct_lists, index_by_rank = parameters.ranks.share_distinct(
+        list(filter(model.has_replicas, names))
+    )
+    name_sets = list(map(set, distinct_lists))
+    names_by_rank = [name_sets[index] for index in index_by_rank]
     # A name that only rank 0 lists, as under DDP, has no pair on another rank.
-    wanted = {whole_name(name) for position in set(positions[1:]) for name in name_sets[position]}
+    wanted = {whole_name(name) for index in set(index_by_rank[1:]) for name in name_sets[index]}
     pairs = []
     for name, spec in model.specs.items():
         if wanted.isdisjoint((name, *spec.aliases)):
@@ -360,7 +379,11 @@ def _pair_replicas(parameters: IslandParameters, names: Sequence[str]) -> list[P
 
 def _samples_of(pair: Pair, rows: Sequence[_RankSamples]) -> list[list[Floats]]:
     """Returns the samples ``before``, ``used`` and ``after`` of each of two replicas."""
-    return [[_decode(samples[x.name]) for samples in rows[x.rank][:3]] for x in pair]
+    decoded = []
+    for replica in pair:
+        row = rows[replica.rank]
+        decoded.append([_decode(x[replica.name]) for x in (row.before, row.used, row.after)])
+    return decoded
 
 
 def _find_linked_ranks(rank: int, peers: Sequence[Sequence[int]]) -> set[int]:
@@ -373,8 +396,8 @@ def _find_linked_ranks(rank: int, peers: Sequence[Sequence[int]]) -> set[int]:
     return found
 
 
-def _leads_ddp(parts: Sequence[nn.Module]) -> bool:
-    """Whether this rank is the first of those that DDP keeps equal to it, if there are any."""
+def _is_first_ddp_replica(parts: Sequence[nn.Module]) -> bool:
+    """Whether this rank is rank 0 in all its DDP groups. It is True without DDP."""
     return not any(x.process_group.rank() for x in _ddp_wrappers(parts))
 
 
@@ -389,7 +412,7 @@ def _ignored_by_ddp(parts: Sequence[nn.Module]) -> set[Tensor]:
 
 
 def _ddp_wrappers(parts: Sequence[nn.Module]) -> list[DistributedDataParallel]:
-    wrappers = (getattr(x, "_orig_mod", x) for x in parts)
+    wrappers = (getattr(x, "_orig_mod", x) for x in parts)  # Unwraps torch.compile.
     return [x for x in wrappers if isinstance(x, DistributedDataParallel)]
 
 
@@ -407,6 +430,7 @@ def _count_collectives(warn: Warn) -> dict[tuple[int, ...], float] | None:
     if groups is None or private_name(counter, without=without, warn=warn) is None:
         return None
     counts = defaultdict[tuple[int, ...], float](float)
+    # The groups that are named ``GROUP_NAME`` are this library's own.
     for group in (x for x in list(groups) if x.group_desc != GROUP_NAME):
         try:
             count = group._get_sequence_number_for_group()

@@ -3,6 +3,10 @@
 A *published copy* is the run's shared version of a fragment, of which each rank owns one range.
 With it, a restarted island downloads only the updates that it has missed. That island may have
 other ranks, so the saved ranges are sent to whichever ranks own those elements now.
+
+``calls.run`` runs a method on background threads of all ranks, and returns their results. Each rank
+keeps its range in ``calls.held``, under the number of a *handle* that rank 0 holds. With
+``num_shards=0``, a *part* is a rank's whole range, so a rank has at most one.
 """
 
 from __future__ import annotations
@@ -51,7 +55,8 @@ class IslandCopies(SavedCopies):
 
     def assemble(self, fragment: Fragment) -> PublishedHandle | None:
         """Returns a fragment's published copy from the checkpoint; None if elements are missing."""
-        replies = self._calls.run(self._list_saved, self._mover.plan(fragment))
+        self._mover.plan(fragment)  # Divides the fragment into the ranks' ranges.
+        replies = self._calls.run(self._list_saved, fragment.index)
         saved = sorted(x for reply in replies for x in reply)
         if not is_covered(fragment, ((x.start, x.stop) for x in saved)):
             return None
@@ -66,7 +71,7 @@ class IslandCopies(SavedCopies):
         return {
             range_key(fragment, part.elements.start): self._calls.held.shares[number]
             for fragment, number in published.items()
-            for part in self._exchange.own_parts(fragment, 0)
+            for part in self._exchange.own_parts(fragment, num_shards=0)
         }
 
     def _list_saved(self, _: Call, fragment: int) -> list[_SavedRange]:
@@ -77,25 +82,25 @@ class IslandCopies(SavedCopies):
     ) -> None:
         """Fills this rank's range from the saved ranges of all ranks, as the value ``number``."""
         rank = self._calls.rank
-        own = self._exchange.own_parts(fragment, 0)
+        own = self._exchange.own_parts(fragment, num_shards=0)
         vector = host_vector(sum(part.elements.num_elements for part in own))
         targets: dict[int, list[Tensor]] = {}
         for part in own:
-            for start, stop, holder in saved:
+            for start, stop, reader in saved:
                 if len(target := _overlap(vector, part.elements.start, start, stop)):
-                    targets.setdefault(holder, []).append(target)
+                    targets.setdefault(reader, []).append(target)
 
         sends = self._cut_by_owner(fragment)
         kept = {rank: sends.pop(rank)} if rank in sends else {}
         receives = {
-            holder: host_vector(sum(map(len, views)))
-            for holder, views in targets.items()
-            if holder != rank
+            reader: host_vector(sum(map(len, views)))
+            for reader, views in targets.items()
+            if reader != rank
         }
         call.exchange(sends.items(), receives.items())
-        for holder, flat in (receives | kept).items():
-            pieces = torch.split_with_sizes(flat, list(map(len, targets[holder])))
-            for target, piece in zip(targets[holder], pieces, strict=True):
+        for reader, flat in (receives | kept).items():
+            pieces = torch.split_with_sizes(flat, list(map(len, targets[reader])))
+            for target, piece in zip(targets[reader], pieces, strict=True):
                 target.copy_(piece)
         self._calls.held.shares[number] = vector
 
@@ -103,7 +108,7 @@ class IslandCopies(SavedCopies):
         """Returns the saved elements on this rank, end to end, by the rank that owns them now."""
         saved = sorted(self._ranges.get(fragment, {}).items())
         cut = {}
-        for part in self._exchange.parts(fragment, 0):
+        for part in self._exchange.parts(fragment, num_shards=0):
             pieces = [
                 _overlap(vector, vector_start, part.elements.start, part.elements.stop)
                 for vector_start, vector in saved

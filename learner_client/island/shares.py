@@ -2,7 +2,8 @@
 
 Each rank of an island owns one *range* of every fragment. A *part* is as much of that range as goes
 to one shard of the synchronizer. A *push* encodes the run's *published copy* minus a copy of the
-model, and an *update* yields the next published copy.
+model, and an *update* yields the next published copy. A *seed* is the push of a new run's initial
+weights. A *residual* is what the codec lost of one push, and is added to the next.
 
 The public methods of `Shares` are *jobs*, which rank 0 runs on background threads of all ranks at
 once. A job that exchanges tensors must do so on every rank, even after an error, or the others
@@ -129,7 +130,7 @@ class Shares:
         source: Values | OuterGradient = Values(base, wanted)
         range_start = parts[0].elements.start if parts else 0
         frozen = []
-        if numbers.copy is not None:
+        if numbers.copy is not None:  # Otherwise this is a seed.
             local = self._exchange.gather(call, numbers.copy)
             rounded = self._exchange.round_like_model(call, fragment, base)
             feedback = self._shares[numbers.feedback] if numbers.feedback is not None else None
@@ -141,7 +142,8 @@ class Shares:
         encoded: Encodings = []
         for part in parts:
             # If rank 0 is going to join this part with others, it compresses them together.
-            is_sent_as_is = numbers.payloads is not None or part.siblings == 1
+            is_only_part_for_shard = part.siblings == 1
+            is_sent_as_is = numbers.payloads is not None or is_only_part_for_shard
             compress = wanted.compress and is_sent_as_is
             within = slice(part.elements.start - range_start, part.elements.stop - range_start)
             encoded.append((part, *source.encode(within, compress=compress)))
@@ -172,14 +174,18 @@ class Shares:
     def _apply(
         self, call: Call, changes: Iterable[RangeChange], fragment: int, numbers: UpdateValues
     ) -> bytes:
+        """Computes this rank's new range, sends it on if asked, and returns its slabs' digests."""
         base = None if numbers.base is None else self._shares[numbers.base]
         failure = None
         try:
             values, digests = apply_changes(list(changes), base, is_private=True)
             self._shares[numbers.result] = torch.from_numpy(values)
         except DilocoError as error:
-            # The other ranks wait for this one's blocks. Rank 0 discards them after the error.
-            size = sum(x.elements.num_elements for x in self._exchange.own_parts(fragment, 0))
+            # The other ranks wait for this one in `spread`, so it sends arbitrary values. Rank 0
+            # discards the result when it gets the error.
+            size = sum(
+                x.elements.num_elements for x in self._exchange.own_parts(fragment, num_shards=0)
+            )
             self._shares[numbers.result] = host_vector(size)
             failure = error
         if numbers.blocks is not None:
@@ -197,6 +203,7 @@ def cut_changes(
     data: dict[int, list[Payload]] = {}
     for part in parts:
         _, start, stop = part.elements
+        # A part never crosses the border between two changes, which are the shards' ranges.
         change = next(x for x in changes if x.start <= start < x.stop)
         cut = [x.within(start - change.start, stop - change.start).buffers for x in change.vectors]
         formats = [(x.kind, x.block) for x in cut]
@@ -215,7 +222,7 @@ def _changes_for(
     for owner, start, stop, is_full, formats in rows:
         if owner == rank:
             vectors = [
-                Coded(stop - start, Buffers(kind, block, next(data), next(data)))
+                Coded(stop - start, Buffers(kind, block, scales=next(data), codes=next(data)))
                 for kind, block in formats
             ]
             yield RangeChange(start, stop, is_full, vectors)

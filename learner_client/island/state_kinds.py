@@ -45,8 +45,12 @@ class StateKinds:
         group_of = functools.cache(_group_of)
         for key, tensor in self._local.items():
             name = parameter_of(key)
-            is_known = name in model.boxes
-            group = group_of(model.sharding_of(name), self._box_of(key)) if is_known else everyone
+            belongs_to_parameter = name in model.boxes
+            group = (
+                group_of(model.sharding_of(name), self._box_of(key))
+                if belongs_to_parameter
+                else everyone
+            )
             if group and tensor.numel():
                 self._groups.setdefault(group, []).append(key)
         keys = [key for each in self._groups.values() for key in each]
@@ -55,6 +59,7 @@ class StateKinds:
     def compare(self) -> dict[str, Kind]:
         """Returns this rank's kinds by key. A collective."""
         summaries = {group: self._summarize(group, keys) for group, keys in self._groups.items()}
+        # After this all-gather, a group agrees if its summary appears once for each member.
         counts = Counter(x for row in self._ranks.share([*summaries.values()]) for x in row)
         differing = (
             group
@@ -65,7 +70,7 @@ class StateKinds:
         return {key: _kind_of(x, digests.get(key, "")) for key, x in self._local.items()}
 
     def _box_of(self, key: str) -> Box:
-        """Returns the box of the parameter, or none for a scalar, which all its holders have."""
+        """Returns the box of a key's parameter; ``()`` for a scalar, which all its holders have."""
         return self._model.boxes.get(parameter_of(key), ()) if self._local[key].ndim else ()
 
     def _summarize(self, group: frozenset[int], keys: Iterable[str]) -> str | None:
@@ -87,7 +92,10 @@ def whole_key(model: WholeModel, key: str) -> str:
 
 
 def _group_of(sharding: Sharding, box: Box) -> frozenset[int]:
-    """Returns the ranks that are sources of a box, or of any for ``()``; none without replicas."""
+    """Returns the ranks that train a box, or an empty set if fewer than two do.
+
+    The box ``()`` stands for a scalar, and selects the sources of all boxes.
+    """
     ranks = [x.rank for x in sharding.shards if x.is_source and box in ((), x.box)]
     return frozenset(ranks if len(ranks) > 1 else ())
 

@@ -7,7 +7,8 @@ windows pass through rank 0 and form the payload that a single process would sen
 The *inner state* is that of the optimizer. Its whole tensors, end to end, form one sequence of
 bytes, and a *window* is a slice of that. `_WindowJobs` runs on background threads of all ranks, and
 everything else on rank 0. There, a `NotedTensors` is only the state's *handle*: the ranks keep
-their tensors for as long as it exists.
+their tensors for as long as it exists, and know them by ``held.number(handle)``. ``calls.run`` runs
+a job on all ranks, and returns their results by rank.
 """
 
 from __future__ import annotations
@@ -73,8 +74,9 @@ class _WindowJobs:
 
     def write(self, call: Call, state: int, windows: Windows, number: int | None = None) -> None:
         """Writes this rank's window, which is the value ``number`` or else the call's data."""
-        own = call.data if number is None else [self._shares.pop(number)]
-        data = torch.from_numpy(np.frombuffer(own[0] if own else bytearray(), np.uint8))
+        payloads = call.data if number is None else [self._shares.pop(number)]
+        # A rank without a window still takes part, to receive its shards from the others.
+        data = torch.from_numpy(np.frombuffer(payloads[0] if payloads else bytearray(), np.uint8))
         self._shares[state].write(call, windows, data)
 
 
@@ -93,7 +95,8 @@ class StateTransfers:
 
     def outgoing(self, state: NotedTensors, donate: pb.Donate) -> OutgoingTensors:
         """Returns the transfer of a captured state. For rank 0."""
-        if self.max_lanes and donate.max_lanes:
+        both_have_lanes = self.max_lanes > 0 and donate.max_lanes > 0
+        if both_have_lanes:
             return _OutgoingLanes(self._jobs, self._carrier, state, donate)
         return _OutgoingWindows(self._jobs, state)
 
@@ -108,7 +111,8 @@ class StateTransfers:
     ) -> Iterator[npt.NDArray[np.uint8]]:
         """Yields rank 0's windows to be filled, and passes each on when it is full."""
         expect(specs, state)
-        for [window] in _window_sets(_stream_of(self._calls, state).starts[-1], 1, WINDOW_BYTES):
+        num_bytes = _stream_of(self._calls, state).starts[-1]
+        for [window] in _window_sets(num_bytes, num_lanes=1, window_bytes=WINDOW_BYTES):
             buffer = host_vector(window.stop - window.start, torch.uint8)
             yield buffer.numpy()
             number = self._calls.held.number(state)
@@ -142,15 +146,22 @@ class _OutgoingWindows(OutgoingTensors):
         self._jobs = jobs
         self._calls = jobs.calls
         self._state: NotedTensors | None = state
-        """None once discarded, by any thread. A job's caller holds the handle in a variable."""
+        """The handle, which `discard` may set to None from any thread.
+
+        A method copies it to a local variable first, so that the tensors outlive a running job.
+        """
         specs = [(x.name, x.shape, x.dtype) for x in stream.tensors]
         self._header = safetensors_io.header_of(specs, metadata_for(state.notes))
         self._data_bytes = stream.starts[-1]
         self.num_bytes = len(self._header) + self._data_bytes
 
     def slices(self) -> Iterator[memoryview]:
+        """Yields the header, and then each window as the ranks gather it on rank 0.
+
+        After `discard` it ends early. The peer then misses announced bytes, and rejects the state.
+        """
         yield from iter_chunks(self._header)
-        for windows in _window_sets(self._data_bytes, 1, WINDOW_BYTES):
+        for windows in _window_sets(self._data_bytes, num_lanes=1, window_bytes=WINDOW_BYTES):
             if (state := self._state) is None:
                 return
             replies = self._calls.run(self._jobs.read, self._calls.held.number(state), windows)
@@ -182,23 +193,30 @@ class _OutgoingLanes(_OutgoingWindows):
             shard_addresses=donate.shard_addresses,
         )
         num_windows = -(-self._data_bytes // WINDOW_BYTES)
+        # This counts only rank 0's stream, without the bytes in the lanes.
         self.num_bytes = len(self._header) + DIGEST_BYTES * num_windows + len(END)
 
     async def describe(self, _runtime: Runtime, _meter: ProgressMeter) -> types_pb2.Encoding:
         return types_pb2.Encoding(codec=INNER_STATE_CODEC, payload_bytes=self.num_bytes)
 
     async def chunks(self, runtime: Runtime) -> AsyncIterator[bytes]:
+        """Yields rank 0's stream, and has the ranks send their windows after their digests."""
         for chunk in iter_chunks(self._header):
             yield bytes(chunk)
         lanes = self.lanes
         held = self._calls.held
         for windows in _window_sets(lanes.data_bytes, lanes.count, lanes.window_bytes):
-            data = held.add(Handle())
-            digests = await runtime.offload(partial(self._gather_windows, windows, data))
+            windows_handle = held.add(Handle())
+            digests = await runtime.offload(partial(self._gather_windows, windows, windows_handle))
             yield b"".join(digests[window.rank] for window in windows)
             send = self._carrier.connections.send_window
             await self._calls.transfer_keeping(
-                data, send, self._carrier.member, lanes, windows, held.number(data)
+                windows_handle,
+                send,
+                self._carrier.member,
+                lanes,
+                windows,
+                held.number(windows_handle),
             )
         yield END
 
@@ -206,8 +224,8 @@ class _OutgoingLanes(_OutgoingWindows):
         """Has each rank keep its window under the handle ``data``, and returns their digests."""
         if (state := self._state) is None:
             raise asyncio.CancelledError  # The donation ended while this waited for a thread.
-        number = self._calls.held.number
-        return self._calls.run(self._jobs.keep, number(state), windows, number(data))
+        number_of = self._calls.held.number
+        return self._calls.run(self._jobs.keep, number_of(state), windows, number_of(data))
 
 
 class _IncomingLanes:
@@ -233,7 +251,7 @@ class _IncomingLanes:
         self._expect = expect
         self._jobs = jobs
         self._window_sets = _window_sets(lanes.data_bytes, lanes.count, lanes.window_bytes)
-        self._windows = next(self._window_sets, None)
+        self._next_windows = next(self._window_sets, None)
         self._unread = bytearray()
         self._state: NotedTensors | None = None
 
@@ -245,9 +263,10 @@ class _IncomingLanes:
                 specs, notes = safetensors_io.specs_of(header, self._lanes.data_bytes)
             except ValueError as error:
                 raise not_safetensors(self.num_bytes, error) from None
+            # A handle without tensors, under which `Expect` has the ranks allocate theirs.
             self._state = safetensors_io.noted({}, notes)
             await runtime.offload(partial(self._expect, specs, self._state))
-        while self._state is not None and (windows := self._windows):
+        while self._state is not None and (windows := self._next_windows):
             if (digests := self._read(DIGEST_BYTES * len(windows))) is None:
                 return
             received = self._calls.held.add(Handle())
@@ -257,9 +276,10 @@ class _IncomingLanes:
                 received, receive, self._carrier.member, self._lanes, windows, digests, number
             )
             await runtime.offload(partial(self._write, windows, received))
-            self._windows = next(self._window_sets, None)
+            self._next_windows = next(self._window_sets, None)
 
     def _read(self, num_bytes: int) -> bytes | None:
+        """Takes bytes of rank 0's stream, or returns None if not that many have arrived."""
         if len(self._unread) < num_bytes:
             return None
         data = self._unread[:num_bytes]
@@ -267,10 +287,10 @@ class _IncomingLanes:
         return bytes(data)
 
     def _write(self, windows: Windows, received: Handle) -> None:
-        number = self._calls.held.number
-        self._calls.run(self._jobs.write, number(self._state), windows, number(received))
+        number_of = self._calls.held.number
+        self._calls.run(self._jobs.write, number_of(self._state), windows, number_of(received))
 
     def finish(self) -> NotedTensors:
-        if self._state is None or self._windows or self._unread != END:
+        if self._state is None or self._next_windows or self._unread != END:
             raise DilocoError(Reason.TRUNCATED, "the inner state ends before its last window")
         return self._state

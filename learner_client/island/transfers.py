@@ -6,6 +6,9 @@ a holder's blocks end to end, in the order of their owners. No device ever holds
 blocks.
 
 All ranks must call `gather` and `spread` together, in the same background job.
+``call.exchange(sends, receives)`` sends and fills tensors, each paired with the other end's rank. A
+`Routing` lists this rank's blocks by owner, as ``reads`` to send and ``writes`` to get back, and
+the blocks of its own range by sender, as ``sources``.
 """
 
 from __future__ import annotations
@@ -83,11 +86,11 @@ def gather(
     """
     sends = _split_by_rank(flat, routing.reads)
     sources = routing.sources
-    own = sends.pop(rank, None)
-    if own is not None and sources.keys() == {rank} and _are_contiguous(sources[rank]):
+    own_flat = sends.pop(rank, None)
+    if own_flat is not None and sources.keys() == {rank} and _are_contiguous(sources[rank]):
         # This rank holds its whole range, in order, so the flat vector serves without a copy.
         call.exchange(sends.items(), ())
-        return own
+        return own_flat
     if vector is None:
         vector = host_vector(routing.size, flat.dtype)
     # Contiguous blocks are received straight into the range, and others into a buffer.
@@ -96,15 +99,15 @@ def gather(
         for source, blocks in sources.items()
         if source != rank and _are_contiguous(blocks)
     }
-    others = {
+    scattered = {
         source: blocks
         for source, blocks in sources.items()
         if source != rank and source not in direct
     }
-    packed = _split_by_rank(host_vector(size_of(others), flat.dtype), others)
+    packed = _split_by_rank(host_vector(size_of(scattered), flat.dtype), scattered)
     call.exchange(sends.items(), (direct | packed).items())
-    if own is not None:
-        packed[rank] = own
+    if own_flat is not None:
+        packed[rank] = own_flat
     for source, part in packed.items():
         blocks = sources[source]
         copy_all(
@@ -122,6 +125,7 @@ def spread(call: Call, rank: int, routing: Routing, vector: Tensor) -> Tensor:
     sends = _pack_parcels([x for x in routing.outbound if x.receiver != rank], vector)
     own = routing.writes.get(rank, ())
     if routing.writes.keys() == {rank} and _are_contiguous(own):
+        # This rank holds only blocks of its own range, in order, so a view serves without a copy.
         call.exchange(sends, ())
         return _view_contiguous(vector, own)
     flat = host_vector(size_of(routing.writes), vector.dtype)
@@ -184,10 +188,10 @@ def _are_contiguous(blocks: Sequence[Block]) -> bool:
     """Whether blocks lie in their range as in a flat vector, so that they need no copy."""
     offset = blocks[0].offset
     for block in blocks:
-        last = sum(
+        last_element_offset = sum(
             (length - 1) * stride for length, stride in zip(block.shape, block.strides, strict=True)
         )
-        if block.offset != offset or last + 1 != block.num_elements:
+        if block.offset != offset or last_element_offset + 1 != block.num_elements:
             return False
         offset += block.num_elements
     return True

@@ -6,6 +6,10 @@ A rank holds a *box* of each parameter, which is a start and a stop in each dime
 *source* of that box if it trains it, and the sources' distinct boxes must add up to the tensor. A
 *view* is a box that the script has described with a placement. A *column* has all ranks'
 descriptions under one name. Every rank computes the same result, and so raises the same errors.
+
+``ranks.share`` is an all-gather, and ``share_table`` one of values by name. ``share_distinct``
+returns the distinct values, and each rank's index among them. A parameter is *merged* if the run
+synchronizes it, as it does all trainable ones.
 """
 
 from __future__ import annotations
@@ -94,22 +98,22 @@ class WholeModel:
         self.boxes = ranks.on_each(lambda: _own_boxes(own))
         table = ranks.share_table(_describe_parameters(own, self.boxes))
         aliases_in = functools.cache(_aliases_in)
-        groups = [(whole_name(name), *aliases_in(x)) for name, x in table.columns.items()]
-        ties = [[plain_name(name) for name in group] for group in tied_weights]
-        self._names = _first_names([*ties, *groups])
-        known = {name for group in groups for name in group}
-        _check_known(known, "tied_weights", [name for group in ties for name in group])
+        alias_groups = [(whole_name(name), *aliases_in(x)) for name, x in table.columns.items()]
+        declared_ties = [[plain_name(name) for name in group] for group in tied_weights]
+        self._names = _first_names([*declared_ties, *alias_groups])
+        known = {name for group in alias_groups for name in group}
+        _check_known(known, "tied_weights", [name for group in declared_ties for name in group])
         _check_known(known, "embedding_names", map(plain_name, embedding_names))
         stages = _Stages(ranks, own, batch_groups)
         self.specs: dict[str, TensorSpec] = {}
         self.placements: dict[str, Holders] = {}
         combined: dict[str, _Combined] = {}
-        by_columns: dict[tuple[object, ...], _Combined] = {}
+        cache: dict[tuple[object, ...], _Combined] = {}
         for name, columns in table.grouped(self.name_of).items():
             has_views = any(VIEW_MARK in x for x in columns)
-            if (key := (has_views, *columns.values())) not in by_columns:
-                by_columns[key] = _combine(name, [*columns.values()], stages, has_views=has_views)
-            combined[name] = by_columns[key]
+            if (key := (has_views, *columns.values())) not in cache:
+                cache[key] = _combine(name, [*columns.values()], stages, has_views=has_views)
+            combined[name] = cache[key]
             self.specs[name] = _build_spec(name, columns, combined[name].description)
             self.placements[name] = Holders(combined[name].sharding, columns)
         self.tensors = tuple(
@@ -138,13 +142,13 @@ class WholeModel:
         """Refuses stages that reuse a name, because one's weights would overwrite the other's."""
         suspects = {name: x.suspects for name, x in combined.items() if x.suspects}
         names = sorted(x for x in self.boxes if self.name_of(x) in suspects)
-        samples, positions = ranks.share_distinct({x: _hash_sample(own.named[x]) for x in names})
-        if len(samples) == 1:  # All ranks have the same weights.
+        digests, index_of = ranks.share_distinct({x: _hash_sample(own.named[x]) for x in names})
+        if len(digests) == 1:  # All ranks have the same weights.
             return
-        for whole, pairs in suspects.items():
+        for model_name, pairs in suspects.items():
             for first, other in pairs:
-                name = self.placements[whole].name_of(first)
-                if samples[positions[first.rank]][name] != samples[positions[other.rank]][name]:
+                name = self.placements[model_name].name_of(first)
+                if digests[index_of[first.rank]][name] != digests[index_of[other.rank]][name]:
                     raise UsageError(
                         Reason.LAYOUT_MISMATCH,
                         f"ranks {first.rank} and {other.rank} have different weights under the "
@@ -170,34 +174,42 @@ class _Stages:
     ) -> None:
         # A rank belongs to its stage even if its flat range has no element of some parameter.
         described = blocks_in(own.module)
-        self._names, self._stages = ranks.share_distinct(
+        self._names_by_stage, self._stage_by_rank = ranks.share_distinct(
             sorted({*described, *map(whole_name, own.specs)})
         )
-        self.first_ranks = list(map(functools.cache(self._stages.index), self._stages))
-        self._is_described = any(ranks.share(bool(described)))
+        self.first_ranks = list(
+            map(functools.cache(self._stage_by_rank.index), self._stage_by_rank)
+        )
+        self._has_placements = any(ranks.share(bool(described)))
         self._batch_of = {
             rank: index for index, each in enumerate(batch_groups or ()) for rank in each
         }
 
     def are_replicas(self, rank: int, other: int) -> bool:
         """Whether two ranks are known to mean the same weights by one name and box."""
+        # Ranks that share a batch split the model, so their equal names may mean different shards.
+        # The two defaults differ, so that this is False without batch groups.
         is_one_batch = self._batch_of.get(rank, -1) == self._batch_of.get(other)
-        is_one_stage = self._stages[rank] == self._stages[other]
+        is_one_stage = self._stage_by_rank[rank] == self._stage_by_rank[other]
         # A script with placements has named its stages and shards, so the rest are replicas.
-        return self._is_described or (is_one_stage and not is_one_batch)
+        return self._has_placements or (is_one_stage and not is_one_batch)
 
     def check_sizes(self) -> None:
         """Refuses ranks that differ by mistake. A pipeline's stages have equally many ranks."""
         stages = Counter(self.first_ranks).most_common()
-        usual, most_ranks = stages[0]
-        odd, fewest_ranks = stages[-1]
+        majority_rank, most_ranks = stages[0]
+        minority_rank, fewest_ranks = stages[-1]
         if fewest_ranks < most_ranks:
-            ours, theirs = (set(self._names[self._stages[x]]) for x in (usual, odd))
-            name = min(ours ^ theirs)
+            majority_names, minority_names = (
+                set(self._names_by_stage[self._stage_by_rank[x]])
+                for x in (majority_rank, minority_rank)
+            )
+            name = min(majority_names ^ minority_names)
             raise UsageError(
                 Reason.LAYOUT_MISMATCH,
-                f"only one of rank {usual} and rank {odd} has parameter {name!r}; give all ranks "
-                "the same model, or pass data_parallel if this is a pipeline",
+                f"only one of rank {majority_rank} and rank {minority_rank} has parameter "
+                f"{name!r}; give all ranks the same model, or pass data_parallel if this is a "
+                "pipeline",
                 tensor=name,
             )
 
@@ -233,6 +245,7 @@ def _describe_parameters(
 
 
 def _aliases_in(*columns: Column[_Description]) -> tuple[str, ...]:
+    """Returns the tied names that any rank has for a parameter, each once and in order."""
     descriptions = (_Description(*x) for column in columns for x in column.by_rank.values())
     return tuple({alias: None for x in descriptions for alias in x.aliases})
 
@@ -266,7 +279,8 @@ def _combine(
     descriptions = {Shard(x.box, rank, i, x.is_source): x for rank, i, x in cells}
     _check_alike(name, descriptions)
     if has_views:
-        # Replicas may be cut differently, as flat ranges of an embedding are on two stages.
+        # Two stages may cut a tied embedding differently, so that their boxes overlap. Each element
+        # must count once, so only the earlier stage's boxes remain sources.
         sources = sorted(
             (shard for shard in descriptions if shard.is_source),
             key=lambda shard: stages.first_ranks[shard.rank],
@@ -307,17 +321,18 @@ def _find_suspects(
 
 
 def _check_alike(name: str, descriptions: Mapping[Shard, _Description]) -> None:
-    ranks: dict[tuple[object, ...], int] = {}
+    """Raises unless all ranks agree on a parameter's shape and dtype, and whether it is frozen."""
+    first_ranks: dict[tuple[object, ...], int] = {}
     for shard, description in descriptions.items():
         frozen = [] if description.is_merged else ["frozen"]
-        ranks.setdefault((description.shape, description.dtype, *frozen), shard.rank)
-    if len(ranks) > 1:
-        first, other, *_ = ranks
+        first_ranks.setdefault((description.shape, description.dtype, *frozen), shard.rank)
+    if len(first_ranks) > 1:
+        first, other, *_ = first_ranks
         raise UsageError(
             Reason.LAYOUT_MISMATCH,
-            f"parameter {name!r} is {first} on rank {ranks[first]} and {other} on rank "
-            f"{ranks[other]}; a name must mean the same parameter on every rank, and shards need a "
-            "placement",
+            f"parameter {name!r} is {first} on rank {first_ranks[first]} and {other} on rank "
+            f"{first_ranks[other]}; a name must mean the same parameter on every rank, and shards "
+            "need a placement",
             tensor=name,
         )
 

@@ -4,7 +4,9 @@ It changes only through its own methods. One lock guards the fields that must ch
 lock is held only for a few assignments, never during a tensor copy, a network call or a wait. A
 training step therefore never blocks on the network.
 
-The model is divided into *fragments*, and each *round* of the run merges one of them:
+The model is divided into *fragments*, and each *round* of the run merges one of them into its
+*published copy*, the run's shared version. The *global step* counts rounds, and the *local step*
+this learner's optimizer steps.
 
 - At a *boundary*, which follows each optimizer step, the training thread copies the fragments whose
   rounds are near. Such a copy is a `Capture`, and its `Stamp` says when it was made.
@@ -16,6 +18,9 @@ A capture and its base must belong together, so applying an update drops the fra
 the run *keeps steps*, a pushed capture is retained until its update, which then writes ``(now -
 pushed) + published``. A capture's buffer is reused only once it has been replaced or dropped, no
 push reads it, and it is not retained.
+
+A learner *joins* to be admitted to the run, and the answer is its `Grant`. ``core`` keeps the
+counters and versions, and ``trace`` logs the steps and updates for a replay.
 """
 
 from __future__ import annotations
@@ -82,18 +87,18 @@ class Exchange:
         self._on_change = on_change
         self._connection = Connection()
         self._start_up = StartUp()
-        self._offline_level = logging.WARNING
+        self._offline_log_level = logging.WARNING
         self._pending: PendingUpdates[Update] = PendingUpdates()
         self._captures: dict[int, Capture] = {}
-        self._pushed: Retention[Capture] = Retention()
+        self._retained: Retention[Capture] = Retention()
         self._overwritten_at_step = -1
         self._bases: dict[int, Published] = {}
-        self._newest: dict[int, Version] = {}
+        self._newest_versions: dict[int, Version] = {}
         self._core: LearnerCore | None = None
         self._buffers = BufferPool(most=0)
         self._failure: DilocoError | None = None
-        self._last_step = 0
-        self._num_tokens = 0
+        self._final_global_step = 0  # 0 until the leader has announced the run's end.
+        self._run_tokens = 0
         self.grant: Grant | None = None
         self.layout: Layout | None = None
         self.prefixes = NO_PREFIXES
@@ -154,13 +159,16 @@ class Exchange:
         if self.grant is None:
             return RunProgress()
         settings = self.grant.settings
-        last_step = settings.total_global_steps or self._last_step
+        # Both are 0 in a run of a token budget, until the leader ends it.
+        last_step = settings.total_global_steps or self._final_global_step
+        branch_step, branch_tokens = self.grant.branch_point  # Where it forked from another run.
         return RunProgress(
-            self.core.global_step,
-            last_step,
-            self._num_tokens,
-            settings.total_tokens,
-            *self.grant.branch_point,
+            global_step=self.core.global_step,
+            last_step=last_step,
+            num_tokens=self._run_tokens,
+            total_tokens=settings.total_tokens,
+            branch_step=branch_step,
+            branch_tokens=branch_tokens,
         )
 
     @property
@@ -175,14 +183,17 @@ class Exchange:
         The copy stays intact until the training thread makes its next copies.
         """
         with self._lock:
-            pushed = self._pushed.merged_into(fragment, version)
+            pushed = self._retained.merged_into(fragment, version)
         # No push follows the run's last round, so there is nothing to keep the steps for.
         if pushed is None or 0 < self.run_progress.last_step <= version.global_step:
             return None
         return pushed
 
     def notify(self, change: Change | None, fault_level: int = logging.WARNING) -> None:
-        """Logs a state change, at ``fault_level`` if it is a fault, and calls ``on_change``."""
+        """Logs a state change, at ``fault_level`` if it is a fault, and calls ``on_change``.
+
+        A ``change`` of None means that an event has changed nothing.
+        """
         if change is None:
             return
         self.counts.offline.update(online=change.online)
@@ -235,7 +246,8 @@ class Exchange:
             self._core = core
             self.layout = layout
             self._bases = dict(bases)
-            self._newest = core.versions
+            self._newest_versions = core.versions
+            # A due fragment needs two buffers: a new capture is filled before the old is dropped.
             self._buffers = BufferPool(most=2 * len(core.due.now()))
 
     def on_joined(self, grant: Grant) -> None:
@@ -245,13 +257,14 @@ class Exchange:
         with self._lock:
             # A restored learner may need no update, and then learns the run's tokens only here.
             if self.grant is None:
-                self._num_tokens = grant.num_tokens
-            self._last_step = grant.global_step if grant.is_final else 0
+                self._run_tokens = grant.num_tokens
+            self._final_global_step = grant.global_step if grant.is_final else 0
             self.grant = grant
             self.core.joined(
                 term=grant.term, local_step=grant.local_step, global_step=grant.global_step
             )
             self.trace.joined(self.core.local_step)
+            # The learner that *seeds* a new run uploads its initial weights.
             event = Event.SEED_GRANTED if grant.seed else Event.JOINED
             change = self._connection.on_event(event)
             came_online = self._connection.up()
@@ -259,7 +272,7 @@ class Exchange:
 
     def on_last_step(self, global_step: int) -> None:
         """Records that the leader has committed the run's last global step."""
-        self._last_step = global_step
+        self._final_global_step = global_step
 
     def on_connected(self) -> None:
         """Records that the synchronizer responded on a stream."""
@@ -277,9 +290,9 @@ class Exchange:
             change = self._connection.down(error.reason, error.message)
         # While a fleet starts, a missing synchronizer is expected, and is logged at a low level.
         level = self._start_up.level(error.reason)
-        if change is None and level > self._offline_level:
+        if change is None and level > self._offline_log_level:
             _LOG.log(level, "%s: still waiting for a synchronizer: %s", self._learner_id, error)
-        self._offline_level = level
+        self._offline_log_level = level
         self.notify(change, level)
 
     def record_failure(self, error: DilocoError) -> None:
@@ -339,11 +352,11 @@ class Exchange:
         with self._lock:
             self.counts.num_updates += 1
             self.core.observe(update.version)
-            if self._newest.get(update.fragment) == update.version:
-                # A state that was saved without its published copies gets them back here.
+            if self._newest_versions.get(update.fragment) == update.version:
+                # A checkpoint may have restored the version without its values, which pushes need.
                 self._bases.setdefault(update.fragment, update.vector)
                 return
-            self._newest[update.fragment] = update.version
+            self._newest_versions[update.fragment] = update.version
             self._pending.offer(update.fragment, update)
             self._update_offered.notify_all()
 
@@ -396,7 +409,7 @@ class Exchange:
         """
         pull = work.answer.pull
         with self._lock:
-            self._pushed.on_accepted(
+            self._retained.on_accepted(
                 pull.fragment, work.capture, term=pull.term, global_step=pull.global_step
             )
 
@@ -450,9 +463,9 @@ class Exchange:
         self.trace.applied(update.fragment, update.version, pushed.local_step if pushed else 0)
         with self._lock:
             self.counts.num_applied += 1
-            self._num_tokens = update.num_tokens
+            self._run_tokens = update.num_tokens
             self._drop_capture(update.fragment)
-            self._drop_pushed(update.fragment)
+            self._drop_retained(update.fragment)
             self._bases[update.fragment] = update.vector
             self.core.applied(update.fragment, update.version, pushed)
 
@@ -465,7 +478,7 @@ class Exchange:
         with self._lock:
             self._overwritten_at_step = self.core.local_step
             for fragment in self._bases:
-                self._drop_pushed(fragment)
+                self._drop_retained(fragment)
 
     def withhold_step(self) -> None:
         """Makes no copies of the step that is about to be counted. A later push has its work."""
@@ -488,7 +501,7 @@ class Exchange:
     def offer_copy(self, capture: Capture) -> None:
         """Makes a copy available to pushes. An incomplete copy must have its ``wait`` set."""
         with self._lock:
-            if self._is_void:
+            if self._is_void:  # `void_progress` was called while the copy was being made.
                 capture.is_current = False
                 self._recycle(capture)
                 return
@@ -521,11 +534,14 @@ class Exchange:
     # -- leased data -----------------------------------------------------------------------
 
     def on_leases_lost(self) -> None:
-        """Voids the unmerged progress, because its samples were reassigned to other learners."""
+        """Voids the unmerged progress, because its samples were reassigned to other learners.
+
+        A *lease* is a range of sample indices that the leader has given to this learner.
+        """
         self.data.lost()
         with self._lock:
             if self._core is not None:  # A snapshot's leases may be lost before the first join.
-                self._core.forget_places()
+                self._core.forget_places()  # How far those leases had been read.
         self.void_progress()
 
     def void_progress(self) -> None:
@@ -545,7 +561,7 @@ class Exchange:
             self._is_void = False
             for fragment in self._bases:
                 self._drop_capture(fragment)
-                self.core.counters.applied(fragment)
+                self.core.counters.applied(fragment)  # Resets its count of unmerged work.
 
     def _is_over(self) -> bool:
         return self._connection.state in _FINAL_STATES or self.run_progress.is_complete
@@ -568,7 +584,7 @@ class Exchange:
         assert self.layout is not None, "not joined yet"
         stamp = self.core.stamp(fragment)
         size = self.layout.fragments[fragment].num_elements
-        if self.is_divided:
+        if self.is_divided:  # An island's ranks hold the values.
             return Capture(stamp=stamp, may_be_kept=self._keeps_steps)
         buffer = self._buffers.take(size)
         return HostCapture(stamp=stamp, buffer=buffer, vector=buffer.narrow(0, 0, size))
@@ -581,24 +597,27 @@ class Exchange:
             self._recycle(capture)
 
     def _retain(self, capture: Capture, pull: PullRequest) -> None:
-        """Holds a copy until its update, if the run keeps delayed steps and there is room."""
-        self._drop_pushed(pull.fragment)
+        """Holds a pushed capture until its update, if the run keeps steps and there is room."""
+        self._drop_retained(pull.fragment)
         if self.grant is None or not self.grant.settings.keeps_delayed_steps:
             return
+        # It grows with the rounds in flight, and with those that one step of this learner serves.
         limit = most_retained(self.grant.settings.overlap, self.core.due.span)
-        has_room = len(self._pushed) < limit
+        has_room = len(self._retained) < limit
         is_after_reset = capture.stamp.local_step > self._overwritten_at_step
         if has_room and capture.may_be_kept and is_after_reset:
-            capture.num_readers += 1
-            self._pushed.add(pull.fragment, capture, term=pull.term, global_step=pull.global_step)
+            capture.num_readers += 1  # Keeps its buffer from being reused.
+            self._retained.add(pull.fragment, capture, term=pull.term, global_step=pull.global_step)
 
-    def _drop_pushed(self, fragment: int) -> None:
-        if (capture := self._pushed.drop(fragment)) is not None:
+    def _drop_retained(self, fragment: int) -> None:
+        if (capture := self._retained.drop(fragment)) is not None:
             capture.num_readers -= 1
             self._recycle(capture)
 
     def _recycle(self, capture: Capture) -> None:
+        """Returns a capture's buffer to the pool, if nothing can use it any more."""
         is_unused = not capture.is_current and not capture.num_readers
-        # The thread of a cancelled push may yet complete a copy that was in flight.
+        # With ``wait`` set, a copy from the device is pending, and the thread of a cancelled push
+        # may yet complete it into this buffer.
         if is_unused and isinstance(capture, HostCapture) and capture.wait is None:
             self._buffers.give(capture.buffer)

@@ -1,4 +1,8 @@
-"""Values received from a synchronizer: the grant of a join, and updates."""
+"""Values received from a synchronizer: the grant of a join, and updates.
+
+A learner *joins* to be admitted to a run, and each admission is an *incarnation*. A *fragment* is a
+part of the model, and its *published copy* is the run's shared version.
+"""
 
 from __future__ import annotations
 

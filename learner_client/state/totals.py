@@ -15,8 +15,8 @@ class OfflineTime:
     One thread updates it and others read it. The value never decreases.
     """
 
-    _seconds: float = 0.0
-    _since: float | None = None
+    _past_outages_s: float = 0.0
+    _offline_since: float | None = None
     _was_online: bool = False
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
 
@@ -25,10 +25,10 @@ class OfflineTime:
         with self._lock:
             self._was_online = self._was_online or online
             if online:
-                self._seconds = self._until_now()
-                self._since = None
-            elif self._was_online and self._since is None:
-                self._since = time.monotonic()
+                self._past_outages_s = self._until_now()
+                self._offline_since = None
+            elif self._was_online and self._offline_since is None:
+                self._offline_since = time.monotonic()
 
     @property
     def seconds(self) -> float:
@@ -37,8 +37,8 @@ class OfflineTime:
             return self._until_now()
 
     def _until_now(self) -> float:
-        since = self._since
-        return self._seconds + (0.0 if since is None else time.monotonic() - since)
+        since = self._offline_since
+        return self._past_outages_s + (0.0 if since is None else time.monotonic() - since)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -70,6 +70,6 @@ class Counts:
     offline: OfflineTime = field(default_factory=OfflineTime)
 
     def count_step(self, num_tokens: int, loss: float | None) -> None:
-        """Counts a step."""
+        """Counts a step's tokens. A step without a loss leaves the last one in place."""
         self.num_tokens += num_tokens
         self.loss = self.loss if loss is None else loss

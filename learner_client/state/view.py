@@ -1,4 +1,8 @@
-"""The state of a learner that a script can ask for."""
+"""The state of a learner that a script can ask for.
+
+A learner has *joined* once the run has admitted it, and is *draining* once it has been asked to
+leave. Each *round*, or global step, merges one *fragment* of the model and sends it as an *update*.
+"""
 
 from __future__ import annotations
 
@@ -58,8 +62,8 @@ def count_not_final(exchange: Exchange) -> int:
     view = view_of(exchange)
     if not view.finished:
         return 0
-    # Rounds take the fragments in turn, so each of the run's last rounds ends another fragment.
-    # Updates may overtake each other, so the last round's alone proves nothing.
+    # Rounds take the n fragments in turn, so a fragment is final if its version stems from the
+    # run's last n rounds. All are checked, because updates may arrive out of order.
     versions = exchange.core.versions.values()
     last_step = view.progress.last_step
     num_last_rounds = min(last_step, len(versions))

@@ -5,7 +5,9 @@ fingerprint. The leader answers a join with a `Grant`, which names an *incarnati
 of this learner's id. A newer incarnation forces the older one to exit. A *claim* is a
 synchronizer's signed statement that it leads a term.
 
-Joins run in the background event loop.
+A *term* is one period of leadership. A *published copy* is the run's shared version of a fragment,
+and a *data lease* a range of samples. A *snapshot* saves the whole fleet at one global step, its
+*cut*. Joins run in the background event loop.
 """
 
 from __future__ import annotations
@@ -60,7 +62,7 @@ class Admission:
         self._search = search
         self._saved = saved
         self._export_names = link.identity.export_names
-        self._unpacked_tokenizer = link.identity.tokenizer
+        self._tokenizer_to_pack = link.identity.tokenizer
         if saved is not None and saved.leases is not None:
             link.exchange.data.restore(saved.leases)
         self._request_id = f"{link.runtime.rng.getrandbits(128):032x}"
@@ -85,6 +87,7 @@ class Admission:
         try:
             response = await calls.join(request)
         except DilocoError as error:
+            # Any other refusal is of no concern, because the claim only had to be delivered.
             if error.reason is Reason.BAD_CLAIM:
                 self._search.on_error(error)
         else:
@@ -100,7 +103,8 @@ class Admission:
         """
         link = self._link
         layout = link.exchange.layout
-        if self._saved is not None:  # An island saves its versions without the copies.
+        if self._saved is not None:
+            # ``held`` lacks the fragments whose checkpoint has a version but no values.
             held = self._saved.versions | held
         await self._pack_tokenizer()
         try:
@@ -111,9 +115,9 @@ class Admission:
             response = await link.transport.join(self._build_request(held))
         grant = _read_grant(response)
         self._search.joined(response)
-        if layout is None:
-            names = set(map(link.exchange.prefixes.removed, response.shared_frozen))
-            shared = [x.spec for x in link.identity.frozen if x.spec and x.name in names]
+        if layout is None:  # The first join. The run says which frozen tensors it distributes.
+            shared_names = set(map(link.exchange.prefixes.removed, response.shared_frozen))
+            shared = [x.spec for x in link.identity.frozen if x.spec and x.name in shared_names]
             tensors = [*link.carrier.tensors, *shared]
             layout = layout_matching(grant.settings, tensors, response.layout_fingerprint)
         self._check_fingerprint(layout, response.layout_fingerprint, grant.settings)
@@ -128,19 +132,20 @@ class Admission:
 
         Packing them is slow, and a run that has its model would ignore them.
         """
-        if (tokenizer := self._unpacked_tokenizer) is None or self._link.exchange.grant is not None:
+        if (tokenizer := self._tokenizer_to_pack) is None or self._link.exchange.grant is not None:
             return
         run = await _fetch_if_served(self._link.transport)
         if run is None or not run.seeded:
             self._export_names = await self._link.runtime.offload(
                 lambda: add_tokenizer(self._export_names, tokenizer)
             )
-            self._unpacked_tokenizer = None
+            self._tokenizer_to_pack = None
 
     async def _adopt_run_prefixes(self) -> bool:
         """Adopts a wrapper's prefix, such as ``module.``, if the run's tensor names have one.
 
-        Returns whether it did, in which case a join that failed for its layout may now succeed.
+        Only a run that an earlier release began has one. Returns whether it adopted any, in which
+        case a join that failed for its layout may now succeed.
         """
         link = self._link
         if link.exchange.layout is not None:
@@ -166,7 +171,7 @@ class Admission:
         layout = link.exchange.layout
         # Once the layout is known, the frozen tensors in it count like any other.
         tensors = link.carrier.tensors if layout is None else layout.tensors
-        names = {spec.name for spec in tensors}
+        merged_names = {spec.name for spec in tensors}
         prefixes = link.exchange.prefixes
         frozen = (
             replace(
@@ -175,13 +180,14 @@ class Admission:
                 spec=tensor.spec and prefixes.spec(tensor.spec),
             )
             for tensor in link.identity.frozen
-            if tensor.name not in names
+            if tensor.name not in merged_names
         )
         # Only a new run reads the export names, which may include megabytes of a tokenizer.
-        has_merged = last_grant is not None and any(x.global_step for x in held.values())
+        has_run_advanced = last_grant is not None and any(x.global_step for x in held.values())
         leases = link.exchange.data.list_claims()
         previous, snapshot = self._find_predecessor(has_leases=bool(leases))
         fingerprints = dict(link.identity.fingerprints)
+        # It has its own field, because an earlier release refuses any difference in fingerprints.
         added_tokens = fingerprints.pop(DETECTED_ADDED_TOKENS, "")
         return synchronizer_pb2.JoinRequest(
             protocol_version=supported.oldest,
@@ -192,7 +198,7 @@ class Admission:
             layout_fingerprint="" if layout is None else layout.fingerprint,
             tensors=tensors_to([prefixes.spec(spec) for spec in tensors]),
             frozen=frozen_to(frozen),
-            export_names_json="" if has_merged else self._export_names,
+            export_names_json="" if has_run_advanced else self._export_names,
             held=held_to(held),
             clock=link.clock(),
             previous_incarnation=None if previous is None else incarnation_to(previous),
@@ -203,7 +209,7 @@ class Admission:
             labels=link.identity.labels,
             fingerprints=fingerprints,
             added_tokens=added_tokens,
-            leases=unnamed_leases_to(leases),
+            leases=unnamed_leases_to(leases),  # For a leader of an earlier release.
             source_leases=source_leases_to(leases),
             knows_sources=True,
             data_length=link.exchange.data.length,
@@ -252,6 +258,7 @@ async def fetch_facts(transport: Transport) -> RunFacts:
 
 
 async def _fetch_if_served(transport: Transport) -> admin_pb2.GetRunResponse | None:
+    """Returns the leader's description of the run, or None if that call is not available."""
     try:
         return await fetch_run(transport)
     except DilocoError as error:
@@ -278,7 +285,9 @@ def begin_exchange(
 
 
 def _check_saved(saved: ResumePoint, layout: Layout, settings: RunSettings) -> None:
-    if saved.fingerprint != layout.fingerprint:  # Only the prefixes of the names may differ.
+    """Raises ``LAYOUT_MISMATCH`` unless a saved state has the fragments of ``layout``."""
+    if saved.fingerprint != layout.fingerprint:
+        # An earlier release may have saved it under a wrapper's prefix, such as ``module.``.
         settings = settings.resolved(layout.strategy)
         layout = layout_matching(settings, layout.tensors, saved.fingerprint)
     sizes = {fragment.index: fragment.num_elements for fragment in layout.fragments}
@@ -295,6 +304,7 @@ def _check_saved(saved: ResumePoint, layout: Layout, settings: RunSettings) -> N
 
 
 def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
+    """Validates and converts the answer to a join. Earlier releases leave newer fields empty."""
     protocol = answered(response.protocol_version, us="the learner", them="the synchronizer")
     incarnation = incarnation_from(response.incarnation)
     if incarnation.number < 1:

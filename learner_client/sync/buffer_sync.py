@@ -5,10 +5,11 @@ fetches them, so a step never waits for the network. For a model without persist
 method returns at once.
 
 Buffers, such as BatchNorm's statistics, are in no fragment. The learner instead uploads them as an
-*offer* once per *full sync*, the rounds in which every fragment is merged once. The leader keeps
-one set for the run. It averages the *merged* buffers, which the user names, and takes the others
-from one learner. After an offer, the learner fetches the run's set for a *review*: it takes the
-merged buffers, and warns if the others have drifted away from its own.
+*offer* once per *full sync*, the rounds in which every fragment of the parameters is merged once.
+The *global step* counts those rounds. The leader keeps one set for the run. It averages the
+*merged* buffers, which the user names, and takes the others from one learner. After an offer, the
+learner fetches the run's set for a *review*: it takes the merged buffers, and warns if the others
+have drifted away from its own.
 
 A buffer that has turned NaN or infinite is never offered. It is reset to its last *sound* value.
 """
@@ -93,17 +94,17 @@ class BufferSync:
 
     def __init__(self, learner_id: str, buffers: ModuleBuffers | None, exchange: Exchange) -> None:
         self._learner_id = learner_id
-        self._buffers = buffers or None
+        self._buffers = buffers or None  # A model without any counts as None too.
         self._exchange = exchange
         self._last_sound: Tensors = {}
         self._omitted_names: list[str] = []
-        self._has_trained = False
+        self._has_trained_since_offer = False
         self._is_reading_ahead = False
-        self._full_sync = 0
+        self._offered_full_sync = 0
         self._merged_names = () if buffers is None else buffers.merged
-        self._num_tokens = 0
+        self._tokens_since_offer = 0
         self._offered_at = 0.0
-        self._drift: DriftCheck | None = DriftCheck()
+        self._drift: DriftCheck | None = DriftCheck()  # None once it has warned.
         self._review: Future[Fetched] | None = None
         self._final_fetch: Future[Fetched] | None = None
         self._warned: set[str] = set()
@@ -112,12 +113,12 @@ class BufferSync:
         self._lock = threading.Lock()
         self._is_closed = False
         self._wake: Callable[[], object] = lambda: None
-        self._progress = asyncio.Event()
+        self._attempt_ended = asyncio.Event()
 
     # -- training thread -------------------------------------------------------------------
 
     def copy_initial(self) -> None:
-        """Before joining: copies the buffers with which this learner would seed the run."""
+        """Before joining: copies the buffers that a new run would take as its initial ones."""
         if self._buffers is not None:
             self._last_sound = self._read(self._buffers)
 
@@ -143,15 +144,15 @@ class BufferSync:
         """
         if self._buffers is not None:
             self._write(self._select_merged(fetched) if is_restored else fetched.tensors)
-            self._full_sync = self._current_full_sync()
+            self._offered_full_sync = self._current_full_sync()
             self._offered_at = time.monotonic()
 
     def after_step(self, num_tokens: int, *, is_finished: bool) -> None:
         """Offers the buffers once per full sync, and when the run is complete."""
         if self._buffers is None:
             return
-        self._has_trained = True
-        self._num_tokens += num_tokens
+        self._has_trained_since_offer = True
+        self._tokens_since_offer += num_tokens
         if is_finished:
             self._offer_final()
             return
@@ -163,13 +164,13 @@ class BufferSync:
         full_sync = self._current_full_sync()
         was_reading_ahead = self._is_reading_ahead
         self._is_reading_ahead = False
-        if full_sync == self._full_sync:
+        if full_sync == self._offered_full_sync:
             return
         # On a GPU, one step starts the copy, and the next one offers it.
         if not was_reading_ahead and self._buffers.read_ahead():
             self._is_reading_ahead = True
             return
-        self._full_sync = full_sync
+        self._offered_full_sync = full_sync
         if tensors := self._offer(self._exchange.core.global_step, is_last=False):
             self._ask_for_review(tensors)
 
@@ -191,8 +192,9 @@ class BufferSync:
         try:
             if is_finished:
                 self._write(self._offer_final().result(timeout_s).tensors)
-                self._has_trained = False
+                self._has_trained_since_offer = False
             else:
+                # The leader may wait half the time for other offers. The rest is for the transfer.
                 self._write(self._select_merged(self.fetch(timeout_s / 2).result(timeout_s)))
         except (TimeoutError, DilocoError) as error:
             _LOG.log(
@@ -208,7 +210,7 @@ class BufferSync:
 
         A run without a set length never finishes, so it gets its last buffers only in this way.
         """
-        if self._has_trained and self._final_fetch is None:
+        if self._has_trained_since_offer and self._final_fetch is None:
             # A failed device, or ranks that are gone, must not hide the loop's own exception.
             with contextlib.suppress(RuntimeError, DilocoError):
                 self._offer(self._exchange.core.global_step, is_last=True)
@@ -237,10 +239,14 @@ class BufferSync:
         It returns None if the learner has not trained since the last offer, or a buffer is not
         sound. Only a last offer is queued then.
         """
-        tensors = self._copy_if_sound(was_started=not is_last) if self._has_trained else None
-        weight = max(self._num_tokens, 1) if self._merged_names and tensors else 0
-        self._has_trained = False
-        self._num_tokens = 0
+        # `after_step` may have begun the copy for a regular offer, but not for a last one.
+        tensors = (
+            self._copy_if_sound(was_started=not is_last) if self._has_trained_since_offer else None
+        )
+        # The offer's weight in the leader's average; 0 if it has nothing to be averaged.
+        weight = max(self._tokens_since_offer, 1) if self._merged_names and tensors else 0
+        self._has_trained_since_offer = False
+        self._tokens_since_offer = 0
         if tensors is not None or is_last:
             with self._lock:
                 self._pending_offer = _Offer(
@@ -258,9 +264,11 @@ class BufferSync:
         if self._drift is not None:
             merged = set(self._merged_names)
             unmerged = {name: x for name, x in offered.items() if name not in merged}
-            self._drift.observe(self._full_sync, unmerged)
+            self._drift.observe(self._offered_full_sync, unmerged)
             syncs_per_comparison = 1 + sum(x.nbytes for x in offered.values()) // _COMPARED_BYTES
-            is_due |= self._drift.has_changes and self._full_sync % syncs_per_comparison == 0
+            is_due |= (
+                self._drift.has_changes and self._offered_full_sync % syncs_per_comparison == 0
+            )
         if is_due and self._review is None:
             self._review = self.fetch(_MERGE_WAIT_SHARE * sync_s)
 
@@ -269,7 +277,7 @@ class BufferSync:
         full_sync = self._full_sync_of(fetched.global_step)
         # Writing a set from before this learner's offer would only undo its training. So would
         # writing an average that equals the offer.
-        if full_sync >= self._full_sync:
+        if full_sync >= self._offered_full_sync:
             means = self._select_merged(fetched).items()
             self._write(
                 {
@@ -289,9 +297,11 @@ class BufferSync:
             )
 
     def _find_non_finite(self, tensors: Tensors) -> list[str]:
+        """Returns the buffers that have newly turned NaN or infinite, unlike a mask of ``-inf``."""
         return newly_non_finite(float_arrays(tensors), float_arrays(self._last_sound))
 
     def _copy_if_sound(self, *, was_started: bool) -> Tensors | None:
+        """Returns a copy of the buffers. If one is not finite, it repairs that and returns None."""
         assert self._buffers is not None, "only a model with buffers makes offers"
         tensors = self._read(self._buffers, was_started=was_started)
         if names := self._find_non_finite(tensors):
@@ -360,11 +370,10 @@ class BufferSync:
                     await work.wait()
                 elif await self._attempt(link, offer):
                     with self._lock:
-                        self._pending_offer = (
-                            None if self._pending_offer is offer else self._pending_offer
-                        )
+                        if self._pending_offer is offer:  # A newer one may have replaced it.
+                            self._pending_offer = None
                     backoff.succeeded()
-                    self._progress.set()
+                    self._attempt_ended.set()
                 else:
                     await link.runtime.sleep(backoff.failed(link.runtime.rng.random()))
         except Exception:
@@ -378,13 +387,13 @@ class BufferSync:
 
     async def flush(self, link: LearnerLink) -> None:
         """Before leaving: gives a pending offer a moment to arrive."""
-        # Without timeouts, this would wait forever on a broken connection.
+        # A scripted runtime has no timeouts, and would wait forever on a broken connection.
         if link.runtime.has_time and self._exchange.connection.online:
             with contextlib.suppress(TimeoutError):
                 async with link.runtime.limit(_FLUSH_S):
                     while self._pending_offer is not None and not self._is_closed:
-                        self._progress.clear()
-                        await self._progress.wait()
+                        self._attempt_ended.clear()
+                        await self._attempt_ended.wait()
 
     async def _attempt(self, link: LearnerLink, offer: _Offer | None) -> bool:
         """Sends the offer, or without one serves the oldest fetch; False if it is to be retried."""
@@ -395,13 +404,13 @@ class BufferSync:
                 fetched = await self._receive(link, self._fetches[0].merge_wait_s)
                 self._fetches.popleft().future.set_result(fetched)
         except DilocoError as error:
-            # A learner does not join a complete run again.
+            # These errors pass with the next join, but a learner never rejoins a complete run.
             is_over = error.reason in REJOIN and self._exchange.connection.state is State.FINISHED
             if not is_fatal(error) and not is_over:
                 return False
             if offer is None:
                 self._fetches.popleft().future.set_exception(error)
-            elif error.reason is not Reason.FENCED:
+            elif error.reason is not Reason.FENCED:  # A replaced learner reports that elsewhere.
                 self._warn_once(error.reason, f"its buffers were refused: {error}")
         return True
 
@@ -421,7 +430,8 @@ class BufferSync:
             num_tokens=offer.num_tokens,
         )
         with if_implemented(self._warn_unimplemented):
-            if not await upload_buffers(link.transport, message, payload) and self._merged_names:
+            leader_averages = await upload_buffers(link.transport, message, payload)
+            if self._merged_names and not leader_averages:  # An earlier release.
                 self._warn_once(
                     "not merged",
                     "the synchronizer does not average merged_buffers, so all learners take those "
@@ -429,8 +439,9 @@ class BufferSync:
                 )
 
     def _encode(self, tensors: Tensors, global_step: int) -> BufferSet:
+        """Encodes buffers under the run's names, which may have prefixes such as ``module.``."""
         add_prefixes = self._exchange.prefixes.added
-        # safetensors refuses two names for the same memory.
+        # With several prefixes a buffer has several names, and safetensors refuses shared memory.
         named = {
             name: tensor.clone() if index else tensor
             for model_name, tensor in tensors.items()

@@ -4,6 +4,9 @@ A *candidate* is a fragment's published copy in the restored checkpoint, or else
 model. The learner sends its digest when it asks for updates. If the leader knows that digest, only
 later updates follow, and otherwise the whole fragment does. A wrong candidate therefore costs only
 the time to read it.
+
+A *fragment* is a part of the model as one vector, and its *published copy* is the run's shared
+version. ``Version.guess`` makes a version of which only the digest is known.
 """
 
 from __future__ import annotations
@@ -60,5 +63,7 @@ class Candidates:
                     values = carrier.read(fragment)
                 digest = carrier.digest(fragment, values)
                 self.by_fragment[fragment.index] = Version.guess(digest), values
+                # Keeps the join from timing out.
                 self._link.exchange.join_progress.reach("candidate", fragment.index)
-            return self.by_fragment[fragment.index][1]
+            _, candidate_values = self.by_fragment[fragment.index]
+            return candidate_values

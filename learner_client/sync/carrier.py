@@ -10,6 +10,9 @@ kinds of values for it:
 
 The rest of the learner only stores these values and hands them back. It therefore works alike for
 one process, whose values are tensors, and for an island of many ranks, whose values are handles.
+
+An update that *keeps steps* preserves the training since the push, instead of overwriting it. The
+synchronizer's *shards* each take one *range* of a fragment.
 """
 
 from __future__ import annotations
@@ -182,10 +185,12 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
 
     def __init__(self, parameters: Parameters) -> None:
         self._parameters = parameters
+        # These abilities are optional for a script's own ``Parameters``.
         self._capturing = parameters if isinstance(parameters, CapturesAhead) else None
         self._staging = parameters if isinstance(parameters, StagesAhead) else None
         self._keeping = parameters if isinstance(parameters, KeepsSteps) else None
         if type(parameters) is not ModuleParameters:
+            # The script's code sees the vectors, so forked loader workers must inherit them.
             keep_buffers_in_workers()
 
     @property
@@ -208,7 +213,7 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
     def write(
         self, fragment: Fragment, published: torch.Tensor, pushed: HostCapture | None = None
     ) -> None:
-        """See `Carrier`. A pushed copy is complete, because it has been encoded."""
+        """See `Carrier`. ``pushed`` needs no wait for its device, because its push has waited."""
         parameters = self._parameters
         if pushed is None:
             parameters.write_fragment(fragment, published)
@@ -259,6 +264,7 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         gradient = OuterGradient(rounded, local.vector, feedback, wanted)
         encoded = Encoded(*encode_for(wanted.shards, fragment, gradient.encode), gradient.residual)
         if not isinstance(self._parameters, ModuleParameters):
+            # Only a module tells which of its parameters are frozen.
             return encoded
         frozen = gradient.frozen_pieces(fragment.pieces, self._parameters.named)
         return encoded._replace(frozen=frozen)
@@ -284,6 +290,7 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         return self._stage(fragment, apply_update(update, held, is_private=True))
 
     def _stage(self, fragment: Fragment, published: torch.Tensor) -> torch.Tensor:
+        """Lets the parameters prepare a copy for `write`, as by pinning it, and returns it."""
         if self._staging is not None:
             self._staging.stage(fragment, published)
         return published
@@ -312,7 +319,7 @@ def caller_of(learner_id: str, grant: Grant) -> pb.WatchRequest:
 
 def outer_gradient(base: torch.Tensor, local: torch.Tensor, feedback: Term | None = None) -> Sum:
     """Returns ``base - local + feedback``, all fp32 [n] on the CPU, computed as it is encoded."""
-    terms = [Term(floats_of(local), -1.0)]
+    terms = [Term(floats_of(local), factor=-1.0)]
     if feedback is not None:
         terms.append(feedback)
     return Sum(floats_of(base), *terms)
@@ -376,12 +383,13 @@ class OuterGradient:
             start: where the vectors begin, if they are only a range of the fragment.
         """
         frozen = []
-        piece_stop = -start
+        piece_stop = -start  # Relative to the vectors, so negative for pieces before them.
         for index, piece in enumerate(pieces):
             piece_start = piece_stop
             piece_stop += piece.num_elements
             if piece.tensor in named and named[piece.tensor].requires_grad:
                 continue
+            # A piece outside the vectors compares as equal. Other ranks judge its values.
             part = slice(max(piece_start, 0), max(piece_stop, 0))
             base = floats_of(self._base)[part]
             local = floats_of(self._local)[part]

@@ -1,9 +1,10 @@
 """Downloads a *cut*: the whole published model as it was at one global step.
 
-Rounds replace fragments faster than a slow reader can fetch them. The reader therefore asks the
-leader to *pin* a cut, so that the leader and its shards keep those versions. Each further request
-renews the pin, and lists the versions that the reader has by now. The reader unpins the cut at the
-end. All of this runs in the observer's event loop.
+The model consists of *fragments*, and each *round*, or global step, replaces one of them. That may
+go faster than a slow reader can fetch them. The reader therefore asks the leader to *pin* a cut, so
+that the leader and its shards keep those versions. Each further request renews the pin, and lists
+the versions that the reader has by now. The reader unpins the cut at the end. All of this runs in
+the observer's event loop.
 """
 
 from __future__ import annotations
@@ -18,12 +19,13 @@ from typing import Final
 
 import torch
 
+from decoupled_diloco.compat.wire import EMPTY_FETCH
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.range_updates import RangeUpdate, range_request
 from decoupled_diloco.rpc.wire import held_from, held_to, malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1.types_pb2 import Clock, UpdateName
+from decoupled_diloco.v1.types_pb2 import Clock
 from decoupled_diloco.values.versions import Version
 from learner_client.core.progress import ProgressMeter, Reminder, Watchdog
 from learner_client.model.vector_file import Vector, values_of
@@ -31,7 +33,7 @@ from learner_client.sync.push_messages import ranges_at
 from learner_client.sync.routes import Routes
 from learner_client.sync.updates import apply_ranges
 from learner_client.transport.leaders import LeaderSearch
-from learner_client.transport.tasks import cancel
+from learner_client.transport.tasks import cancel, ends_within
 
 _LOG = logging.getLogger(__name__)
 
@@ -63,7 +65,8 @@ class CutReader:
         self._search = search
         self._layout = layout
         self._name = request.watcher_id
-        self._request = pb.WatchRequest(fetch=UpdateName(), reader_id=secrets.randbits(64) | 1)
+        # An id of 0 would mean that no cut is wanted, so the lowest bit is set.
+        self._request = pb.WatchRequest(fetch=EMPTY_FETCH, reader_id=secrets.randbits(64) | 1)
         self._request.MergeFrom(request)
         self._held = held
         self._store = store
@@ -121,10 +124,13 @@ class CutReader:
             if reminder.is_due():
                 text = "%s: %d of %d fragments are still to come"
                 _LOG.info(text, self._name, len(missing), len(cut.versions))
-            if missing and not await self._fetch(routes, cut, *missing[0]):
-                await self._unpin()
+            if not missing:
+                return cut.clock
+            fragment, version = missing[0]
+            if not await self._fetch(routes, cut, fragment, version):
+                await self._unpin()  # The next request pins a newer cut.
                 await asyncio.sleep(_RETRY_S)
-            elif len(missing) <= 1:  # The fragment just fetched, if any, was the last.
+            elif len(missing) == 1:
                 return cut.clock
         return None
 
@@ -141,6 +147,7 @@ class CutReader:
         if len(versions) < num_fragments:
             raise malformed(f"a cut has {len(versions)} of {num_fragments} fragments")
         missing = versions.items() - self._held_versions().items()
+        # The round of global step s replaces fragment s % num_fragments.
         return sorted(missing, key=lambda item: (item[0] - cut.clock.own_step - 1) % num_fragments)
 
     def _held_versions(self) -> dict[int, Version]:
@@ -153,17 +160,18 @@ class CutReader:
 
         During a long fetch, it renews the pin of a cut.
         """
+        # `Routes.fetch` fills in each shard's number.
         request = range_request(
-            self._name, fragment, 0, self._held_versions().get(fragment), version
+            self._name, fragment, shard=0, held=self._held_versions().get(fragment), result=version
         )
         request.range.is_of_cut = isinstance(source, pb.Cut)
         header = pb.UpdateHeader(shard_addresses=source.shard_addresses)
         ranges = ranges_at(self._layout.fragments[fragment], source.shard_addresses)
-        self._arrivals.forget_positions()
+        self._arrivals.forget_positions()  # Bytes that are fetched again count as progress too.
         watchdog = Watchdog(self._arrivals, _STALL_S, time.monotonic)
         fetching = asyncio.create_task(routes.fetch(header, request, ranges))
         try:
-            while not (await asyncio.wait([fetching], timeout=_RENEW_S))[0]:
+            while not await ends_within(fetching, _RENEW_S):
                 if watchdog.has_expired():
                     why = f"nothing of fragment {fragment} has arrived for {_STALL_S:g} s"
                     raise DilocoError(Reason.UNAVAILABLE, f"{why}; see `diloco status`")
@@ -178,11 +186,12 @@ class CutReader:
         return True
 
     def _apply(self, fragment: int, version: Version, ranges: list[RangeUpdate]) -> Vector:
-        base = values_of(self._held[fragment][1]) if fragment in self._held else None
+        _, stored = self._held.get(fragment, (None, None))
+        base = None if stored is None else values_of(stored)
         return self._store(apply_ranges(fragment, version, ranges, base))
 
     async def _request_cut(self, *, ends_cut: bool = False) -> pb.Cut | None:
-        """Pins a cut, renews its pin or ends it. Returns None if the leader cannot pin cuts."""
+        """Pins a cut, renews its pin or ends it. A leader of an earlier release yields None."""
         request = pb.WatchRequest(held=held_to(self._held_versions()), ends_cut=ends_cut)
         request.MergeFrom(self._request)
         async with contextlib.aclosing(self._search.transport.watch(request)) as responses:

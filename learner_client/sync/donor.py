@@ -4,6 +4,8 @@ The leader sends a ``Donate`` request. The training thread copies the state betw
 the event loop sends that copy while training goes on. The stream begins with a *hello*, which
 describes the state, and continues with its chunks. While the copy is still being made, a pending
 hello and regular notices keep the leader from giving up on the donor.
+
+A *global step* is one round of the run, whose *update* changes one *fragment* of the model.
 """
 
 from __future__ import annotations
@@ -90,7 +92,7 @@ class Donor:
         if any(step < least for step, least in zip(applied, required, strict=True)):
             return
         if not donation.copied.set_running_or_notify_cancel():
-            return
+            return  # The event loop has given the donation up.
         donation.begin()
         try:
             make_room()
@@ -132,10 +134,11 @@ class Donor:
         learner_id = self._link.identity.learner_id
         self._donation = donation = _Donation(self._link, donate, grant)
         if self._registry is None:
-            donation.copied.set_result(None)
+            donation.copied.set_result(None)  # Declines the request.
         try:
             call = striped_recovery.donate(self._link, grant, await donation.open())
             async with contextlib.aclosing(call) as responses:
+                # A donor gets no responses, so this only waits for the call to end.
                 async for _ in responses:
                     raise DilocoError(Reason.MALFORMED, "a donor was sent inner state")
         except DilocoError as error:
@@ -146,7 +149,7 @@ class Donor:
             _LOG.info("%s: sent %d bytes of inner state to a peer", learner_id, donation.num_bytes)
         finally:
             donation.close()
-            if self._donation is donation:
+            if self._donation is donation:  # A newer request may have replaced it.
                 self._donation = None
 
 
@@ -191,6 +194,7 @@ class _Donation:
 
     async def open(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
         """Returns the messages, once the first one can be sent."""
+        # A leader of an earlier release takes no pending hello, so the stream waits for the copy.
         if self.copied.done() or not self.donate.accepts_pending:
             await self._preparing
         return self._generate_messages()
@@ -226,6 +230,7 @@ class _Donation:
             return hello
         if state.lanes is not None:
             hello.lanes.CopyFrom(state.lanes)
+        # Training has gone on, so the clock is set back to the moment of the copy.
         clock = link.clock()
         del clock.known_global_steps[:]
         clock.own_step = copied.local_step
@@ -233,6 +238,7 @@ class _Donation:
         clock.known_global_steps.extend(copied.applied)
         clock.process = link.exchange.trace.process
         hello.clock.CopyFrom(clock)
+        # The trace is this learner's log for a replay. Unlike ``CopyFrom``, this accepts None.
         hello.MergeFrom(synchronizer_pb2.RecoverHello(trace=link.exchange.trace.to_send()))
         return hello
 
@@ -247,9 +253,10 @@ class _Donation:
             return
         async for data in self.state.chunks(self._link.runtime):
             if crosses_half(self.num_bytes, len(data), self.state.num_bytes):
-                reach(FaultPoint.MID_RECOVERY)
+                reach(FaultPoint.MID_RECOVERY)  # Tests may inject a fault here.
             yield chunk_message(synchronizer_pb2.RecoverRequest, self.num_bytes, data)
             self.num_bytes += len(data)
+        # The bytes that went through lanes were not among the chunks.
         self.num_bytes += self.state.lanes.data_bytes if self.state.lanes else 0
 
     async def _generate_notices(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:

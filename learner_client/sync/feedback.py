@@ -1,4 +1,9 @@
-"""Error feedback for pushes: the codec's error in one push is added to the next."""
+"""Error feedback for pushes: the codec's error in one push is added to the next.
+
+A *push* uploads the learner's change to one *fragment* of the model, and its *residual* is that
+error. A *round*, numbered by its global step, merges pushes into the fragment's next version. A
+*term* is one leader's period of office.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +25,8 @@ class Feedback(Generic[R]):
 
     A residual belongs to the version that its push was merged into. Only the first push of the
     same term against exactly that version carries it. A round that was rolled back or lost in a
-    failover therefore leaves no residual, and none is sent twice. A replay needs only one bit to
-    know what was added.
+    failover therefore leaves no residual, and none is sent twice. A replay can then tell what was
+    added from a flag in the push's header.
     """
 
     def __init__(self) -> None:

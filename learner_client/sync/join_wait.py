@@ -1,7 +1,8 @@
 """Waits for a join, and times out only when nothing makes progress.
 
-A large model may take hours to arrive, so no fixed deadline would do. All work on which the join
-depends advances a `ProgressMeter`, which restarts the timeout.
+A learner *joins* to be admitted to a run and to get its weights. A large model may take hours to
+arrive, so no fixed deadline would do. All work on which the join depends advances a
+`ProgressMeter`, which restarts the timeout.
 """
 
 from __future__ import annotations
@@ -13,12 +14,13 @@ import logging
 import time
 from typing import Final, TypeVar
 
+from decoupled_diloco.compat.wire import EMPTY_FETCH
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1.types_pb2 import UpdateName
 from learner_client.core.progress import ProgressMeter, Reminder, Watchdog
 from learner_client.sync.link import LearnerLink
 from learner_client.transport.leaders import LeaderSearch
+from learner_client.transport.tasks import ends_within
 
 T = TypeVar("T")
 
@@ -36,22 +38,25 @@ async def follow(link: LearnerLink, search: LeaderSearch) -> None:
     exchange = link.exchange
     name = link.identity.learner_id
     reminder = Reminder(link.runtime.clock)
-    seed: pb.SeedProgress | None = pb.SeedProgress()
+    seed: pb.SeedProgress | None = pb.SeedProgress()  # None once the leader reports no seed.
     search.loads.on_advance = exchange.join_progress.advance
-    while link.runtime.has_time:
-        num_chunks = link.routes.num_chunks
+    while link.runtime.has_time:  # A scripted runtime has no timeout to restart.
+        num_chunks_before = link.routes.num_chunks
         await link.runtime.sleep(_FOLLOW_S)
         if exchange.synced.done():
             return
-        if exchange.layout is None:
+        if exchange.layout is None:  # Not admitted yet.
             continue
-        is_download_idle = link.routes.num_chunks == num_chunks
+        is_download_idle = link.routes.num_chunks == num_chunks_before
         if seed is not None or is_download_idle:
             before = seed or pb.SeedProgress()
             try:
                 seed = await _ask_for_seed(link)
-            except DilocoError as error:  # The learner's own streams report it.
+            except DilocoError as error:
+                # A leader that is loading puts its progress into the error. The learner's own
+                # streams deal with any other error.
                 search.loads.observe(search.leadership.current, error)
+            # ``learner_id`` names the seeding learner, and ``mark`` changes as it advances.
             if seed is not None and seed.learner_id and seed.mark != before.mark:
                 exchange.join_progress.advance()
         if not reminder.is_due():
@@ -66,7 +71,7 @@ async def follow(link: LearnerLink, search: LeaderSearch) -> None:
 async def _ask_for_seed(link: LearnerLink) -> pb.SeedProgress | None:
     """Returns how far the seed has come; None if it is complete, or the leader does not say."""
     request = pb.WatchRequest(
-        watcher_id=link.identity.learner_id, fetch=UpdateName(), asks_for_seed=True
+        watcher_id=link.identity.learner_id, fetch=EMPTY_FETCH, asks_for_seed=True
     )
     async with contextlib.aclosing(link.transport.watch(request)) as responses:
         response = await anext(responses, pb.WatchResponse())
@@ -97,7 +102,7 @@ async def await_for(
     try:
         if timeout_s is not None:
             watchdog = Watchdog(meter, timeout_s, asyncio.get_running_loop().time)
-            while not (await asyncio.wait([waiting], timeout=timeout_s / _POLLS_PER_TIMEOUT))[0]:
+            while not await ends_within(waiting, timeout_s / _POLLS_PER_TIMEOUT):
                 if watchdog.has_expired():
                     raise TimeoutError
         return await waiting

@@ -52,7 +52,7 @@ class Lane:
                 yield message
 
         async with self._call(requests()) as responses:
-            await anext(responses, None)
+            await anext(responses, None)  # Waits for the call to end.
 
     async def receive(self, num_bytes: int, digest: bytes) -> memoryview:
         """Returns a window, in writable memory, if it has this size and XXH3-128."""
@@ -64,6 +64,7 @@ class Lane:
         num_received = 0
         async with self._call(requests()) as responses:
             while (response := await _next_in_time(responses)) is not None:
+                # Surplus bytes are cut off, so that a sender cannot overrun the window.
                 data = response.chunk.data[: num_bytes - num_received]
                 window[num_received : num_received + len(data)] = data
                 num_received += len(data)
@@ -75,6 +76,10 @@ class Lane:
     async def _call(
         self, requests: AsyncIterator[pb.RecoverRequest]
     ) -> AsyncIterator[AsyncGenerator[pb.RecoverResponse, None]]:
+        """Yields a call's responses. Any error becomes ``NO_PROGRESS``.
+
+        The learner would take one such as ``UNAVAILABLE`` for the loss of its leader.
+        """
         try:
             transport = await self._routes.transport_to(self._address)
             async with contextlib.aclosing(transport.recover(requests)) as responses:

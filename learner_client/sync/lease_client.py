@@ -34,7 +34,7 @@ class Leaser:
 
     def __init__(self, link: LearnerLink) -> None:
         self._link = link
-        self._request: synchronizer_pb2.LeaseDataRequest | None = None
+        self._unanswered: synchronizer_pb2.LeaseDataRequest | None = None
         self.wanted = asyncio.Event()
 
     async def run(self, grant: Grant) -> None:
@@ -44,17 +44,19 @@ class Leaser:
             DilocoError: an error that retrying the request cannot fix.
         """
         incarnation = incarnation_to(grant.incarnation)
-        if self._request is not None and self._request.incarnation != incarnation:
-            self._request = None
+        if self._unanswered is not None and self._unanswered.incarnation != incarnation:
+            self._unanswered = None  # The learner has been admitted anew since it asked.
         while grant.settings.data_mode == "leases":
             self.wanted.clear()
             # An unanswered request is repeated unchanged, and so gets the same leases. If one went
             # missing, the leader would count it as trained once this learner reports a later one.
-            while request := self._request or self._make_request(grant):
-                self._request = request
+            while request := self._unanswered or self._make_request(grant):
+                self._unanswered = request
                 response = await self._send(request)
-                self._request = None
-                if not (request.returned or self._accept(request, response)):
+                self._unanswered = None
+                if request.returned:  # It asked for nothing.
+                    continue
+                if not self._accept(request, response):
                     self._link.exchange.data.waits(
                         "a step report; this learner holds too many leases"
                     )
@@ -62,6 +64,7 @@ class Leaser:
             await self.wanted.wait()
 
     def _make_request(self, grant: Grant) -> synchronizer_pb2.LeaseDataRequest | None:
+        """Returns a request that gives back unused leases, or else asks for more, or else None."""
         data = self._link.exchange.data
         returned = data.drop_idle_reserves()
         wishes = {} if returned else data.list_wishes()
@@ -83,6 +86,7 @@ class Leaser:
     async def _send(
         self, request: synchronizer_pb2.LeaseDataRequest
     ) -> synchronizer_pb2.LeaseDataResponse:
+        """Repeats a request until it is answered. ``data.waits`` records the cause of the delay."""
         runtime = self._link.runtime
         backoff = Backoff(most_s=1.0)
         while True:
@@ -102,8 +106,8 @@ class Leaser:
     ) -> bool:
         """Hands a response's leases to the learner. Returns False if the leader gave nothing new.
 
-        The run's own description of a source counts as new if it differs from the one in the
-        request.
+        The leader also returns its record of each source. If that corrects the learner's
+        description, it counts as new even without a lease.
         """
         data = self._link.exchange.data
         if response.granted:
@@ -113,7 +117,9 @@ class Leaser:
                 raise malformed("received leases of other data sources than those asked for")
             data.on_granted(source_leases_from(response.granted))
             return any(x.leases for x in response.granted) or asked != recorded
-        if has_lease := response.stop > response.start:  # A leader without named sources.
+        # A leader of an earlier release knows no sources, and answers with a single range.
+        has_lease = response.stop > response.start
+        if has_lease:
             data.offer(
                 lease_from(response),
                 response.data_length if response.HasField("data_length") else None,

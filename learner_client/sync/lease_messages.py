@@ -1,4 +1,8 @@
-"""Converts a learner's data leases to and from their messages."""
+"""Converts a learner's data leases to and from their messages.
+
+A *lease* is a range of sample indices that the leader gives to one learner, from one data *source*.
+The sources of a mixture have names, and a plain data set is the *unnamed* source.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ def source_leases_to(leases: _BySource) -> list[pb.SourceLeases]:
 
 
 def unnamed_leases_to(leases: _BySource) -> list[pb.DataLease]:
-    """Returns the leases of the unnamed source, for a leader that supports no named ones."""
+    """Returns the leases of the unnamed source, which are all that earlier releases read."""
     return [
         _lease_to(lease)
         for source, of_source in leases.items()

@@ -1,4 +1,8 @@
-"""A learner's identity and the state that its streams share."""
+"""A learner's identity and the state that its streams share.
+
+The *local step* counts the learner's optimizer steps. A *global step* is a round of the run, which
+merges one *fragment* of the model.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,7 @@ class LearnerLink:
 
     def clock(self) -> types_pb2.Clock:
         """Returns the local step and the fragments' global steps, which most messages carry."""
-        if self.exchange.grant is None:
+        if self.exchange.grant is None:  # The run has not admitted the learner yet.
             return types_pb2.Clock(sender=self.identity.learner_id)
         core = self.exchange.core
         return types_pb2.Clock(
@@ -67,6 +71,7 @@ class LearnerLink:
 
     def encode_report(self, report: StepReport) -> synchronizer_pb2.InnerStep:
         """Converts a report to its protobuf message."""
+        # Training may have gone on, so the clock is set back to the reported step.
         clock = self.clock()
         clock.own_step = report.local_step
         del clock.known_global_steps[:]

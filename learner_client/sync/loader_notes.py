@@ -24,10 +24,10 @@ _TOO_LARGE: Final = ("too large",)
 
 
 class NoteSender:
-    """Adds the notes to the reports of one stream, and leaves out the part that it has sent."""
+    """Adds the record to the reports of one stream, with ``starts`` only when those change."""
 
     def __init__(self) -> None:
-        self._starts: tuple[str, ...] = ()
+        self._sent_starts: tuple[str, ...] = ()
         self._packed_starts = b""
         self._has_sent_starts = False
 
@@ -36,8 +36,8 @@ class NoteSender:
         if notes is None or notes.local_step != step.clock.own_step:
             return
         record = pb.LoaderRecord(local_step=notes.local_step, places=_pack(notes.places))
-        if notes.starts != self._starts:
-            self._starts = notes.starts
+        if notes.starts != self._sent_starts:
+            self._sent_starts = notes.starts
             self._packed_starts = _pack(notes.starts)
             self._has_sent_starts = False
         # The leader forgets a larger record, and ``places`` may grow or shrink with any step.
@@ -54,18 +54,20 @@ def notes_from(record: pb.LoaderRecord) -> LoaderNotes | None:
     """Returns the notes in a join's response, or None if it has none that can be read."""
     try:
         places = _unpack(record.places)
+        # The run has gone back to a snapshot, but skips the data that was trained since.
         if record.restored_places:
-            of_root, *_ = _unpack(record.restored_places)
-            places = tuple(flag_skipped_data(x, of_root) for x in places)
+            rank_0_at_snapshot, *_ = _unpack(record.restored_places)
+            places = tuple(flag_skipped_data(x, rank_0_at_snapshot) for x in places)
         return LoaderNotes(record.local_step, _unpack(record.starts), places)
     except (zstandard.ZstdError, ValueError, TypeError):
         return None
 
 
 def _pack(texts: tuple[str, ...]) -> bytes:
-    return zstandard.compress(json.dumps(texts).encode(), 1)
+    return zstandard.compress(json.dumps(texts).encode(), level=1)
 
 
 def _unpack(packed: bytes) -> tuple[str, ...]:
+    # The limit bounds the memory. A longer text is cut, and then fails as JSON.
     text = zstandard.ZstdDecompressor().stream_reader(packed).read(_MAX_UNPACKED_BYTES)
     return tuple(json.loads(text))

@@ -1,4 +1,8 @@
-"""``mode="local"``: a run of one learner, without synchronizer, network or thread."""
+"""``mode="local"``: a run of one learner, without synchronizer, network or thread.
+
+In a fleet, each *round*, or global step, merges one *fragment* of the model and *publishes* the
+result to all learners. Here the learner admits itself, and publishes its own weights.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +79,7 @@ class LocalRun:
         self._term = max((version.term for version in core.versions.values()), default=0)
         exchange.on_joined(
             Grant(
-                incarnation=Incarnation(self._term, 1),
+                incarnation=Incarnation(self._term, number=1),
                 term=self._term,
                 settings=settings.resolved(self._layout.strategy),
                 shard=0,
@@ -105,7 +109,7 @@ class LocalRun:
         rounds_after = (core.local_step + 1) * num_fragments // interval
         last_due = core.global_step + rounds_after - rounds_before
         self._num_tokens += num_tokens
-        if last_of_run := self._exchange.run_progress.last_step:
+        if last_of_run := self._exchange.run_progress.last_step:  # 0 while the end is unknown.
             last_due = min(last_due, last_of_run)
         elif 0 < settings.total_tokens <= self._num_tokens:
             last_due = max(last_due, core.global_step + 1)

@@ -3,6 +3,9 @@
 Exports and evaluators use it. The observer first downloads a *cut*, the model at one global step,
 and then applies the leader's stream of updates. It yields a model only when the leader says that
 the observer has caught up, because the fragments may not belong to one global step in between.
+
+The *published* parameters are the run's shared ones. Each global step replaces one *fragment* of
+them, and an *update* carries that change.
 """
 
 from __future__ import annotations
@@ -155,7 +158,7 @@ class Observer:
         """Prepares the next attempt after an error, or raises the error if it is fatal."""
         if error.reason in FRAGMENT_BROKEN:
             _LOG.error("%s: %s", self._name, error)
-            self._held.pop(int(error.details["fragment"]), None)
+            self._held.pop(int(error.details["fragment"]), None)  # It is then fetched whole.
         elif is_fatal(error):
             raise error
         elif not self._is_disconnected:
@@ -164,18 +167,19 @@ class Observer:
 
     async def _watch(self) -> AsyncGenerator[Published, None]:
         """Yields the model at one global step, if the leader can pin it, and then newer ones."""
-        if (cut := await self._while_leading(self._reader.read())) is not None:
-            yield self._assemble_model(cut)
+        # A leader of an earlier release gives no cut, and streams the whole model instead.
+        if (cut_clock := await self._while_leading(self._reader.read())) is not None:
+            yield self._assemble_model(cut_clock)
         stager = UpdateStager(self._layout)
         held = held_to({index: version for index, (version, _) in self._held.items()})
-        request = synchronizer_pb2.WatchRequest(held=held, fetches_ranges=cut is not None)
+        request = synchronizer_pb2.WatchRequest(held=held, fetches_ranges=cut_clock is not None)
         request.MergeFrom(self._request)
         call = striped_watch.watch(self._search.transport, request, stager.largest_bytes)
         routes = self._reader.open_routes()
         async with contextlib.aclosing(routes), contextlib.aclosing(call) as responses:
             while (response := await self._while_leading(anext(responses, None))) is not None:
                 kind = response.WhichOneof("kind")
-                if response.header.shard_addresses:
+                if response.header.shard_addresses:  # The bytes lie at the synchronizer's shards.
                     await self._while_leading(self._reader.fetch_announced(routes, response.header))
                     self._num_chunks += 1
                 elif kind == "header":
@@ -188,16 +192,20 @@ class Observer:
                         self._held[staged.fragment] = (staged.result, vector)
                 elif kind == "caught_up" and len(self._held) == self._layout.num_fragments:
                     clock = response.caught_up.clock
-                    if clock != cut:
+                    if clock != cut_clock:  # That model was yielded above.
                         yield self._assemble_model(clock)
 
     def _apply(self, update: StagedUpdate) -> Vector:
         """Returns the fragment's new copy. It runs in a thread."""
-        held = None if update.base is None else self._held.get(update.fragment)
-        vector = apply_update(update, None if held is None else (held[0], values_of(held[1])))
-        return self._store(vector)
+        base = None
+        is_delta = update.base is not None
+        if is_delta and (held := self._held.get(update.fragment)) is not None:
+            version, stored = held
+            base = version, values_of(stored)
+        return self._store(apply_update(update, base))
 
     def _store(self, vector: torch.Tensor) -> Vector:
+        """Moves a copy to the scratch file, if the model is large enough to have one."""
         return vector if self._file is None else self._file.add(vector.numpy())
 
     async def _while_leading(self, read: Awaitable[T]) -> T:
@@ -208,6 +216,7 @@ class Observer:
         """
         loop = asyncio.get_running_loop()
         reading = asyncio.ensure_future(read)
+        # It looks for another leader when the count of chunks stalls. True means "connected".
         probing = loop.create_task(
             self._search.keep_watch(
                 self._settings.lease_timeout_s, lambda: (True, self._num_chunks)
@@ -216,7 +225,7 @@ class Observer:
         try:
             await asyncio.wait((reading, probing), return_when=asyncio.FIRST_COMPLETED)
             if not reading.done():
-                probing.result()
+                probing.result()  # It ends only by raising.
             return reading.result()
         finally:
             reading.cancel()

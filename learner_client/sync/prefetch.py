@@ -1,7 +1,8 @@
 """Fetches the next update from the shards while the current one arrives and is applied.
 
-The leader only announces an update. Without a fetch in flight, the shards' links would idle for a
-round trip and for the arithmetic of every update.
+An *update* is the new version of one *fragment* of the model. The leader's *watch stream* only
+announces it, and the synchronizer's *shards* have its bytes. Without a fetch in flight, the shards'
+links would idle for a round trip and for the arithmetic of every update.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ _END: Final = object()
 
 def is_announcement(header: pb.UpdateHeader) -> bool:
     """Whether no chunks follow a header, because the watcher fetches the update."""
+    # ``max_parts`` invites the ranks of an island to fetch, even from a leader without shards.
     return bool(header.shard_addresses or header.max_parts)
 
 
@@ -93,7 +95,7 @@ class Prefetcher(Generic[T]):
         """Yields the same messages, and raises the stream's error after the last of them."""
         queue: asyncio.Queue[pb.WatchResponse | None] = asyncio.Queue()
         reading = asyncio.create_task(self._read(responses, queue))
-        reading.add_done_callback(lambda _: queue.put_nowait(None))
+        reading.add_done_callback(lambda _: queue.put_nowait(None))  # None marks the end.
         try:
             while (response := await queue.get()) is not None:
                 yield response
@@ -106,15 +108,16 @@ class Prefetcher(Generic[T]):
         self, responses: Responses, queue: asyncio.Queue[pb.WatchResponse | None]
     ) -> None:
         """Queues each message once the consumer has finished the last, and starts fetches early."""
-        previous: int | None = None
+        previous_fragment: int | None = None
         async with aclosing(responses):
             async for response in responses:
                 header = response.header
                 fragment = header.fragment if is_announcement(header) else None
-                # A fetch names the fragment's held version. It may start early only if the message
-                # that the consumer is working on announces another fragment.
-                if fragment is not None and previous not in (None, fragment):
+                # A fetch names the version that the learner holds, which the consumer may be
+                # changing. It starts early only if the consumer's message announces another
+                # fragment. None stands for any other message, which may concern this one.
+                if fragment is not None and previous_fragment not in (None, fragment):
                     self._started[fragment] = asyncio.create_task(self._fetch(header))
                 await queue.join()
                 queue.put_nowait(response)
-                previous = fragment
+                previous_fragment = fragment

@@ -1,8 +1,9 @@
 """Encodes and sends resumable pushes of outer gradients and initial parameters.
 
-A *push* uploads one fragment, as a header and then chunks. A synchronizer may spread its work over
-*shards*, each of which takes one *range* of the fragment. In an island, a learner of several ranks,
-each rank sends its own *part* of a range. The header always goes to the leader.
+A *push* uploads one *fragment*, a slice of the model's parameters, as a header and then chunks. A
+synchronizer may spread its work over *shards*, each of which takes one *range* of the fragment. In
+an island, a learner of several ranks, each rank sends its own *part* of a range. The header always
+goes to the leader.
 """
 
 from __future__ import annotations
@@ -220,14 +221,18 @@ async def send(
     Raises:
         DilocoError: the call failed, or the response is invalid (``MALFORMED``).
     """
-    sent = synchronizer_pb2.PushHeader()
-    sent.CopyFrom(header)
-    sent.offset_bytes = offset
+    header_with_offset = synchronizer_pb2.PushHeader()
+    header_with_offset.CopyFrom(header)
+    header_with_offset.offset_bytes = offset
     first_bytes = SMALL_CHUNK_BYTES if begins_small else 0
     upload = upload or Upload()
-    response = await push_striped(transport, sent, payload, first_bytes, upload, striping=striping)
-    if response is None:
-        response = await transport.push(_generate_requests(sent, payload, first_bytes, upload))
+    response = await push_striped(
+        transport, header_with_offset, payload, first_bytes, upload, striping=striping
+    )
+    if response is None:  # It was not striped, so one connection carries it.
+        response = await transport.push(
+            _generate_requests(header_with_offset, payload, first_bytes, upload)
+        )
     if response.outcome == synchronizer_pb2.PUSH_OUTCOME_UNSPECIFIED:
         raise DilocoError(Reason.MALFORMED, "a push was answered without an outcome")
     must_resume = response.outcome == synchronizer_pb2.PUSH_OUTCOME_RESUME
@@ -244,10 +249,11 @@ async def _generate_requests(
 ) -> AsyncGenerator[synchronizer_pb2.PushRequest, None]:
     yield synchronizer_pb2.PushRequest(header=header)
     offset = header.offset_bytes
+    # ``head`` ends with the small first chunk. If ``first_bytes`` is 0, it adds no chunk.
     head = memoryview(payload)[: offset + first_bytes]
     for chunk in (*iter_chunks(head, offset), *iter_chunks(payload, len(head), upload.chunk_bytes)):
         if crosses_half(offset, len(chunk), len(payload)):
-            reach(FaultPoint.MID_PUSH)
+            reach(FaultPoint.MID_PUSH)  # Tests may inject a fault here.
         yield raw_message(synchronizer_pb2.PushRequest, offset, chunk)
         offset += len(chunk)
         upload.record_progress()

@@ -4,6 +4,11 @@ A *pull* is the leader's request for one fragment, for the round of one global s
 answers it carries the outer gradient: the published copy minus the learner's own copy, the
 *capture*. Each push is a task of the event loop, which encodes in a thread, waits for its turn on
 the link, and sends until the leader answers. A push that fails is counted, and training goes on.
+
+A *fragment* is a part of the model as one vector, and its *published copy* is the run's shared
+version. A *residual* is what the codec lost of one push, and is added to the next. A `Grant` is the
+learner's admission, as an *incarnation* of its id, in a leader's *term*. ``runtime.has_time`` is
+False only in scripted fleets, which have no timers.
 """
 
 from __future__ import annotations
@@ -113,7 +118,7 @@ class Pusher:
         self._feedback = Feedback[Residual]()
         self._uplink = Uplink()
         self._was_last_accepted = True
-        self._above_bound_at: dict[int, int] = {}
+        self._first_norm_rejection: dict[int, int] = {}
         """By fragment, the global step of the first of its consecutive NORM_BOUND rejections."""
         self._tasks: dict[asyncio.Task[None], _Push] = {}
         self._last_error = ""
@@ -205,7 +210,7 @@ class Pusher:
         if response.outcome == synchronizer_pb2.PUSH_OUTCOME_ACCEPTED:
             return True
         reason = reason_of(response.reason)
-        if reason is Reason.DUPLICATE:
+        if reason is Reason.DUPLICATE:  # An earlier attempt has arrived.
             return True
         if reason in (Reason.NOT_ASKED, Reason.ALREADY_MERGED):
             return False
@@ -241,6 +246,7 @@ class Pusher:
         stamp = work.answer.stamp
         pull = work.answer.pull
         try:
+            # A veto is a check of the captured weights, which returns True to stop the push.
             for veto in work.capture.vetoes:
                 if await link.runtime.offload(veto):
                     self._withdraw(pull, stamp)
@@ -262,8 +268,10 @@ class Pusher:
         )
         header.has_feedback = residual is not None
         header.frozen_pieces.extend(frozen)
+        # The trace is this learner's log for a replay. Unlike ``CopyFrom``, this accepts None.
         header.MergeFrom(synchronizer_pb2.PushHeader(trace=link.exchange.trace.to_send()))
         try:
+            # There may be no deadline yet. `_Push.start_timeout` sets one through ``push.limit``.
             async with asyncio.timeout_at(push.expires_at) as push.limit, self._wait_for_turn(push):
                 response = await self.deliver(header, payload, push.upload)
         except TimeoutError:
@@ -295,7 +303,7 @@ class Pusher:
             self._on_rejected(header, response)
             return
         if response.reason == Reason.DUPLICATE:
-            return  # A round may pull twice, so a different copy may have won.
+            return  # The round pulled twice, and may have merged the earlier capture.
         self._link.exchange.on_push_merged(work)
         if next_residual is not None:
             self._feedback.keep(
@@ -322,7 +330,7 @@ class Pusher:
         self._was_last_accepted = accepted
         if accepted:
             self._undelivered.discard(stamp.fragment)
-            self._above_bound_at.pop(stamp.fragment, None)
+            self._first_norm_rejection.pop(stamp.fragment, None)
         self._link.exchange.on_push_result(stamp, accepted=accepted, outcome=outcome)
 
     def _encode(
@@ -359,7 +367,7 @@ class Pusher:
         offset = 0
         failure = DilocoError(Reason.NO_PROGRESS, "the push was resumed too many times")
         num_attempts = 0
-        offset_at_reset = 0
+        offset_at_series_start = 0
         while num_attempts < _MAX_ATTEMPTS:
             num_attempts += 1
             sent_before = offset
@@ -368,6 +376,7 @@ class Pusher:
                     header,
                     payload,
                     offset,
+                    # The last push may have been too slow. A small chunk shows progress early.
                     begins_small=not self._was_last_accepted,
                     upload=upload,
                 )
@@ -391,10 +400,10 @@ class Pusher:
                     continue
                 offset = response.staged_bytes
                 # Each further chunk that has arrived earns a new series of attempts.
-                if offset >= offset_at_reset + CHUNK_BYTES:
+                if offset >= offset_at_series_start + CHUNK_BYTES:
                     num_attempts = 0
-                    offset_at_reset = offset
-                if offset > sent_before:
+                    offset_at_series_start = offset
+                if offset > sent_before:  # Progress needs no pause.
                     continue
             await runtime.sleep(backoff.failed(runtime.rng.random()))
         raise failure
@@ -419,10 +428,10 @@ class Pusher:
         reason = reason_of(response.reason)
         refused = response.outcome == synchronizer_pb2.PUSH_OUTCOME_REFUSED
         if reason is Reason.NORM_BOUND:
-            # If the whole fleet's gradient norm jumps, the first learners are rejected until the
-            # others follow. That happens once per fragment, or twice if the jump falls between two
-            # copies.
-            first_rejected_step = self._above_bound_at.setdefault(
+            # The leader bounds a push's norm by those of other pushes. If the whole fleet's norm
+            # jumps, a healthy learner may be rejected in two rounds of a fragment, which lie
+            # ``num_fragments`` global steps apart. Only a longer series is a fault.
+            first_rejected_step = self._first_norm_rejection.setdefault(
                 header.fragment, header.global_step
             )
             layout = self._link.exchange.layout

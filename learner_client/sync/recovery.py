@@ -1,8 +1,9 @@
 """Recovers a peer's inner state before training starts (paper appendix E.3).
 
-The parameters arrive on the watch stream, as for any learner. Later updates wait for the first step
-boundary. A recovered learner's counters therefore start at 0 for every fragment, and its first
-pushes have little weight.
+The weights do not come from the peer. Like any learner that *joins*, this one downloads the run's
+*published* weights, one *fragment* at a time. It inherits no unmerged work, so its first uploads
+have little weight. Each *round* of the run, or global step, merges one fragment, and a *sync* is as
+many rounds as there are fragments.
 
 The *inner state* is that of the optimizer. The leader picks a *donor*, and passes on its header and
 chunks. The bytes may instead travel in *lanes*, further streams that can avoid the leader. A peer's
@@ -85,12 +86,12 @@ class Recoverer:
         self._choose_source = choose_source
         self._watcher = watcher
         self._expected_bytes = expected_bytes
-        self._download = Download()
+        self._last_download = Download()
         self._all_fragments_held = asyncio.Event()
         self._is_over = False
         self._num_attempts = 0
-        self._max_lanes = 0
-        self._writing: asyncio.Future[None] | None = None
+        self._requested_lanes = 0
+        self._writing_weights: asyncio.Future[None] | None = None
 
     def may_train(self) -> bool:
         """Records that every fragment is held, and returns whether training may start."""
@@ -106,13 +107,14 @@ class Recoverer:
         if self._is_over:
             return
         failure = None
-        if not grant.seed:  # The seeding learner is the first, so it has no peer.
+        if not grant.seed:  # The learner that uploads a run's initial weights has no peer.
             await self._catch_up()
-            wait = self._download.wait_for(self._expected_bytes)
-            if self._prefer_peer(Offer(Source.PEER, wait=wait)):
+            estimated_wait = self._last_download.wait_for(self._expected_bytes)
+            if self._prefer_peer(Offer(Source.PEER, wait=estimated_wait)):
                 failure = await self._recover(grant)
-        if self._writing is not None:  # Training must not start while the model is being written.
-            await asyncio.gather(self._writing, return_exceptions=True)
+        # Training must not start while the model is being written.
+        if self._writing_weights is not None:
+            await asyncio.gather(self._writing_weights, return_exceptions=True)
         self._is_over = True
         if failure is not None:
             self._log_failure(failure)
@@ -125,24 +127,29 @@ class Recoverer:
         measure = self._start_stopwatch()
         before = counts.bytes_down
         await self._all_fragments_held.wait()
-        self._download = measure(counts.bytes_down - before)
+        self._last_download = measure(counts.bytes_down - before)
 
     def _start_stopwatch(self) -> Callable[[int], Download]:
         """Returns a function that pairs a count of bytes with the time since this call.
 
-        The time is given in seconds, and in syncs of one round for each fragment.
+        The time is given in seconds, and as the number of syncs that the run has made meanwhile.
         """
         clock = self._link.runtime.clock
         exchange = self._link.exchange
         assert exchange.layout is not None, "joined"
-        schedule = exchange.core.due
+        schedule = exchange.core.due  # Its global step follows the leader's.
         num_fragments = exchange.layout.num_fragments
         began = clock()
         # The first round may have been about to end, so it does not count.
         first_step = schedule.global_step + 1
-        return lambda num_bytes: Download(
-            num_bytes, clock() - began, max(schedule.global_step - first_step, 0) / num_fragments
-        )
+
+        def measure(num_bytes: int) -> Download:
+            num_rounds = max(schedule.global_step - first_step, 0)
+            return Download(
+                num_bytes, seconds=clock() - began, num_syncs=num_rounds / num_fragments
+            )
+
+        return measure
 
     def _prefer_peer(self, peer: Offer) -> bool:
         """Returns whether a peer's offer is the best source, and else records the better one."""
@@ -151,9 +158,11 @@ class Recoverer:
         return self.choice is None
 
     def _log_failure(self, failure: DilocoError) -> None:
+        """Logs why no state came. It warns, unless a checkpoint serves or no peer was there."""
         learner_id = self._link.identity.learner_id
         if failure.reason is Reason.LAYOUT_MISMATCH:
             self.mismatch = failure
+        # Offering only a fresh optimizer reveals which state the learner has without a peer.
         if self._choose_source(Offer(Source.FRESH)).source in CHECKPOINTS:
             _LOG.info("%s: keeping the checkpoint's inner state: %s", learner_id, failure)
             return
@@ -182,7 +191,7 @@ class Recoverer:
             else:
                 return None
             # A donor's lanes may fail where its main stream works. The next attempt uses that.
-            may_be_lanes_fault = self._max_lanes > 0 and "donor" in failure.details
+            may_be_lanes_fault = self._requested_lanes > 0 and "donor" in failure.details
             if failure.reason in _NOT_RETRIED and not may_be_lanes_fault:
                 break
             _LOG.info("%s: recovery failed: %s", self._link.identity.learner_id, failure)
@@ -195,6 +204,7 @@ class Recoverer:
             DilocoError: the attempt failed, and nothing was restored.
         """
         header, state, num_bytes = await self._receive(grant)
+        # The choice looks at the optimizer's present state, so it precedes the restore.
         choice = self._choose_source(Offer(Source.PEER))
         await self._restore(state)
         self.choice = choice
@@ -230,14 +240,14 @@ class Recoverer:
             with self._link.exchange.join_progress.tracking():
                 self._registry.take(state)
 
-        writing = self._writing
-        self._writing = None
+        writing = self._writing_weights
+        self._writing_weights = None
         assert writing is not None, "a header has arrived"
         try:
             await writing
             await self._link.runtime.offload(restore)
         except Exception as error:
-            state.clear()
+            state.clear()  # Frees the tensors, which the traceback would keep alive.
             if isinstance(error, DilocoError):
                 raise
             _LOG.exception("%s: inner state not restored", self._link.identity.learner_id)
@@ -274,7 +284,7 @@ class Recoverer:
                     break
                 link.exchange.join_progress.advance()
                 kind = response.WhichOneof("kind")
-                if kind == "waiting":
+                if kind == "waiting":  # A keep-alive.
                     continue
                 if kind == "header":
                     header = response.header
@@ -282,20 +292,22 @@ class Recoverer:
                     total_bytes = header.encoding.payload_bytes + header.lanes.data_bytes
                     self._check_donor(header, total_bytes)
                     incoming = self._make_receiver(header, grant, inner_state_limit(layout))
-                    self._writing = asyncio.ensure_future(self._write_published(self._writing))
+                    self._writing_weights = asyncio.ensure_future(
+                        self._write_published(self._writing_weights)
+                    )
                 elif incoming is None:
                     raise malformed("inner state came without a header")
                 else:
                     chunk = response.chunk
                     data = chunk.data  # every access copies
                     if crosses_half(chunk.offset_bytes, len(data), header.encoding.payload_bytes):
-                        reach(FaultPoint.MID_RECOVERY)
+                        reach(FaultPoint.MID_RECOVERY)  # Tests may inject a fault here.
                     await incoming.take(chunk.offset_bytes, data, link.runtime)
                     download = measure(chunk.offset_bytes + len(data))
                     has_checkpoint = self._expected_bytes > 0
                     # Bytes in lanes do not pass here, so their speed is unknown.
                     if has_checkpoint and download.is_measured and not header.lanes.count:
-                        self._download = download
+                        self._last_download = download
                         self._check_donor(header, incoming.num_bytes - download.num_bytes)
         if incoming is None:
             raise DilocoError(Reason.TRUNCATED, "the recovery ended without a header")
@@ -311,7 +323,7 @@ class Recoverer:
         self, header: synchronizer_pb2.RecoverHeader, grant: Grant, max_bytes: int
     ) -> Incoming:
         """Returns the registry's receiver, with an adapter if one process gets a single lane."""
-        if self._max_lanes > 1 or not header.HasField("lanes"):
+        if self._requested_lanes > 1 or not header.HasField("lanes"):
             return self._registry.incoming(header, max_bytes)
         state = self._registry.incoming(without_lanes(header), max_bytes)
         return IncomingInLane(state, self._link, grant, header.lanes)
@@ -319,9 +331,11 @@ class Recoverer:
     def _check_donor(self, header: synchronizer_pb2.RecoverHeader, missing_bytes: int) -> None:
         """Raises ``NO_DONOR`` if the checkpoint's state is better than the one on offer."""
         fresh_at = header.clock.fresh_at
-        now = max(header.clock.known_global_steps, default=0)
-        wait = self._download.wait_for(missing_bytes)
-        if not self._prefer_peer(Offer(Source.PEER, num_global_steps=now - fresh_at, wait=wait)):
+        donor_global_step = max(header.clock.known_global_steps, default=0)
+        estimated_wait = self._last_download.wait_for(missing_bytes)
+        if not self._prefer_peer(
+            Offer(Source.PEER, num_global_steps=donor_global_step - fresh_at, wait=estimated_wait)
+        ):
             raise DilocoError(Reason.NO_DONOR, f"{header.donor_id} loses against {self.choice}")
 
     async def _generate_requests(
@@ -339,6 +353,7 @@ class Recoverer:
             accepts_waiting=True,
         )
         if self._num_attempts == 1:
+            # An island takes a lane per rank. One process needs a lane only for its site's relay.
             hello.max_lanes = self._registry.max_lanes or (1 if self._link.identity.site else 0)
-        self._max_lanes = hello.max_lanes
+        self._requested_lanes = hello.max_lanes
         yield synchronizer_pb2.RecoverRequest(hello=hello)

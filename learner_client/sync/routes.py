@@ -1,13 +1,16 @@
 """Routes the ranges of pushes and updates to and from the shards. See docs/scale-out.md.
 
-A *shard* is a process of the synchronizer that holds one *range* of every fragment. A site's relay
-acts like a shard. A *part* is the share of a range that one rank of an island sends or fetches.
-*Stripes* are extra connections for one large transfer.
+A *push* uploads a learner's change to one *fragment* of the model, and an *update* brings the
+merged result. A *shard* is a process of the synchronizer that holds one *range* of every fragment.
+A site's relay acts like a shard. A *part* is the share of a range that one rank of an island sends
+or fetches. *Stripes* are extra connections for one large transfer.
 
 Headers, responses and their order always come from the leader. A range goes directly to its shard
 only while that is known to answer. After a failure, a *probe* pings the shard in the background,
 and meanwhile the range goes through the leader, which passes it on. A shard that only this learner
 cannot reach therefore stops no round. One event loop makes all calls.
+
+An empty address means that the leader has no shards, and holds the one range itself.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from decoupled_diloco.compat.wire import EMPTY_FETCH
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import MAX_SHARDS, Range
 from decoupled_diloco.rpc.extra_connections import (
@@ -33,7 +37,6 @@ from decoupled_diloco.rpc.stripes import (
     is_stripe_lost,
 )
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1 import types_pb2
 from learner_client.core.progress import ProgressMeter
 from learner_client.sync import striped_watch
 from learner_client.sync.push_messages import Body, Parts, RangePayload, Ranges, send
@@ -68,17 +71,17 @@ class _Stripings(NamedTuple):
             return cls(UNSTRIPED, UNSTRIPED)
         if not address:  # The leader holds the range itself.
             return cls(DIRECT, DIRECT)
-        # The ranges of all shards travel at once, and the leader limits a learner's stripes.
-        # An island with a part for each of many shards has enough connections in its ranks.
+        # If all ranges fall back on the leader at once, they share its limit on stripes. A part may
+        # get none, because an island's ranks have many connections anyway.
         most = max(MAX_CONNECTIONS // num_shards, 0 if is_part else 1)
-        return cls(DIRECT, ANY_STREAM._replace(most=most))
+        return cls(to_shard=DIRECT, to_leader=ANY_STREAM._replace(most=most))
 
 
 @dataclass(slots=True)
 class _Route:
-    """The route to one shard. It is usable when ``calls`` is set and no probe is in flight."""
+    """The route to one shard. It is usable with a ``transport`` and no probe in flight."""
 
-    calls: Transport | None = None
+    transport: Transport | None = None
     probe: asyncio.Task[None] | None = None
     was_unreachable: bool = False
 
@@ -160,6 +163,7 @@ class Routes:
     async def _push_ranges(
         self, header: pb.PushHeader, ranges: Ranges, upload: Upload
     ) -> pb.PushResponse:
+        """Sends each range to its shard and the header to the leader, whose answer ends both."""
         leader_header = pb.PushHeader(ranges=[x.encoding for x in ranges.parts])
         leader_header.MergeFrom(header)
         uploads = zip(ranges.parts, upload.split(len(ranges.parts)), strict=True)
@@ -168,7 +172,8 @@ class Routes:
             for part, part_upload in uploads
         }
         try:
-            response = await send(self._leader, leader_header, b"", 0)
+            response = await send(self._leader, leader_header, payload=b"", offset=0)
+            # A shard that has held up the push is bypassed until it answers a ping.
             for task, address in tasks.items():
                 if response.reason in _STALLED and not task.done():
                     self._start_probe(address)
@@ -179,11 +184,12 @@ class Routes:
     async def _push_parts(
         self, header: pb.PushHeader, parts: Parts, upload: Upload
     ) -> pb.PushResponse:
+        """Has an island's ranks send their parts, while the header goes to the leader."""
         leader_header = pb.PushHeader(ranges=parts.ranges)
         leader_header.MergeFrom(header)
         uploading = asyncio.create_task(parts.upload(parts.addresses, self, header, upload))
         try:
-            return await send(self._leader, leader_header, b"", 0)
+            return await send(self._leader, leader_header, payload=b"", offset=0)
         finally:
             await cancel(uploading)
 
@@ -195,7 +201,8 @@ class Routes:
         except asyncio.CancelledError:
             # An island's ranks do not see the leader's answer, so they detect a stall themselves.
             idle_s = asyncio.get_running_loop().time() - (upload.progressed_at or 0.0)
-            if part.part is not None and idle_s > PATIENCE_S:
+            is_from_island = part.part is not None
+            if is_from_island and idle_s > PATIENCE_S:
                 self._start_probe(part.address)
             raise
 
@@ -242,7 +249,7 @@ class Routes:
                     return
                 sent_before = offset
                 offset = response.staged_bytes
-                if offset > sent_before:
+                if offset > sent_before:  # Progress needs no pause.
                     continue
             await asyncio.sleep(RETRY_S)
             direct = await self._reach(part.address)
@@ -332,8 +339,13 @@ class Routes:
     async def _fetch_with_retries(
         self, address: str, part: Range, request: pb.WatchRequest, stripings: _Stripings
     ) -> RangeUpdate:
-        def watch(calls: Transport, striping: Striping) -> AsyncGenerator[pb.WatchResponse, None]:
-            return striped_watch.watch(calls, request, 4 * part.num_elements, striping)
+        """Tries the shard, then the leader, and after a pause both again, without a limit."""
+
+        def watch(
+            transport: Transport, striping: Striping
+        ) -> AsyncGenerator[pb.WatchResponse, None]:
+            fp32_bytes = 4 * part.num_elements
+            return striped_watch.watch(transport, request, fp32_bytes, striping)
 
         while True:
             if (direct := await self._reach(address)) is not None:
@@ -341,14 +353,14 @@ class Routes:
                     stream = watch(direct, stripings.to_shard)
                     return await self._receive(stream, part, request, PATIENCE_S)
                 except DilocoError as error:
-                    if error.reason is Reason.STALE_BASE:
+                    if error.reason is Reason.STALE_BASE:  # The update is outdated.
                         raise
                     if is_stripe_lost(error):
-                        continue  # The extra connections now rest, and the main one still works.
+                        continue  # The shard is fine, and the retry avoids the failed stripe.
                     self._start_probe(address)
             try:
                 stream = watch(self._leader, stripings.to_leader)
-                return await self._receive(stream, part, request, None)
+                return await self._receive(stream, part, request, patience_s=None)
             except DilocoError as error:
                 if error.reason not in _TRANSIENT:
                     raise
@@ -361,6 +373,7 @@ class Routes:
         request: pb.WatchRequest,
         patience_s: float | None,
     ) -> RangeUpdate:
+        """Collects one range. With ``patience_s`` of None, neither it nor any chunk times out."""
         update = RangeUpdate(part)
         loop = asyncio.get_running_loop()
         try:
@@ -401,11 +414,11 @@ class Routes:
             return None
         route = self._routes.pop(address, _Route())
         self._routes[address] = route  # The most recently used route comes last.
-        if route.calls is None:
+        if route.transport is None:
             self._start_probe(address)
         if route.probe is not None and not route.was_unreachable:
             await asyncio.wait([route.probe], timeout=wait_s)
-        return route.calls if route.probe is None else None
+        return route.transport if route.probe is None else None
 
     def _start_probe(self, address: str) -> None:
         route = self._routes.get(address)
@@ -418,19 +431,19 @@ class Routes:
         if len(self._routes) > 2 * MAX_SHARDS and (oldest := next(iter(self._routes))) != address:
             await _close(self._routes.pop(oldest))
         try:
-            route.calls = route.calls or self._dial(address)
-            await _ping(route.calls, self._name)
+            route.transport = route.transport or self._dial(address)
+            await _ping(route.transport, self._name)
         except DilocoError as error:
             if not route.was_unreachable:
                 text = (
                     "%s: the shard or relay at %.300r is unreachable; trying through the leader: %s"
                 )
                 _LOG.warning(text, self._name, address, error)
-            calls = route.calls
-            route.calls = None
+            transport = route.transport
+            route.transport = None
             route.was_unreachable = True
-            if calls is not None:
-                await calls.aclose()
+            if transport is not None:
+                await transport.aclose()
         else:
             if route.was_unreachable:
                 _LOG.info("%s: the shard or relay at %r is reachable again", self._name, address)
@@ -438,11 +451,11 @@ class Routes:
         route.probe = None
 
 
-async def _ping(calls: Transport, name: str) -> None:
+async def _ping(transport: Transport, name: str) -> None:
     """Makes an empty fetch. Raises DilocoError if it fails or takes too long."""
-    request = pb.WatchRequest(watcher_id=name, fetch=types_pb2.UpdateName())
+    request = pb.WatchRequest(watcher_id=name, fetch=EMPTY_FETCH)
     try:
-        async with aclosing(calls.watch(request)) as responses, asyncio.timeout(PATIENCE_S):
+        async with aclosing(transport.watch(request)) as responses, asyncio.timeout(PATIENCE_S):
             await anext(responses, None)
     except TimeoutError:
         raise DilocoError(Reason.UNAVAILABLE, f"no answer within {PATIENCE_S:g} s") from None
@@ -451,5 +464,5 @@ async def _ping(calls: Transport, name: str) -> None:
 async def _close(route: _Route) -> None:
     if route.probe is not None:
         await cancel(route.probe)
-    if route.calls is not None:
-        await route.calls.aclose()
+    if route.transport is not None:
+        await route.transport.aclose()

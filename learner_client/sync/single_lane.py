@@ -35,6 +35,7 @@ _LENGTH_BYTES: Final = 8
 
 
 def _make_lane(link: LearnerLink, grant: Grant, lanes: pb.Lanes, number: int) -> Lane:
+    """Returns the call for window ``number``. Without an address, it goes through the leader."""
     hello = pb.RecoverHello(
         learner_id=link.identity.learner_id,
         incarnation=incarnation_to(grant.incarnation),
@@ -70,7 +71,7 @@ class OutgoingInLane(OutgoingTensors):
         )
 
     async def describe(self, _runtime: Runtime, _meter: ProgressMeter) -> types_pb2.Encoding:
-        """Returns the size of what the recovery's own stream carries."""
+        """Reads the safetensors header, fills in `lanes`, and describes the recovery's stream."""
         length = await self._read_exactly(_LENGTH_BYTES)
         self._header = bytes(length + await self._read_exactly(int.from_bytes(length, "little")))
         lanes = self.lanes
@@ -95,6 +96,7 @@ class OutgoingInLane(OutgoingTensors):
         self._state.discard()
 
     async def _read_exactly(self, num_bytes: int) -> bytearray:
+        """Returns the next bytes of the state's payload, and keeps the rest of the last chunk."""
         taken = self._unsent
         while len(taken) < num_bytes:
             if (chunk := await anext(self._chunks, None)) is None:
@@ -137,10 +139,11 @@ class IncomingInLane:
 
     async def take(self, _offset: int, data: bytes, runtime: Runtime) -> None:
         """Takes the next chunk of the recovery's own stream, and each window that it announces."""
-        if (missing := self._lanes.header_bytes - self._num_received) > 0:
-            await self._add(data[:missing], runtime)
-            data = data[missing:]
+        if (missing_header_bytes := self._lanes.header_bytes - self._num_received) > 0:
+            await self._add(data[:missing_header_bytes], runtime)
+            data = data[missing_header_bytes:]
         self._unread += data
+        # The stream's last byte is shorter than a digest, and so stays unread.
         while len(self._unread) >= DIGEST_BYTES:
             digest = self._unread[:DIGEST_BYTES]
             self._unread = self._unread[DIGEST_BYTES:]

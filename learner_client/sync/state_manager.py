@@ -11,6 +11,11 @@ donation waits for a snapshot, and a snapshot leaves out a learner that is donat
 An operator may restore the run from a snapshot while this learner trains. Its optimizer state then
 stems from *discarded* rounds, and is neither checkpointed nor donated until `before_step` has tried
 to load the snapshot's.
+
+A learner *joins* to be admitted to the run. A *global step* is one round, which merges one
+*fragment* of the model into its *published copy*, the run's shared version. A *sync* is one round
+for every fragment. A run's *origin* says which run it is, and which snapshot it last went back to.
+A *branch* is a new run that begins at another's snapshot. The *inner* state is the optimizer's.
 """
 
 from __future__ import annotations
@@ -75,7 +80,8 @@ class StateOptions:
         if self.recover not in RECOVER_MODES:
             modes = ", ".join(RECOVER_MODES)
             raise UsageError(Reason.CONFIG_INVALID, f"recover is {self.recover!r}; one of {modes}")
-        if self.recover != "params" and registry is None:
+        wants_inner_state = self.recover != "params"
+        if wants_inner_state and registry is None:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 f"recover={self.recover!r} needs an inner state; give "
@@ -137,18 +143,19 @@ class StateManager:
         # The global step at which the state began as a new optimizer's, here or in a donor.
         self._fresh_at = 0
         # The state that the optimizer holds; None unless a file was loaded or a state declared.
-        self._loaded: Offer | None = None
+        self._loaded_offer: Offer | None = None
         self._loaded_path: Location | None = None
         self._loaded_versions: Mapping[int, Version] = {}
         self._num_inner_bytes = 0
         self._checkpoint_id = ""
-        self._origin = Origin()
+        self._origin_of_state = Origin()
         self._snapshot_read: Future[Found | None] | None = None
         self._snapshot_read_for = Origin()
         self._writer: PeriodicWriter | None = None
         self._donor: Donor | None = None
         self._recoverer: Recoverer | None = None
         self._reported_problems: set[str] = set()
+        # None while no last checkpoint may be written: before the first step, or after an error.
         self._last_complete_step: int | None = None
         self._is_progress_void = False
         self._has_trainer = False
@@ -168,7 +175,7 @@ class StateManager:
 
     def declare_restored(self, saved: ResumePoint | None = None) -> None:
         """Records that the script restores the optimizer, and perhaps the point to resume from."""
-        self._loaded = Offer(Source.DECLARED)
+        self._loaded_offer = Offer(Source.DECLARED)
         if saved is not None:
             self._resume(saved)
 
@@ -203,15 +210,15 @@ class StateManager:
                 self._exchange.warn(Reason.SNAPSHOT_FAILED, error.message)
         patience_s = min(_OUTAGE_S, (self._options.join_timeout_s or math.inf) / 2)
         finder.locate(run, may_retry=waited_s < patience_s)
-        paths = finder.candidates(snapshots.directory) if self._loaded is None else {}
+        paths = finder.candidates(snapshots.directory) if self._loaded_offer is None else {}
         # An unread file is assumed to be ideal, so files are read best first until one is loaded.
-        while (
-            self._loaded is None
-            and (source := self._choose_source(*map(Offer, paths)).source) in paths
-        ):
+        while self._loaded_offer is None:
+            source = self._choose_source(*map(Offer, paths)).source
+            if source not in paths:  # No remaining file beats what the optimizer holds.
+                break
             with (
                 self._exchange.join_progress.tracking(),
-                finder.noting_failure(is_required=source is Source.GIVEN),
+                finder.noting_failure(is_required=source is Source.GIVEN),  # ``resume_from``
             ):
                 self._load_if_best(source, finder.read(source, paths.pop(source)))
         is_from_script = self._choose_source().source in (Source.DECLARED, Source.SCRIPT)
@@ -221,13 +228,14 @@ class StateManager:
 
     def _demote_trainer_state(self) -> None:
         """Lets other sources beat a trainer's state, which may stem from discarded rounds."""
-        if self._registry is None or self._loaded not in (None, Offer(Source.DECLARED)):
+        if self._registry is None or self._loaded_offer not in (None, Offer(Source.DECLARED)):
             return
-        # Lightning loads the state that it has declared only after the join.
-        num_steps = math.inf if self._loaded else self._registry.num_steps
+        # Lightning loads a declared state only after the join, so its steps cannot be counted yet,
+        # and the best is assumed. None means that the optimizer has no state.
+        num_steps = math.inf if self._loaded_offer else self._registry.num_steps
         if num_steps is not None:
             self._trainer_offer = Offer(Source.SCRIPT, num_steps, may_be_discarded=True)
-            self._loaded = None
+            self._loaded_offer = None
 
     def saved_copy(self, fragment: Fragment) -> Published | None:
         """Returns a fragment's published copy from the file that `restore` read. It blocks."""
@@ -240,13 +248,14 @@ class StateManager:
         """
         if (path := finder.own_path(origin.run_uid)) is None:
             return
-        # Updates from before the script's state would overwrite its unmerged progress.
+        # Weights older than the script's state are of no use: the updates that bring them up to
+        # date would overwrite its unmerged training.
         least_step = 0 if self.saved is None else _newest_step(self.saved.versions)
         try:
             with self._exchange.join_progress.tracking():
                 found = finder.read(Source.OWN, path)
                 if found is not None and _newest_step(found.saved.versions) >= least_step:
-                    self._required_registry.restore(found.main, path, "published")
+                    self._required_registry.restore(found.main, path, extent="published")
         except Exception as error:  # The script's state does not depend on this file.
             _LOG.warning(
                 "%s: the published weights must be downloaded: %s", self._learner_id, error
@@ -261,19 +270,19 @@ class StateManager:
             return
         saved = found.saved
         num_global_steps = _newest_step(saved.versions) - saved.fresh_at
-        offer = Offer(source, num_steps_in(found.main), num_global_steps)
+        offer = Offer(source, num_steps=num_steps_in(found.main), num_global_steps=num_global_steps)
         if self._choose_source(offer).source is not source:
             return
         extent: Final = "optimizer" if source is Source.OTHER else "all"
         self._required_registry.restore(found.main, found.path, extent)
-        self._loaded = offer
+        self._loaded_offer = offer
         self._loaded_path = found.path
         self._loaded_versions = saved.versions
         self._num_inner_bytes = sum(x.nbytes for x in found.main.inner.values())
         self._checkpoint_id = checkpoint_id_of(found.main)
         if source is Source.OTHER:
             self._fresh_at = saved.fresh_at
-            self._exchange.trace.borrowed(found.writer, saved.trace)
+            self._exchange.trace.borrowed(found.writer, saved.trace)  # For a replay of the run.
         else:
             self._resume(saved)
 
@@ -290,13 +299,12 @@ class StateManager:
 
         ``published`` has the run's current versions, which show how old a loaded file is.
         """
-        if self._loaded is not None:
+        if self._loaded_offer is not None:
             age_syncs = math.inf
             if published:
-                age_syncs = max(
-                    _newest_step(published) - _newest_step(self._loaded_versions), 0
-                ) / len(published)
-            offers += (replace(self._loaded, age_syncs=age_syncs),)
+                age_rounds = _newest_step(published) - _newest_step(self._loaded_versions)
+                age_syncs = max(age_rounds, 0) / len(published)
+            offers += (replace(self._loaded_offer, age_syncs=age_syncs),)
         elif self._trainer_offer is not None:
             offers += (self._trainer_offer,)
         elif self._registry is not None and (num_steps := self._registry.num_steps) is not None:
@@ -308,6 +316,7 @@ class StateManager:
     def connect(self, link: LearnerLink, watcher: Watcher) -> None:
         """Sets up donation and recovery. ``watcher`` holds the published copies."""
         self._donor = Donor(link, self._registry)
+        # An offer without details is ideal. If even that loses, no peer is asked.
         if self._choose_source(Offer(Source.PEER)).source is Source.PEER:
             self._recoverer = Recoverer(
                 link,
@@ -340,7 +349,7 @@ class StateManager:
         exchange = self._exchange
         saved = self.saved
         assert exchange.grant is not None, "joined"
-        self._origin = origin = exchange.grant.origin
+        self._origin_of_state = origin = exchange.grant.origin
         self.source = choice = (self._recoverer and self._recoverer.choice) or self._choose_source()
         if self._recoverer is not None and self._recoverer.fresh_at is not None:
             self._fresh_at = self._recoverer.fresh_at
@@ -385,12 +394,12 @@ class StateManager:
         loads it. A script that restores the optimizer by itself keeps its state.
         """
         self.settle()
-        if not self._is_discarded:
+        if not self._is_state_discarded:
             return
         assert self._exchange.grant is not None, "joined"
         finder = self._finder
         origin = self._exchange.grant.origin
-        is_left_to_script = self._loaded == Offer(Source.DECLARED) and not self._has_trainer
+        is_left_to_script = self._loaded_offer == Offer(Source.DECLARED) and not self._has_trainer
         if finder is not None and not is_left_to_script:
             if self._snapshot_read is None:
                 pool = thread_pool(1, "checkpoint")
@@ -407,9 +416,9 @@ class StateManager:
             with finder.noting_failure():
                 self._load_from_snapshot(found, origin.restored_snapshot)
             self._warn_of_damage(finder)
-        self._origin = origin
+        self._origin_of_state = origin
         if self._writer is not None:
-            self._writer.make_due()
+            self._writer.make_due()  # The checkpoint on disk stems from discarded rounds too.
 
     def capture_for_snapshot(self) -> TrainingState:
         """Copies the state for the snapshot whose cut the step boundary has reached."""
@@ -422,7 +431,7 @@ class StateManager:
         self._free_checkpoint_copy()
         if self._options.training_state is not None:
             return self._options.training_state()
-        return self._capture(directory.part(cut.name, self._learner_id), "")
+        return self._capture(directory.part(cut.name, self._learner_id), keep="")
 
     def repair(self) -> None:
         """Resets the parts of the optimizer's state that are not finite."""
@@ -436,7 +445,7 @@ class StateManager:
         self._last_complete_step = exchange.core.counters.totals.num_steps
         if self._registry is not None and (warning := self._registry.objects.rates.after_step()):
             exchange.warn(Reason.FRESH_STATE, warning)
-        if exchange.snapshots.holds_copy or self._is_discarded:
+        if exchange.snapshots.holds_copy or self._is_state_discarded:
             if donor is not None:
                 donor.postpone(exchange.snapshots.progress)
             return
@@ -462,9 +471,15 @@ class StateManager:
         exchange = self._exchange
         last_step = self._last_complete_step
         self._last_complete_step = None
-        if self._writer is None or last_step is None or exchange.failure or self._is_discarded:
+        if (
+            self._writer is None
+            or last_step is None
+            or exchange.failure
+            or self._is_state_discarded
+        ):
             return
-        if self._required_registry.can_capture:
+        if self._required_registry.can_capture:  # An island's other ranks may be gone.
+            # Host memory holds one copy, so those of a snapshot and a donation go first.
             exchange.snapshots.write(self._learner_id)
             if self._donor is not None:
                 self._donor.drop_copy()
@@ -485,10 +500,10 @@ class StateManager:
         return self._registry
 
     @property
-    def _is_discarded(self) -> bool:
+    def _is_state_discarded(self) -> bool:
         """Whether the optimizer's state is from rounds that a restore of the run has discarded."""
         grant = self._exchange.grant
-        return grant is not None and self._origin.is_discarded_by(grant.origin)
+        return grant is not None and self._origin_of_state.is_discarded_by(grant.origin)
 
     def _load_from_snapshot(self, found: Found | None, snapshot: str) -> None:
         if found is None:
@@ -499,8 +514,8 @@ class StateManager:
                 snapshot,
             )
             return
-        self._exchange.void_progress()
-        self._required_registry.restore(found.main, found.path, "all but data")
+        self._exchange.void_progress()  # The next step resets the weights to the published ones.
+        self._required_registry.restore(found.main, found.path, extent="all but data")
         self._finish_restore()
         self._fresh_at = found.saved.fresh_at
         self.source = Choice(Source.SNAPSHOT, "the run went back while it was training")
@@ -511,6 +526,7 @@ class StateManager:
         self._report_problems(Reason.FRESH_STATE)
 
     def _free_checkpoint_copy(self) -> None:
+        """Abandons any checkpoint that is being written, which is repeated soon, for its memory."""
         if self._writer is not None:
             self._writer.give_way()
             self._required_registry.release()
@@ -544,14 +560,14 @@ class StateManager:
 
     def _record_file(self, finder: Finder, journal: Journal) -> None:
         """Logs which file was loaded, and keeps a later start from using ``resume_from`` again."""
-        source = self._loaded and self._loaded.source
+        source = self._loaded_offer and self._loaded_offer.source
         path = self._loaded_path
         if path is not None:
             whose = "another learner's" if source is Source.OTHER else "its"
             _LOG.info("%s: resuming from %s checkpoint %s", self._learner_id, whose, path)
         if path is not None and source is Source.GIVEN:
             finder.use_up(path)
-        if source in EXACT:
+        if source in EXACT:  # ``resume_from`` or a snapshot, from which it continues exactly.
             journal.write("resumed", part=str(path))
         elif failures := finder.failures:
             journal.write("not_resumed", reason=str(failures[0].reason), detail=failures[0].message)
@@ -565,11 +581,15 @@ class StateManager:
                 )
 
     def _warn_if_state_is_lost(self) -> None:
+        """Warns of a fresh optimizer in the middle of a run, with the likeliest remedy."""
         core = self._exchange.core
         registry = self._registry
         folder = self._options.checkpoints
-        # A learner that is merely slow to start with the others has lost nothing.
-        first_late_step = 1 if core.local_step else len(core.versions)
+        grant = self._exchange.grant
+        branch_step, _ = grant.branch_point if grant else (None, None)
+        # A learner that has never trained and arrives within the first sync has lost nothing.
+        num_fragments = len(core.versions)
+        first_late_step = 1 if core.local_step > 0 else num_fragments
         is_mid_run = core.global_step >= first_late_step
         if not is_mid_run or (registry is not None and registry.is_stateless):
             return
@@ -584,7 +604,7 @@ class StateManager:
             why = "set DILOCO_RECOVER=peer and DILOCO_CHECKPOINTS to keep it"
         elif failures:
             why = f"no peer gave its state, and {failures[0].message}"
-        elif (grant := self._exchange.grant) and grant.branch_point[0] == core.global_step:
+        elif branch_step == core.global_step:
             why = (
                 "the branch's snapshot gave it no checkpoint, as at a final model, so objects in "
                 "stateful start anew too; to keep both, branch from a snapshot of the running fleet"
@@ -604,6 +624,7 @@ class StateManager:
         )
 
     def _report_problems(self, reason: Reason) -> None:
+        """Warns once of each problem in saving or restoring the script's further objects."""
         for problem in sorted(self._required_registry.objects.problems - self._reported_problems):
             self._reported_problems.add(problem)
             self._exchange.warn(reason, problem)

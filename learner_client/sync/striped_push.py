@@ -1,9 +1,10 @@
 """Sends one push over several connections, because one alone may not fill a long link.
 
-The *main stream* carries the header and gets the answer. Each extra connection carries a *stripe*,
-a further stream of chunks. Every stream takes the next chunk when it is ready for one, so a faster
-connection carries more. The main stream stays open until the stripes are confirmed, and repeats the
-chunks of any that is not. A lost stripe therefore does not fail the push.
+A *push* is a learner's upload to the synchronizer. Its *main stream* carries the header and gets
+the answer. Each extra connection carries a *stripe*, a further stream of chunks. Every stream takes
+the next chunk when it is ready for one, so a faster connection carries more. The main stream stays
+open until the stripes are confirmed, and repeats the chunks of any that is not. A lost stripe
+therefore does not fail the push.
 """
 
 from __future__ import annotations
@@ -96,7 +97,8 @@ class _StripedPush:
         self._first_bytes = first_bytes
         self._patience_s = patience_s
         start = header.offset_bytes + first_bytes
-        self._unsent = _deal_offsets(start, len(payload), upload)
+        # All streams draw from this one iterator, so each chunk goes to exactly one.
+        self._shared_offsets = _deal_offsets(start, len(payload), upload)
         self._stripes: dict[asyncio.Task[None], _Stripe] = {}
         self._is_repeating = False
         self._is_over = False
@@ -122,7 +124,7 @@ class _StripedPush:
         yield pb.PushRequest(header=self._header)
         if self._first_bytes:
             yield self._build_chunk(self._header.offset_bytes, self._first_bytes)
-        for offset in self._unsent:
+        for offset in self._shared_offsets:
             yield self._build_chunk(offset)
         await asyncio.wait(self._stripes, timeout=self._patience_s)
         self._is_repeating = True
@@ -130,10 +132,12 @@ class _StripedPush:
         # A broken stream loses its last chunks, so those are repeated first. The synchronizer
         # answers as soon as it has every byte.
         for offset in sorted((x for stripe in stripes for x in stripe.unconfirmed), reverse=True):
+            # A stripe may have been confirmed since the list was made.
             if not self._is_over and any(offset in stripe.unconfirmed for stripe in stripes):
                 yield self._build_chunk(offset)
 
     async def _send_stripe(self, stripe: _Stripe) -> None:
+        """Runs one stripe. Unless it is accepted, its chunks remain for the main stream."""
         requests = self._stripe_requests(stripe)
         try:
             response = await stripe.extra.calls.ask(lambda link: link.synchronizer.Push(requests))
@@ -157,14 +161,14 @@ class _StripedPush:
                 transfer_id=main.transfer_id,
             )
         )
-        for offset in self._unsent:
+        for offset in self._shared_offsets:
             stripe.unconfirmed.add(offset)
             yield self._build_chunk(offset)
 
     def _build_chunk(self, offset: int, num_bytes: int = STRIPE_CHUNK_BYTES) -> pb.PushRequest:
         data = self._payload[offset : offset + num_bytes]
         if crosses_half(offset, len(data), len(self._payload)):
-            reach(FaultPoint.MID_PUSH)
+            reach(FaultPoint.MID_PUSH)  # Tests may inject a fault here.
         return raw_message(pb.PushRequest, offset, data)
 
 

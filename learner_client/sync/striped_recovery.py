@@ -1,7 +1,9 @@
 """Sends and receives optimizer state over extra connections, which are called *stripes*.
 
-A recovery is striped only if the learner's pushes are, so it cannot crowd them out on a busy link.
-It has connections of its own, so that pushes do not queue behind it.
+In a *recovery*, a *donor* sends its state to a learner that is starting. Each stream opens with a
+*hello*. A recovery is striped only if the learner's regular uploads, its *pushes*, are, so it
+cannot crowd them out on a busy link. It has connections of its own, so that pushes do not queue
+behind it.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ async def receive(link: LearnerLink, grant: Grant, requests: Requests) -> Respon
             requests = _extend_hellos(requests, hello_fields)
         async with aclosing(link.transport.recover(requests)) as responses:
             async for response in responses:
+                # A response may only name the stripe on which its chunk arrives.
                 yield await stripes.resolve(response)
 
 
@@ -59,7 +62,7 @@ async def donate(link: LearnerLink, grant: Grant, requests: Requests) -> Respons
             requests = dealer.spread(pb.RecoverRequest, _extend_hellos(requests, hello_fields))
         senders = [
             asyncio.create_task(_send_stripe(extra, number, hello_fields, dealer))
-            for number, extra in enumerate(extras, 1)
+            for number, extra in enumerate(extras, start=1)  # 0 is the main stream.
         ]
         try:
             async with aclosing(link.transport.recover(requests)) as responses:
@@ -116,9 +119,10 @@ async def _send_stripe(
     call = extra.calls.stream(lambda link: link.synchronizer.Recover(requests()))
     try:
         async with aclosing(call) as responses:
-            async for _ in responses:
+            async for _ in responses:  # Any response admits the stripe.
                 answer(is_admitted=True)
     except DilocoError as error:
         extra.record_failure(error)
     finally:
-        answer(is_admitted=False)  # gRPC does not end the requests of a refused call.
+        # gRPC does not end the requests of a refused call, which would wait forever.
+        answer(is_admitted=False)

@@ -38,19 +38,22 @@ async def watch(
         DilocoError: also TRUNCATED if an extra connection is lost in the middle of an update. The
             caller should watch again, which resends that update on one connection.
     """
-    main = pb.WatchRequest()
-    main.CopyFrom(request)
+    main_request = pb.WatchRequest()
+    main_request.CopyFrom(request)
     stripes = DownloadStripes(
-        main.watcher_id, main.incarnation if main.HasField("incarnation") else None
+        main_request.watcher_id,
+        main_request.incarnation if main_request.HasField("incarnation") else None,
     )
-    # Asking whether the server takes stripes costs a round trip, too much for every round's range.
-    asks_again = not main.HasField("range")
+    # Asking again whether the server takes stripes costs a round trip. That suits a long stream,
+    # but not the fetch of one shard's range, which happens in every round.
+    asks_again = not main_request.HasField("range")
     pool = extra_connections(transport)
     if pool and (extras := await pool.choose(largest_bytes, striping, asks_again=asks_again)):
-        main.transfer_id = stripes.transfer_id
-        main.num_stripes = stripes.open(extras)
-    async with aclosing(stripes), aclosing(transport.watch(main)) as responses:
+        main_request.transfer_id = stripes.transfer_id
+        main_request.num_stripes = stripes.open(extras)
+    async with aclosing(stripes), aclosing(transport.watch(main_request)) as responses:
         async for response in responses:
+            # A response may only name the stripe on which its chunk arrives.
             yield await stripes.resolve(response)
             if response.header.stripes:
                 async with aclosing(_read_in_turns(response.header, responses, stripes)) as chunks:
@@ -66,18 +69,18 @@ async def _read_in_turns(
     loop = asyncio.get_running_loop()
     turns = itertools.cycle([0, *header.stripes])  # 0 is the main stream.
     num_bytes = 0
-    longest_s = 0.0
+    longest_wait_s = 0.0
     response: pb.WatchResponse | None
     while num_bytes < header.encoding.payload_bytes:
         began = loop.time()
-        if number := next(turns):
-            limit_s = PATIENCE_S + _SLOWDOWN_FACTOR * longest_s
-            response = await stripes.take(number, pb.WatchResponse, limit_s)
+        if stripe_number := next(turns):
+            limit_s = PATIENCE_S + _SLOWDOWN_FACTOR * longest_wait_s
+            response = await stripes.take(stripe_number, pb.WatchResponse, limit_s)
         elif (response := await anext(main, None)) is None:
-            return
+            return  # The caller sees the stream end, and drops the incomplete update.
         if not response.HasField("chunk"):
             raise malformed("a striped update was interrupted by another message")
-        longest_s = max(longest_s, loop.time() - began)
+        longest_wait_s = max(longest_wait_s, loop.time() - began)
         num_bytes = response.chunk.offset_bytes + len(response.chunk.data)
         yield response
     stripes.record_success()

@@ -3,9 +3,10 @@
 An update is decoded to fp32 and added to its base in one separate addition, so that every learner
 gets the same bits. Both the base and the result are always checked by digest.
 
-An update is either a fragment's whole *published copy*, or a *delta* to an earlier one, its *base*.
-A fragment's digest combines those of its *slabs* of 2**18 elements, so its ranges can be applied
-and hashed apart from each other.
+A *fragment* is a part of the model as one vector, and its *published copy* is the run's shared
+version. An update is either that whole copy, or a *delta* to an earlier one, its *base*. A
+fragment's digest combines those of its *slabs* of 2**18 elements, so its ranges can be applied and
+hashed apart from each other.
 """
 
 from __future__ import annotations
@@ -72,15 +73,18 @@ class StagedUpdate:
             DilocoError: ``BASE_MISMATCH`` if a delta builds on another, or a decoding error.
         """
         vector = get_codec(self.codec).view(self.payload, self.num_elements)
-        if self.base is not None and (held is None or held[0].digest != self.base.digest):
-            here = "nothing" if held is None else str(held[0])
+        version, _ = held or (None, None)
+        if self.base is not None and (version is None or version.digest != self.base.digest):
+            here = "nothing" if version is None else str(version)
             raise DilocoError(
                 Reason.BASE_MISMATCH,
                 f"an update of fragment {self.fragment} builds on version {self.base}, but "
                 f"{here} is held; requesting the whole fragment",
                 fragment=self.fragment,
             )
-        return RangeChange(0, self.num_elements, self.base is None, [vector])
+        return RangeChange(
+            start=0, stop=self.num_elements, is_full=self.base is None, vectors=[vector]
+        )
 
 
 class UpdateStager:
@@ -110,6 +114,7 @@ class UpdateStager:
                 Reason.TRUNCATED, "an update started before the previous one was complete"
             )
         fragment = header.fragment
+        # The protocol allows for groups of fragments, but a run has only group 0.
         if header.group != 0 or fragment >= self._layout.num_fragments:
             raise DilocoError(
                 Reason.UNKNOWN_FRAGMENT,
@@ -119,6 +124,7 @@ class UpdateStager:
         _check_encoding(header, self._layout.fragments[fragment].num_elements)
         codec = get_codec(header.encoding.codec)
         _, max_bytes = codec.payload_bounds(header.encoding.num_elements)
+        # With ``adopts``, a payload that arrives as one chunk is not copied.
         self._stager = Stager(
             header.encoding.payload_bytes, header.encoding.digest, max_bytes, adopts=True
         )
@@ -140,7 +146,7 @@ class UpdateStager:
             )
         header = self._header
         if crosses_half(self._stager.num_bytes, len(data), header.encoding.payload_bytes):
-            reach(FaultPoint.MID_WATCH)
+            reach(FaultPoint.MID_WATCH)  # Tests may inject a fault here.
         self._stager.add(chunk.offset_bytes, data)
         if self._stager.num_bytes < header.encoding.payload_bytes:
             return None
@@ -171,7 +177,7 @@ def apply_update(
         DilocoError: ``BASE_MISMATCH`` if a delta's base is not the held version,
             ``DIGEST_MISMATCH`` if the result differs from the synchronizer's, or a decoding error.
     """
-    base = None if held is None else held[1]
+    _, base = held or (None, None)
     vector, slab_digests = apply_changes([update.decode(held)], base, is_private=is_private)
     return _verify(update.fragment, vector, slab_digests, update.result)
 
@@ -180,6 +186,7 @@ def _verify(fragment: int, vector: Floats, slab_digests: bytes, result: Version)
     """Returns a whole fragment as a tensor if it has the digest of ``result``, XXH3 or SHA-256."""
     kind = DigestKind.of(result.digest)
     is_xxh3 = kind is DigestKind.XXH3
+    # Earlier releases use SHA-256, which takes another pass over the whole vector.
     digest = digest_of_slabs([slab_digests]) if is_xxh3 else copy_digest(bytes_of(vector), kind)
     check_digest(fragment, digest, result)
     return torch.from_numpy(vector)
@@ -226,6 +233,7 @@ def apply_changes(
             total = Sum(floats_of(held)[part], *terms)
         else:
             raise DilocoError(Reason.MALFORMED, "a delta came without a base")
+        # A `Sum` is lazy. This computes it, and hashes the result.
         slab_digests.append(total.write_to(vector[part]))
     return vector, b"".join(slab_digests)
 

@@ -1,7 +1,8 @@
 """Sends a learner's pushes one after the other.
 
-Two pushes that share a link both end late, and the link then idles while both rounds merge. In
-order, the second push still ends at the same time, and keeps the link busy while the first merges.
+A *push* is an upload for one *round*, in which the synchronizer merges those of all learners. Two
+pushes that share a link both end late, and the link then idles while both rounds merge. In order,
+the second push still ends at the same time, and keeps the link busy while the first merges.
 """
 
 from __future__ import annotations
@@ -76,6 +77,7 @@ class Uplink:
 
 
 async def _wait_for(upload: Upload) -> None:
+    """Waits until an upload is sent or has stalled. One that has yet to begin cannot stall."""
     loop = asyncio.get_running_loop()
     while not upload.is_sent.is_set():
         since = loop.time() if upload.progressed_at is None else upload.progressed_at

@@ -5,6 +5,10 @@ and then every new *update*. An update is a header with chunks, or only an *anno
 bytes the learner fetches from the synchronizer's shards. Each result is verified by its digest
 before it is offered to the training thread. After any damage, the watch simply begins again from
 the verified versions. It runs in the background event loop, and computes in threads.
+
+A *fragment* is a part of the model as one vector, and its *published copy* is the run's shared
+version. Each global step merges the next fragment in turn. The `Grant` describes the run when it
+admitted this learner, at the *join*. ``exchange.synced`` is done once training may start.
 """
 
 from __future__ import annotations
@@ -70,8 +74,8 @@ class Watcher:
         self._link = link
         self._held: Held = dict(held)
         self._candidates = candidates
-        self._behind = set(held)  # fragments whose held copy may be older than the join
-        self._num_tokens = 0
+        self._maybe_outdated = set(held)  # fragments whose held copy may be older than the join
+        self._run_tokens = 0
         self._backoff = Backoff()
 
     @property
@@ -81,8 +85,8 @@ class Watcher:
 
     def vector(self, fragment: int) -> Published | None:
         """Published copy held of a fragment."""
-        held = self._held.get(fragment)
-        return None if held is None else held[1]
+        _, published = self._held.get(fragment, (None, None))
+        return published
 
     async def read_seed(self, fragment: Fragment) -> Published:
         """Returns a fragment's initial weights for a leader that has no model.
@@ -103,6 +107,7 @@ class Watcher:
         """
         exchange = self._link.exchange
         assert exchange.layout is not None, "joined"
+        # The request lists the digests of local weights, so that equal ones are not downloaded.
         for fragment in exchange.layout.fragments:
             if fragment.index not in self._held and not exchange.synced.done():
                 await self._candidates.read(fragment)
@@ -123,6 +128,7 @@ class Watcher:
         learner_id = self._link.identity.learner_id
         fragment = error.details.get("fragment", "")
         if error.reason in FRAGMENT_BROKEN and fragment.isdecimal():
+            # Without a version to build on, the next watch gets the whole fragment.
             self._held.pop(int(fragment), None)
             self._candidates.drop(int(fragment))
             if error.reason is Reason.DIGEST_MISMATCH:
@@ -163,8 +169,9 @@ class Watcher:
         is_caught_up = False
         fetches = Prefetcher(partial(self._fetch_ranges, request, layout))
         stream = link.routes.watch(request, stager.largest_bytes)
-        has_parts = link.carrier.fetches_parts and grant.max_parts
-        if grant.shard_addresses or has_parts or link.identity.site:
+        ranks_fetch = link.carrier.fetches_parts and grant.max_parts > 0
+        expects_announcements = grant.shard_addresses or ranks_fetch or link.identity.site
+        if expects_announcements:
             stream = fetches.read_ahead(skip_outdated(stream))
         async with contextlib.aclosing(stream) as responses:
             async for response in responses:
@@ -185,15 +192,16 @@ class Watcher:
                     self._observe_clock(response.caught_up.clock)
                     is_caught_up = True
                 if is_caught_up and not skipped:
-                    self._behind.clear()
+                    self._maybe_outdated.clear()
                     link.exchange.on_caught_up()
                 if not link.exchange.synced.done() or kind == "caught_up":
                     self._allow_training_if_complete(layout.num_fragments)
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream of updates")
 
     def _observe_clock(self, clock: Clock) -> None:
+        """Takes a new snapshot, the run's tokens and its end from the leader's clock."""
         self._link.exchange.snapshots.observe(clock)
-        self._num_tokens = clock.num_tokens
+        self._run_tokens = clock.num_tokens
         if clock.is_final:
             self._link.exchange.on_last_step(clock.own_step)
 
@@ -202,6 +210,7 @@ class Watcher:
         return self._held.get(fragment) or self._candidates.by_fragment.get(fragment)
 
     async def _apply_staged(self, staged: StagedUpdate, layout: Layout, grant: Grant) -> None:
+        """Applies an update whose chunks have all arrived on the watch stream."""
         index = staged.fragment
         apply = partial(
             self._link.carrier.apply, layout.fragments[index], staged, self._base_of(index)
@@ -209,8 +218,9 @@ class Watcher:
         await self._apply_and_offer(index, staged.result, len(staged.payload), apply)
         # If the fragment was merged again before the join, another delta must follow this one.
         next_merge = staged.result.global_step + layout.num_fragments
-        if staged.base is not None and next_merge <= grant.global_step:
-            self._behind.add(index)
+        is_delta = staged.base is not None
+        if is_delta and next_merge <= grant.global_step:
+            self._maybe_outdated.add(index)
 
     async def _fetch_ranges(
         self, watch: pb.WatchRequest, layout: Layout, header: pb.UpdateHeader
@@ -221,9 +231,10 @@ class Watcher:
         if fragment >= layout.num_fragments:
             raise malformed(f"an update of fragment {fragment} of {layout.num_fragments}")
         if (values := self._candidates.find_matching(fragment, result)) is not None:
-            return Fetched(0, lambda _result, _held: values)
+            return Fetched(num_bytes=0, apply=lambda _result, _held: values)  # Already here.
         held, _ = self._base_of(fragment) or (None, None)
-        request = range_request(watch.watcher_id, fragment, 0, held, result)
+        # The fetch fills in each shard's number.
+        request = range_request(watch.watcher_id, fragment, shard=0, held=held, result=result)
         request.incarnation.CopyFrom(watch.incarnation)
         request.max_chunk_bytes = header.chunk_bytes
         link = self._link
@@ -260,15 +271,15 @@ class Watcher:
         vector = await self._link.runtime.offload(prepare)
         self._held[index] = (result, vector)
         self._candidates.drop(index)
-        self._behind.discard(index)
+        self._maybe_outdated.discard(index)
         exchange.count_bytes(down=num_bytes)
         exchange.offer(
-            Update(fragment=index, version=result, vector=vector, num_tokens=self._num_tokens)
+            Update(fragment=index, version=result, vector=vector, num_tokens=self._run_tokens)
         )
         self._backoff.succeeded()
 
     def _allow_training_if_complete(self, num_fragments: int) -> None:
-        if not self._behind and len(self._held) == num_fragments:
+        if not self._maybe_outdated and len(self._held) == num_fragments:
             self._link.exchange.on_all_fragments_held()
 
     def _report_missing(self, num_fragments: int) -> None:

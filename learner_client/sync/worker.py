@@ -3,11 +3,16 @@
 All of it runs in one event loop. ``start_thread`` gives that loop its own thread, and ``run`` uses
 the current loop, which many learners can share.
 
-A join yields a `Grant`. The learner then keeps two streams open to the leading synchronizer. On the
-*report stream*, it sends its steps and heartbeats, and receives requests such as a *pull*, which
-asks it to push a fragment. On the *watch stream*, it receives the merged fragments. If either
-fails, both are reopened after a pause, while training goes on. Only a permanent error reaches the
-training thread, for example when a newer process with the same id has *fenced* this one.
+To *join* is to ask for admission to the run. That yields a `Grant`, which names the learner's
+*incarnation* and the leader's *term*. The learner then keeps two streams open to the leading
+synchronizer. On the *report stream*, it sends its steps and heartbeats, and receives requests such
+as a *pull*, which asks it to push a fragment. On the *watch stream*, it receives the merged
+fragments. If either fails, both are reopened after a pause, while training goes on. Only a
+permanent error reaches the training thread, for example when a newer process with the same id has
+*fenced* this one.
+
+A *fragment* is a part of the model. A new run's first learner *seeds* it with the initial weights.
+A *drain* asks the learner to leave, and a *quarantine* excludes it from the merges for a while.
 """
 
 from __future__ import annotations
@@ -88,7 +93,7 @@ class Worker:
         self._search = search
         self._runtime = runtime or Runtime()
         self._states = states
-        self._buffers = buffers or BufferSync(identity.learner_id, None, exchange)
+        self._buffers = buffers or BufferSync(identity.learner_id, buffers=None, exchange=exchange)
         self._backoff = Backoff()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -99,7 +104,7 @@ class Worker:
         self._stop_reason = ""
         self._notices: deque[synchronizer_pb2.ReportRequest] = deque(maxlen=_MAX_NOTICES)
         self._seeded_as: Incarnation | None = None
-        self._usual_loss: float | None = None
+        self._loss_to_end_quarantine: float | None = None
         self._current_stream: object | None = None
         self._connection_failure: asyncio.Future[None] | None = None
 
@@ -217,14 +222,14 @@ class Worker:
 
         Only that description shows which checkpoints belong to the run.
         """
-        began: float | None = None
+        first_attempt_at: float | None = None
         while True:
             try:
-                await self._search.settle()
+                await self._search.settle()  # Chooses the synchronizer to talk to.
                 facts = await fetch_facts(link.transport)
                 now = self._runtime.clock()
-                began = now if began is None else began
-                restore = partial(self._states.restore, facts, waited_s=now - began)
+                first_attempt_at = now if first_attempt_at is None else first_attempt_at
+                restore = partial(self._states.restore, facts, waited_s=now - first_attempt_at)
                 return await self._runtime.offload(restore)
             except DilocoError as caught:
                 if is_fatal(error := self._search.on_error(caught)):
@@ -257,7 +262,7 @@ class Worker:
         try:
             while self._exchange.connection.state not in _ENDED:
                 try:
-                    await search.settle()
+                    await search.settle()  # Chooses the synchronizer to talk to.
                     if grant is None:
                         grant = await admission.join(watcher.versions)
                     await self._run_connection(link, grant, watcher, pusher, leaser)
@@ -269,7 +274,7 @@ class Worker:
                         self._exchange.fail(error)
                         return
                     if error.reason in REJOIN or not self._exchange.synced.done():
-                        grant = None
+                        grant = None  # Joins again, as after any error before training has begun.
                     if error.reason not in REJOIN:
                         self._exchange.on_disconnected(error)
                     await self._back_off()
@@ -292,18 +297,17 @@ class Worker:
             self._seeded_as = grant.incarnation
         self._connection_failure = asyncio.get_running_loop().create_future()
         streams = (
-            self._until_lost(self._run_report_stream(link, grant, pusher)),
-            self._until_lost(watcher.run(grant)),
-            self._until_lost(self._states.recover(grant)),
-            self._until_lost(_wait_for(self._connection_failure)),
-            self._until_lost(
-                self._search.keep_watch(
-                    grant.settings.lease_timeout_s, lambda: self._watch_progress(link)
-                )
+            self._run_report_stream(link, grant, pusher),
+            watcher.run(grant),
+            self._states.recover(grant),
+            _wait_for(self._connection_failure),
+            # Raises if updates stall because another synchronizer leads.
+            self._search.keep_watch(
+                grant.settings.lease_timeout_s, lambda: self._watch_progress(link)
             ),
-            self._until_lost(leaser.run(grant)),
+            leaser.run(grant),
         )
-        await together(*streams)
+        await together(*map(self._ignore_failure_if_finished, streams))
 
     def _watch_progress(self, link: LearnerLink) -> tuple[bool, int]:
         """Returns whether updates can arrive, and a count that rises with each of their chunks."""
@@ -312,11 +316,12 @@ class Worker:
         return may_come, link.routes.num_chunks
 
     def _fail_connection(self, error: DilocoError) -> None:
+        """Makes `_run_connection` raise the error of a push, whose task runs outside it."""
         failure = self._connection_failure
         if failure is not None and not failure.done():
             failure.set_exception(error)
 
-    async def _until_lost(self, stream: Coroutine[Any, Any, None]) -> None:
+    async def _ignore_failure_if_finished(self, stream: Coroutine[Any, Any, None]) -> None:
         """Runs a stream, and ignores its failure once the run is complete."""
         try:
             await stream
@@ -375,10 +380,14 @@ class Worker:
             )
         elif kind == "quarantine":
             notice = response.quarantine
-            self._usual_loss = notice.usual_loss if notice.HasField("usual_loss") else None
+            # The next hello repeats it, so that a new leader keeps the quarantine.
+            self._loss_to_end_quarantine = (
+                notice.usual_loss if notice.HasField("usual_loss") else None
+            )
+            # An empty reason ends a quarantine, but must not clear any other wait.
             if notice.reason or self._exchange.connection.reason == Reason.QUARANTINED:
                 self._exchange.record_wait(*left_out(notice.reason, notice.seconds))
-        elif kind == "traced":
+        elif kind == "traced":  # The leader has received this learner's log for replays.
             self._exchange.trace.acknowledged(response.traced)
         elif kind == "donate":
             self._states.on_donate(response.donate, grant)
@@ -408,11 +417,11 @@ class Worker:
             is_relayed=message.is_relayed,
         )
         shards = tuple(message.shard_addresses)
-        after_s = message.report_preparing_after_seconds
-        reason = pusher.on_pull(pull, grant, shards, after_s, message.chunk_bytes)
-        if reason is not None:
+        report_after_s = message.report_preparing_after_seconds
+        decline_reason = pusher.on_pull(pull, grant, shards, report_after_s, message.chunk_bytes)
+        if decline_reason is not None:
             declined = synchronizer_pb2.PullDeclined(
-                global_step=pull.global_step, fragment=pull.fragment, reason=reason
+                global_step=pull.global_step, fragment=pull.fragment, reason=decline_reason
             )
             self._notify(synchronizer_pb2.ReportRequest(pull_declined=declined))
 
@@ -435,7 +444,7 @@ class Worker:
                 clock=link.clock(),
                 reports_preparing=True,
                 reads_pull_schedule=True,
-                usual_loss=self._usual_loss,
+                usual_loss=self._loss_to_end_quarantine,
             )
         )
         if grant.term != self._search.leadership.term:
@@ -480,6 +489,7 @@ class Worker:
             if name.term == grant.term:
                 missing = synchronizer_pb2.PartMissing(global_step=name.global_step, reason=reason)
                 yield synchronizer_pb2.ReportRequest(part_missing=missing)
+        # A learner that is about to leave keeps its warnings for the ``Leave`` request.
         if grant.accepts_warnings and not self._exchange.warnings.are_kept:
             for warning in self._take_warnings():
                 yield synchronizer_pb2.ReportRequest(warning=warning)
@@ -494,13 +504,13 @@ class Worker:
         state = self._exchange.connection.state
         if grant is not None and state not in (State.FENCED, State.REFUSED):
             data = self._exchange.data
-            failed_on = data.list_failures()
+            failed_on = data.list_failures()  # The untrained samples of a script that has raised.
             request = synchronizer_pb2.LeaveRequest(
                 learner_id=self._identity.learner_id,
                 incarnation=incarnation_to(grant.incarnation),
                 reason=self._stop_reason,
                 clock=link.clock(),
-                failed_on=unnamed_leases_to(failed_on),
+                failed_on=unnamed_leases_to(failed_on),  # For a leader of an earlier release.
                 failed_on_sources=source_leases_to(failed_on),
                 failed_after_steps=data.num_steps,
                 warnings=self._take_warnings(),

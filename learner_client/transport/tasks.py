@@ -14,6 +14,12 @@ async def cancel(*tasks: asyncio.Task[Any]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
+async def ends_within(task: asyncio.Future[Any], timeout_s: float) -> bool:
+    """Waits for a task, and returns whether it has ended. A timeout does not cancel it."""
+    done, _ = await asyncio.wait([task], timeout=timeout_s)
+    return bool(done)
+
+
 async def together(*streams: Coroutine[Any, Any, None]) -> None:
     """Runs coroutines concurrently. The first failure cancels the others and is raised."""
     tasks = [asyncio.get_running_loop().create_task(stream) for stream in streams]

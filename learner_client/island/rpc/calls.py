@@ -6,7 +6,9 @@ ever. A *transfer* is a coroutine that waits for the synchronizer, and that rank
 
 Both are *calls*. An *order* runs on the training threads instead. A rank starts a call only after
 it has finished all earlier orders, because those may create the values that the call reads.
-Requests and replies travel as JSON over TCP, and their bytes over gloo.
+Requests and replies travel as JSON over TCP, and their bytes over gloo. ``_star`` has the TCP
+connections between rank 0 and each other rank. A value that is spread over the ranks lives in
+``held`` for as long as rank 0 keeps its *handle*, an object that stands for it.
 """
 
 from __future__ import annotations
@@ -110,8 +112,9 @@ class Calls:
     def __init__(self, ranks: Ranks) -> None:
         self.rank = ranks.rank
         self.world_size = ranks.world_size
+        # Numbers the distinct machines, and gives each rank the number of its own.
         _, self.machines = ranks.share_distinct(machine.identity())
-        self.jobs = Commands(num_local=1)
+        self.jobs = Commands(num_local=1)  # The first argument, the `Call`, does not travel.
         self.transfers = Commands()
         self.transfers.add(self._cancel)
         self.held = HandleTable()
@@ -123,15 +126,15 @@ class Calls:
         self._replies = Replies(ranks.world_size - 1)
         self._timeout_s = ranks.timeout_s
         self._numbers = itertools.count()
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
         self._changed = threading.Condition()
-        self._num_orders = 0
+        self._num_finished_orders = 0
         self._is_closed = False
         self._threads: set[threading.Thread] = set()
-        self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._job_queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stopped = asyncio.Event()
-        self._running: dict[int, asyncio.Task[None]] = {}
+        self._running_transfers: dict[int, asyncio.Task[None]] = {}
         self._listener: threading.Thread | None = None
         # The process aborts if gloo wakes a thread while the interpreter shuts down.
         atexit.register(self.close)
@@ -152,7 +155,7 @@ class Calls:
             yield
         finally:
             with self._changed:
-                self._num_orders += 1
+                self._num_finished_orders += 1
                 self._changed.notify_all()
 
     def wait_for_root(self) -> None:
@@ -201,7 +204,9 @@ class Calls:
             except DilocoError as error:
                 own_error = encode_error(error, self.rank)  # The replies must still be taken.
             replies = [_Reply(*x) for x in answers.result(self._timeout_s)]
-            payloads = [messenger.receive(rank, tag, x.sizes) for rank, x in enumerate(replies, 1)]
+            payloads = [
+                messenger.receive(rank, tag, x.sizes) for rank, x in enumerate(replies, start=1)
+            ]
             for sending in sent:
                 sending.wait()
         if own_error is not None:
@@ -220,16 +225,17 @@ class Calls:
         """Like `transfer`, and keeps a handle until all ranks reply, even after a cancellation."""
         command = self.transfers.find(transfer)
         with self._breaking_on_error():
-            number, answers = self._post(command.encode(args, kwargs), {}, handle)
+            number, answers = self._post(command.encode(args, kwargs), data={}, keep=handle)
         try:
             own_result = await transfer(*args, **kwargs)
             with self._breaking_on_error():
                 replies = await asyncio.wrap_future(answers)
-            return [own_result, *(_decode_reply(command, _Reply(*x), []) for x in replies)]
+            return [own_result, *(_decode_reply(command, _Reply(*x), payloads=[]) for x in replies)]
         finally:
-            if not answers.done():
+            if not answers.done():  # Rank 0 has failed or was cancelled, so the others stop too.
                 with contextlib.suppress(DilocoError), self._breaking_on_error():
-                    self._post(self.transfers.find(self._cancel).encode([number], {}), {})
+                    cancellation = self.transfers.find(self._cancel).encode([number], kwargs={})
+                    self._post(cancellation, data={})
 
     def _post(
         self, request: Request, data: Mapping[int, Sequence[Payload]], keep: object = None
@@ -239,20 +245,21 @@ class Calls:
         ``keep`` stays alive until they have replied. The message also frees the values whose
         handles are gone.
         """
-        with self._sending:
+        with self._send_lock:
             if self._is_closed:
                 raise self.failure or DilocoError(Reason.UNAVAILABLE, "the island has left")
             number = next(self._numbers) % _NUM_CALL_NUMBERS
             released = self.held.take_released()
             answers = self._replies.expect(number, keep)
             sizes = {str(rank): list(map(len, x)) for rank, x in data.items()}
-            self._star.send(_Envelope(number, request, self._num_orders, released, sizes))
+            self._star.send(_Envelope(number, request, self._num_finished_orders, released, sizes))
         self.held.drop(released)
         return number, answers
 
     # -- on the other ranks ----------------------------------------------------------------
 
     def _listen(self) -> None:
+        """Starts rank 0's calls as they arrive, and stops the workers when the channel ends."""
         for _ in range(_NUM_THREADS):
             self._start_thread(self._run_jobs)
         with contextlib.suppress(RuntimeError, OSError):  # Either end has closed or died.
@@ -260,7 +267,7 @@ class Calls:
                 if not self._dispatch(_Envelope(*fields)):
                     break
         for _ in range(_NUM_THREADS):
-            self._queue.put(None)
+            self._job_queue.put(None)  # Ends one thread.
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._stopped.set)
 
@@ -270,7 +277,7 @@ class Calls:
         request = Request(*envelope.request)
         with self._changed:
             self._changed.wait_for(
-                lambda: self._num_orders >= envelope.num_orders or self._is_closed
+                lambda: self._num_finished_orders >= envelope.num_orders or self._is_closed
             )
             if self._is_closed:
                 return False
@@ -278,19 +285,19 @@ class Calls:
         if request.name in self.jobs.by_name:
             sizes = envelope.sizes.get(str(self.rank), ())
             data = self._messenger.receive(ROOT_RANK, _data_tag(number), sizes)
-            self._queue.put(partial(self._run_job, number, request, data))
+            self._job_queue.put(partial(self._run_job, number, request, data))
             return True
-        if self._loop is None:
+        if self._loop is None:  # This is the first transfer.
             self._loop = (loop_factory() or asyncio.new_event_loop)()
             self._start_thread(self._run_loop)
         self._loop.call_soon_threadsafe(self._begin_transfer, number, request)
         return True
 
     def _run_jobs(self) -> None:
-        while (work := self._queue.get()) is not None:
+        while (work := self._job_queue.get()) is not None:
             with contextlib.suppress(DilocoError), self._breaking_on_error():
                 work()
-            del work  # It refers to the bytes of the request.
+            del work  # Frees the request's bytes while this thread waits for the next job.
 
     def _run_job(self, number: int, request: Request, data: Sequence[Payload]) -> None:
         command = self.jobs.by_name[request.name]
@@ -305,20 +312,22 @@ class Calls:
         with contextlib.suppress(DilocoError), self._breaking_on_error():
             payloads: list[Payload] = []
             encoded = command.reply.encode(result, payloads)
-            with self._sending:
+            with self._send_lock:
                 self._star.send((number, _Reply(encoded, sizes=list(map(len, payloads)))))
             self._messenger.send(ROOT_RANK, _data_tag(number), payloads).wait()
 
     def _send_error(self, number: int, error: Exception) -> None:
         if not isinstance(error, DilocoError):
             _LOG.error("rank %d: a transfer failed", self.rank, exc_info=error)
-        with contextlib.suppress(DilocoError), self._breaking_on_error(), self._sending:
+        with contextlib.suppress(DilocoError), self._breaking_on_error(), self._send_lock:
             self._star.send((number, _Reply(error=encode_error(error, self.rank))))
 
     def _run_loop(self) -> None:
+        """Runs the event loop of the transfers, until the listener stops it."""
+
         async def serve() -> None:
             await self._stopped.wait()
-            await cancel(*self._running.values())
+            await cancel(*self._running_transfers.values())
             if self.on_close is not None:
                 await self.on_close()
 
@@ -332,26 +341,27 @@ class Calls:
         command = self.transfers.by_name[request.name]
 
         def reply(task: asyncio.Task[Any]) -> None:
-            del self._running[number]
+            del self._running_transfers[number]
             if task.cancelled():
                 self._send_error(number, DilocoError(Reason.UNAVAILABLE, "cancelled"))
             elif (error := task.exception()) is not None:
-                assert isinstance(error, Exception), "others end the loop"
+                assert isinstance(error, Exception), "a BaseException would have ended the loop"
                 self._send_error(number, error)
             else:
                 self._send_result(number, command, task.result())
 
-        self._running[number] = asyncio.create_task(command.execute(request))
-        self._running[number].add_done_callback(reply)
+        self._running_transfers[number] = asyncio.create_task(command.execute(request))
+        self._running_transfers[number].add_done_callback(reply)
 
     async def _cancel(self, number: int) -> None:
-        if (task := self._running.get(number)) is not None:
+        if (task := self._running_transfers.get(number)) is not None:
             task.cancel()
 
     # -- shared ----------------------------------------------------------------------------
 
     def _make_call(self, number: int, data: Sequence[Payload]) -> Call:
-        return Call(data, partial(self._messenger.exchange, _data_tag(number) + 1))
+        exchange_tag = _data_tag(number) + 1
+        return Call(data, exchange=partial(self._messenger.exchange, exchange_tag))
 
     @contextlib.contextmanager
     def _breaking_on_error(self) -> Iterator[None]:
@@ -360,11 +370,12 @@ class Calls:
             with reaching_ranks():
                 yield
         except Exception as error:
+            # The round trip turns any exception into a ``DilocoError`` without a traceback.
             failure = decode_error(encode_error(error, self.rank))
             if not self._is_closed:
                 self.failure = failure
-                is_loss = failure.reason is Reason.UNAVAILABLE
-                _LOG.warning("rank %d: %s", self.rank, failure, exc_info=not is_loss)
+                is_rank_lost = failure.reason is Reason.UNAVAILABLE
+                _LOG.warning("rank %d: %s", self.rank, failure, exc_info=not is_rank_lost)
             self._disconnect()
             raise failure from None
 
@@ -382,8 +393,8 @@ class Calls:
             return self._threads.pop() if self._threads else None
 
     def _start_thread(self, work: Callable[[], None]) -> threading.Thread:
-        # A daemon, unlike the threads of an executor, for which the interpreter waits before it
-        # calls `close`.
+        # These threads end only through `close`, which runs at exit. They must be daemons,
+        # because the interpreter waits for all other threads before it runs exit handlers.
         def run() -> None:
             try:
                 with _not_preempting():

@@ -33,13 +33,14 @@ class Command:
 
     def __init__(self, handler: Callable[..., Any], *, num_local: int, has_reply: bool) -> None:
         annotations = typing.get_type_hints(handler)
-        sent = list(inspect.signature(handler).parameters)[num_local:]
+        sent_names = list(inspect.signature(handler).parameters)[num_local:]
         self._handler = handler
-        self._forms = {name: form_of(annotations[name]) for name in sent}
+        self._forms = {name: form_of(annotations[name]) for name in sent_names}
         self.reply = form_of(annotations["return"] if has_reply else None)
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> Request:
         """Returns the request that calls the handler with these arguments."""
+        # Not strict, because the remaining parameters come by keyword or have defaults.
         given = dict(zip(self._forms, args, strict=False), **kwargs)
         payloads: list[Payload] = []
         arguments = {name: self._forms[name].encode(given[name], payloads) for name in given}

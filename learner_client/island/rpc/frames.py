@@ -39,7 +39,7 @@ def tensor_of(frame: bytearray) -> torch.Tensor:
 
 
 def encode_error(error: Exception, rank: int) -> list[Any]:
-    """Returns an error as a JSON value that is never empty."""
+    """Returns an error as the JSON list that `decode_error` unpacks."""
     if isinstance(error, DilocoError):
         return [isinstance(error, UsageError), error.reason, error.message, error.details]
     return [False, Reason.INTERNAL, f"rank {rank} raised {error!r}; see its log", {}]

@@ -32,6 +32,7 @@ class HandleTable:
     def add(self, handle: T) -> T:
         """Makes an object the handle of a new value, and returns it."""
         self._numbers[id(handle)] = next(self._counter)
+        # The callback gets only the id, because a reference would keep the handle alive.
         weakref.finalize(handle, self._release, id(handle)).atexit = False
         return handle
 
@@ -45,6 +46,7 @@ class HandleTable:
 
     def take_released(self) -> list[int]:
         """Returns the values whose handles are gone. The caller must have all ranks `drop` them."""
+        # Several threads may take at once, so a test for emptiness could be outdated.
         numbers = []
         try:
             while True:
@@ -57,5 +59,5 @@ class HandleTable:
         for number in numbers:
             self.shares.pop(number, None)
 
-    def _release(self, key: int) -> None:
-        self._released.append(self._numbers.pop(key))
+    def _release(self, handle_id: int) -> None:
+        self._released.append(self._numbers.pop(handle_id))

@@ -59,21 +59,22 @@ def form_of(annotation: Any) -> JsonForm:  # noqa: ANN401 - any annotation
         TypeError: values of this type cannot travel between ranks.
     """
     origin = typing.get_origin(annotation)
-    inner = typing.get_args(annotation)
+    arguments = typing.get_args(annotation)
     if annotation in _SIMPLE or origin is Literal:
         return _SIMPLE.get(annotation, _UNCHANGED)
-    if origin in {types.UnionType, typing.Union} and inner[1:] == (types.NoneType,):
-        return _optional_form(form_of(inner[0]))
-    if origin in {list, Sequence} or (origin is tuple and inner[1:] == (...,)):
-        return _sequence_form(form_of(inner[0]), tuple if origin is tuple else list)
+    if origin in {types.UnionType, typing.Union} and arguments[1:] == (types.NoneType,):
+        return _optional_form(form_of(arguments[0]))
+    if origin in {list, Sequence} or (origin is tuple and arguments[1:] == (...,)):
+        return _sequence_form(form_of(arguments[0]), tuple if origin is tuple else list)
     if origin is tuple:
-        return _row_form([form_of(item) for item in inner])
+        return _row_form([form_of(item) for item in arguments])
     if origin in {dict, Mapping}:
-        return _mapping_form(*map(form_of, inner))
+        return _mapping_form(*map(form_of, arguments))
     return _class_form(annotation)
 
 
 def _class_form(kind: Any) -> JsonForm:  # noqa: ANN401 - any annotation
+    """Converts an enum, a protobuf message, a dataclass or a named tuple."""
     if isinstance(kind, type):
         if issubclass(kind, Enum):
             return JsonForm(lambda member, _: member.value, lambda value, _: kind(value))
@@ -94,12 +95,12 @@ def _optional_form(form: JsonForm) -> JsonForm:
     )
 
 
-def _sequence_form(form: JsonForm, kind: Callable[[Any], object]) -> JsonForm:
-    if form is _UNCHANGED:
-        return JsonForm(lambda items, _: list(items), lambda items, _: kind(items))
+def _sequence_form(item_form: JsonForm, container: Callable[[Any], object]) -> JsonForm:
+    if item_form is _UNCHANGED:
+        return JsonForm(lambda items, _: list(items), lambda items, _: container(items))
     return JsonForm(
-        lambda items, payloads: [form.encode(item, payloads) for item in items],
-        lambda items, payloads: kind([form.decode(item, payloads) for item in items]),
+        lambda items, payloads: [item_form.encode(item, payloads) for item in items],
+        lambda items, payloads: container([item_form.decode(item, payloads) for item in items]),
     )
 
 

@@ -47,7 +47,7 @@ class Messenger:
     def send(self, rank: int, tag: int, data: Sequence[Payload]) -> Sending:
         """Starts to send bytes. It does not block."""
         tensors = [_borrow_as_tensor(x) for x in data if len(x)]
-        return Sending([self._group.send([x], rank, tag) for x in tensors], (data, tensors))
+        return Sending([self._group.send([x], rank, tag) for x in tensors], keep=(data, tensors))
 
     def receive(self, rank: int, tag: int, sizes: Sequence[int]) -> list[Payload]:
         """Blocks until the bytes of a `send` are there."""
@@ -70,7 +70,7 @@ class Messenger:
                 work.wait(timedelta(milliseconds=1))
 
     def _fill(self, tensor: Tensor, rank: int, tag: int) -> Tensor:
-        if tensor.numel():
+        if tensor.numel():  # `send` leaves out empty payloads too.
             self._group.recv([tensor], rank, tag).wait()
         return tensor
 

@@ -4,7 +4,9 @@ Only rank 0 hears from the synchronizer, so only it knows what work a step needs
 therefore enter `Ranks.on_root` together. Rank 0 does the work there, and sends an *order* whenever
 the others must take part. They execute its orders until it sends the result or the error.
 
-All ranks must call a method that is marked as a *collective*, in the same order.
+All ranks must call a method that is marked as a *collective*, in the same order. Values travel as
+*frames*, which are JSON after its length. Orders use ``_star``, the TCP connections between rank 0
+and each other rank.
 """
 
 from __future__ import annotations
@@ -80,7 +82,7 @@ class Ranks:
         self._star = self.new_star()
         self.orders = Commands(has_reply=False)
         self.orders.add(_keep_waiting)
-        # During the join, the background thread also sends commands, for seeding and recovery.
+        # While the learner joins a run, its background thread sends orders too.
         self._lock = threading.Lock()
         self._are_listening = False
 
@@ -116,6 +118,7 @@ class Ranks:
 
         For a value that grows with the model, use `share_distinct` or `share_table`.
         """
+        # An all-gather needs equal sizes. The first round shows whether any frame is longer.
         frame = frame_of(value).ljust(_HEAD_BYTES)
         frames = self._all_gather(frame[:_HEAD_BYTES])
         longest = max(map(size_of, frames))
@@ -127,31 +130,32 @@ class Ranks:
         """Like `share`, but a value that several ranks have travels and is decoded only once.
 
         Returns:
-            The distinct values in the order of their first ranks, and each rank's position there.
+            The distinct values in the order of their first ranks, and each rank's index there.
         """
         frame = frame_of(value)
         rows = self.share((xxhash.xxh3_128_hexdigest(frame), len(frame)))
-        sizes = dict(rows)
-        numbers = {digest: number for number, digest in enumerate(sizes)}
-        positions = [numbers[digest] for digest, _ in rows]
-        starts = list(itertools.accumulate(sizes.values(), initial=0))
+        size_by_digest = dict(rows)
+        index_by_digest = {digest: index for index, digest in enumerate(size_by_digest)}
+        index_by_rank = [index_by_digest[digest] for digest, _ in rows]
+        starts = list(itertools.accumulate(size_by_digest.values(), initial=0))
         frames = bytearray(starts[-1])
         # The first rank that has a value contributes it, and the others leave zeros there.
-        if positions.index(own_position := positions[self.rank]) == self.rank:
-            frames[starts[own_position] : starts[own_position + 1]] = frame
+        if index_by_rank.index(own_index := index_by_rank[self.rank]) == self.rank:
+            frames[starts[own_index] : starts[own_index + 1]] = frame
         self._all_reduce(frames)
-        return [
-            value_of(frames[start:stop]) for start, stop in itertools.pairwise(starts)
-        ], positions
+        distinct = [value_of(frames[start:stop]) for start, stop in itertools.pairwise(starts)]
+        return distinct, index_by_rank
 
     def share_table(self, own: Mapping[str, V]) -> RankTable[V]:
         """Returns a table of every rank's values by tensor name, given this rank's. A collective.
 
         Names and values are shared apart, because ranks mostly differ only in their values.
         """
-        pattern, values = split_row(own)
-        distinct, positions = self.share_distinct(values)
-        return RankTable(*self.share_distinct(pattern), [distinct[x] for x in positions])
+        name_pattern, values = split_row(own)
+        distinct_values, index_by_rank = self.share_distinct(values)
+        return RankTable(
+            *self.share_distinct(name_pattern), [distinct_values[x] for x in index_by_rank]
+        )
 
     def broadcast(self, value: T | None) -> T:
         """Returns rank 0's JSON value on all ranks. A collective, which suits large values."""
@@ -160,7 +164,7 @@ class Ranks:
 
     def meet(self, call: str) -> None:
         """Waits for all ranks. All raise ``UsageError`` if they are in different calls."""
-        self.reduce(call, None, len)
+        self.reduce(call, value=None, combine=len)  # Only the comparison of ``call`` matters.
 
     def reduce(self, call: str, value: T, combine: Callable[[list[T]], R]) -> R:
         """Gathers every rank's JSON value on rank 0, and returns ``combine`` of them on all.
@@ -193,7 +197,7 @@ class Ranks:
         except Exception as error:
             self.share(encode_error(error, self.rank))
             raise
-        errors: list[list[Any]] = self.share([])
+        errors: list[list[Any]] = self.share([])  # An empty list reports success.
         if any(errors):
             raise decode_error(next(filter(None, errors)))
         return result
@@ -221,6 +225,7 @@ class Ranks:
             ):
                 self._are_listening = False
             raise
+        # The flag falls under the lock, so that no other thread's order can follow the result.
         with self._sending(Request(_RETURN, {"result": result})):
             self._are_listening = False
         return result

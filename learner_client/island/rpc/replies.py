@@ -18,7 +18,7 @@ class Replies:
     """The calls in flight, each of which waits for ``count`` replies. Thread-safe."""
 
     def __init__(self, count: int) -> None:
-        self._count = count
+        self._num_other_ranks = count
         self._lock = threading.Lock()
         self._pending: dict[int, _Pending] = {}
         self._failure: OSError | None = None
@@ -30,12 +30,13 @@ class Replies:
             OSError: a rank is lost. If that happens later, the future has the error.
         """
         future: Future[list[Any]] = Future()
-        future.set_running_or_notify_cancel()  # The ranks answer a cancelled call too.
+        # A running future cannot be cancelled. The ranks answer even a cancelled call.
+        future.set_running_or_notify_cancel()
         with self._lock:
             if self._failure is not None:
                 raise self._failure
-            if self._count:
-                self._pending[number] = _Pending(future, {}, keep)
+            if self._num_other_ranks:
+                self._pending[number] = _Pending(future, by_rank={}, keep=keep)
             else:
                 future.set_result([])
         return future
@@ -46,11 +47,12 @@ class Replies:
             for rank, (number, reply) in arrivals:
                 by_rank = self._pending[number].by_rank
                 by_rank[rank] = reply
-                if len(by_rank) == self._count:
+                if len(by_rank) == self._num_other_ranks:
                     replies = [by_rank[x] for x in sorted(by_rank)]
                     self._pending.pop(number).future.set_result(replies)
         except OSError as error:
             with self._lock:
                 self._failure = error
             while self._pending:
-                self._pending.popitem()[1].future.set_exception(error)
+                _, pending = self._pending.popitem()
+                pending.future.set_exception(error)

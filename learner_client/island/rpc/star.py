@@ -45,6 +45,7 @@ class Star:
         if rank == ROOT_RANK:
             with _listen() as server:
                 token = secrets.token_bytes(_TOKEN_BYTES)
+                # Tells all ranks the host, the port and the token.
                 world_size = len(share([*server.getsockname()[:2], token.hex()]))
                 self._accept(server, token, world_size - 1, time.monotonic() + timeout_s)
         else:
@@ -88,6 +89,7 @@ class Star:
                 selector.register(connection, selectors.EVENT_READ, connection)
             for key, _ in selector.select(0):
                 with contextlib.suppress(OSError):
+                    # A closed connection is readable too, but has no byte.
                     if key.data.recv(1, socket.MSG_PEEK):
                         return True
         return False
@@ -105,11 +107,13 @@ class Star:
     def _accept(self, server: socket.socket, token: bytes, count: int, deadline: float) -> None:
         """Admits the ranks. Only they have the token, and any other caller is dropped."""
         while len(self._sockets) < count:
+            # A timeout of zero would make the socket non-blocking.
             server.settimeout(max(deadline - time.monotonic(), 1e-3))
             with server.accept()[0] as caller, contextlib.suppress(OSError):
                 caller.settimeout(_HELLO_S)
                 hello = _read(caller, _TOKEN_BYTES + _RANK_BYTES)
                 if secrets.compare_digest(hello[:_TOKEN_BYTES], token):
+                    # A duplicate, because the ``with`` block closes the original.
                     self._sockets[int.from_bytes(hello[_TOKEN_BYTES:])] = caller.dup()
 
 

@@ -117,6 +117,6 @@ def _has_update(learner, term, global_step):
     """A real step is long enough for an update. No public property shows a waiting one."""
     session = learner._root
     exchange = session.exchange
-    newest = max(x.global_step for x in exchange._newest.values())
+    newest = max(x.global_step for x in exchange._newest_versions.values())
     is_current = session.status.term == term and exchange.is_caught_up and newest >= global_step
     return is_current or session.view.finished or session.view.draining
