@@ -48,7 +48,6 @@ class Candidates:
     def find_matching(self, fragment: int, version: Version) -> Published | None:
         """Returns the values of a fragment's candidate, if they have the digest of ``version``."""
         candidate, values = self.by_fragment.get(fragment, (None, None))
-        # `Version.guess` makes a version that has nothing but a digest.
         return values if candidate == Version.guess(version.digest) else None
 
     def drop(self, fragment: int) -> None:

@@ -27,7 +27,7 @@ class NoteSender:
     """Adds the record to the reports of one stream, with ``starts`` only when those change."""
 
     def __init__(self) -> None:
-        self._sent_starts: tuple[str, ...] = ()
+        self._latest_starts: tuple[str, ...] = ()
         self._packed_starts = b""
         self._has_sent_starts = False
 
@@ -36,8 +36,8 @@ class NoteSender:
         if notes is None or notes.local_step != step.clock.own_step:
             return
         record = pb.LoaderRecord(local_step=notes.local_step, places=_pack(notes.places))
-        if notes.starts != self._sent_starts:
-            self._sent_starts = notes.starts
+        if notes.starts != self._latest_starts:
+            self._latest_starts = notes.starts
             self._packed_starts = _pack(notes.starts)
             self._has_sent_starts = False
         # The leader forgets a larger record, and ``places`` may grow or shrink with any step.
