@@ -18,7 +18,7 @@ from decoupled_diloco.values.versions import SLAB, digest_of_slabs
 from learner_client.island.connections import part_payload
 from learner_client.island.parts import parts_of
 from learner_client.sync.push_messages import Parts, combine_encodings, encode
-from learner_client.sync.updates import apply_changes, change_of
+from learner_client.sync.updates import apply_changes, decode_range
 from learner_client.sync.uplink import Upload
 from tests.support.synchronizer.fake_learner import ACCEPTED, REFUSED
 from tests.support.synchronizer.shard_kit import gradient_for, scripted, settings_for
@@ -102,12 +102,12 @@ async def test_the_parts_of_an_update_add_up_to_its_version(tmp_path, num_shards
             return await fleet.routes.fetch(header, range_request("a", 1, 0, held, result), parts)
 
         seed = fleet.engine.updates.version(1)
-        values, _ = apply_changes(list(map(change_of, await fetch(None, seed))), None)
+        values, _ = apply_changes(list(map(decode_range, await fetch(None, seed))), None)
         await fleet.round()
         newest = fleet.engine.updates.version(1)
         deltas = await fetch(seed, newest)
         assert not any(x.is_full for x in deltas)
-        _, digests = apply_changes(list(map(change_of, deltas)), torch.from_numpy(values))
+        _, digests = apply_changes(list(map(decode_range, deltas)), torch.from_numpy(values))
         assert digest_of_slabs([digests]) == newest.digest
         assert await fetch(None, seed) is None
         for start, stop in ((1, SLAB), (0, 5), (0, size + SLAB)):
