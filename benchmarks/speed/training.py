@@ -39,7 +39,7 @@ _DATA: Final = ROOT / "artifacts/training" / ONE_LAYER
 _ATTEMPTS: Final = 3
 _ORDER: Final = sorted(SYSTEMS, key=plan.OURS.__contains__)
 """Our budgets depend on the rivals' losses."""
-_TARGETS: Final = {
+_TARGETS: Final[dict[str, list[Sequence[str]]]] = {
     plan.DEFAULTS: [plan.ALTERNATIVES, (plan.TORCHFT,)],
     plan.PLANNED: [plan.ALTERNATIVES],
     plan.CLASSIC: [plan.ALTERNATIVES],

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import math
 
 import click
 import pytest
 import torch
+from click.testing import CliRunner
 
 from benchmarks.training import faults, plan
 from benchmarks.training.hubs import STANDBY, synchronizer_flags
@@ -18,6 +20,8 @@ from benchmarks.training.report import Report
 from benchmarks.training.testbed import step_figures
 from benchmarks.training.tuning import tune
 from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.cli import diloco
 from synchronizer_server.cli import cli
 
 
@@ -140,3 +144,22 @@ def test_the_defaults_set_only_the_fleet_and_its_timeouts(tmp_path):
     names = {x.partition("=")[0].removeprefix("--") for x in flags}
     fleet = {"insecure", "address", "store", "num-learners", "peers", "redis", "key-file"}
     assert all(x.endswith("-s") for x in names - fleet)
+
+
+def test_the_planned_row_has_the_settings_of_diloco_plan(tmp_path):
+    row = Row(plan.PLANNED, plan.RECOMMENDED, plan.CRASHING, budget=plan.BUDGETS[plan.CRASHING])
+    command = (
+        f"plan --json --params 8e9 --link 10Gbit --step {plan.GUIDE_STEP_S}s --sites 2 "
+        f"-M {row.num_learners} --chips 256 --shards 12 --duration 1h "
+        f"--crash-every {row.num_learners * faults.CRASH_PERIOD * plan.GUIDE_STEP_S}s "
+        f"--total-tokens {row.budget * row.num_learners * 1024 * 2048}"
+    )
+    planned = json.loads(CliRunner().invoke(diloco, command).stdout)
+    recommended = dict(zip(planned["flags"][::2], planned["flags"][1::2], strict=True))
+    del recommended["--total-tokens"]  # The benchmark's budget is wall time.
+    assert recommended.pop("--recover") == row.values["recover"]
+    assert recommended.pop("--quorum") == str(RunSettings().quorum)
+    assert bool(planned["sizing"]["site"]) == row.values["relay"]
+    given = dict(x.split("=") for x in synchronizer_flags(row, tmp_path) if "=" in x)
+    del given["--address"], given["--store"]
+    assert {name: x for name, x in given.items() if not name.endswith("-s")} == recommended
