@@ -138,17 +138,14 @@ def load_settings(
         variable = prefix + setting.name.upper()
         flag = flags.get(name)
         if flag is not None and flag != ():
-            where = f"flag {setting.flag}"
             origins[name] = "flag"
-            values[name] = parse_value(setting, flag, where)
+            values[name] = parse_value(setting, flag, f"flag {setting.flag}")
         elif variable in environ:
-            text = environ[variable]
             origins[name] = "env"
-            values[name] = parse_text(setting, text, f"variable {variable}")
+            values[name] = parse_text(setting, environ[variable], f"variable {variable}")
         elif name in in_file:
-            where = f"{file}, {_key(section, name)}"
             origins[name] = "file"
-            values[name] = parse_value(setting, in_file[name], where)
+            values[name] = parse_value(setting, in_file[name], f"{file}, {_key(section, name)}")
         elif setting.default is dataclasses.MISSING:
             raise UsageError(
                 Reason.CONFIG_INVALID,

@@ -153,7 +153,6 @@ async def assemble(
     """
     check_codecs(settings)
     store = resources.store
-    membership = resources.membership
     runner = resources.store_runner
     loaded = await _load(resources, settings.run_id, load or store.load)
     layout = restored = None
@@ -166,7 +165,7 @@ async def assemble(
     deps = Dependencies(
         settings=settings,
         core=_new_core(settings, layout, claim.term, restored, resources.clock()),
-        membership=membership,
+        membership=resources.membership,
         committer=_new_committer(settings, resources, claim.term),
         tensors_runner=resources.tensors_runner,
         clock=resources.clock,
