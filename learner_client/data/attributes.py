@@ -42,7 +42,8 @@ def _make_undo(value: Any) -> Callable[[], object] | None:  # noqa: ANN401 - any
 
 
 def _refill(container: Any, items: Any) -> None:  # noqa: ANN401 - any of those containers
-    if isinstance(container, dict):  # A loader's own thread must not miss an attribute meanwhile.
+    if isinstance(container, dict):
+        # It may be an object's `__dict__`, which another thread reads, so it is never cleared.
         container.update(items)
         for key in container.keys() - items.keys():
             del container[key]

@@ -38,6 +38,7 @@ class Generators:
         """Returns each generator's state, without the normal deviate that it may have cached."""
         numpy: Any = np.random.get_state(legacy=False)["state"]
         states = {name: x.get_state().numpy().tobytes() for name, x in self._torch.items()}
+        # Python's state is (format version, Mersenne Twister words, cached deviate).
         states["python"] = np.array(random.getstate()[1], np.uint32).tobytes()
         if "key" in numpy and "pos" in numpy:  # A script may install another kind of generator.
             states["numpy"] = np.append(numpy["key"], np.uint32(numpy["pos"])).tobytes()
@@ -48,7 +49,8 @@ class Generators:
         for name, state in states.items():
             words = np.frombuffer(state, np.uint8 if name in self._torch else np.uint32)
             if name == "python":
-                random.setstate((3, tuple(words.tolist()), random.getstate()[2]))
+                version, _, cached_deviate = random.getstate()
+                random.setstate((version, tuple(words.tolist()), cached_deviate))
             elif name == "numpy":
                 now: Any = np.random.get_state(legacy=False)
                 np.random.set_state(now | {"state": {"key": words[:-1], "pos": int(words[-1])}})

@@ -70,15 +70,16 @@ class Epochs(Generic[T]):
         self.set_epoch: Callable[[int], object] = partial(loaders.set_epoch, loader)
         self._is_epoch_over = False
         self._draws_to_replay: dict[str, str] = {}
+        """Random states from `load`, which apply only to the next start of the loader."""
         self._shuffle_seed = shuffle_seed
         self._generators = Generators(loader)
         self.seeds = [*self._generators.seeds, shuffle_seed]
-        self._rest: Iterator[tuple[T, int]] | None = None
-        """The current epoch's further batches, each with its number of samples."""
+        self._remaining_batches: Iterator[tuple[T, int]] | None = None
+        """The current epoch's further batches and their sizes; None while no epoch is open."""
         self._states_before_compare: dict[str, bytes] = {}
-        self._attributes = SavedAttributes()
+        self._attributes_before_compare = SavedAttributes()
         self._unused_pass: Iterator[Any] | None = None
-        """The sampler's first pass, if `compare` began it in vain. The first epoch uses it."""
+        """The sampler's iterator from a `compare` that did not match. The first epoch reads it."""
 
     def __iter__(self) -> Iterator[T]:
         return self
@@ -101,12 +102,12 @@ class Epochs(Generic[T]):
         if self._is_epoch_over:
             self._is_epoch_over = False
             self.place = Place(self.place.epoch + 1, 0, self.place.num_batches)
-        if self._rest is None:
+        if self._remaining_batches is None:
             draws = self._draws_to_replay
             self._draws_to_replay = {}
-            self._rest = self._begin_epoch(self._shuffle_seed, draws)
+            self._remaining_batches = self._begin_epoch(self._shuffle_seed, draws)
         epoch, num_samples, num_batches = self.place
-        for batch, size in self._rest:
+        for batch, size in self._remaining_batches:  # Takes one batch, if there is any.
             self.place = Place(epoch, num_samples + size, num_batches + 1)
             return batch
         self._epoch_size = num_samples or self._epoch_size
@@ -115,9 +116,9 @@ class Epochs(Generic[T]):
 
     def end_epoch(self) -> None:
         """Leaves out the rest of an epoch that has begun. The place stays until the next batch."""
-        if self._rest is not None and not isinstance(self.loader, Iterator):
+        if self._remaining_batches is not None and not isinstance(self.loader, Iterator):
             self._is_epoch_over = True
-            self._rest = None
+            self._remaining_batches = None
 
     @property
     def num_passes(self) -> float:
@@ -127,7 +128,7 @@ class Epochs(Generic[T]):
 
     def close(self) -> None:
         """Releases the loader's iterator, which ends its workers."""
-        self._rest = None
+        self._remaining_batches = None
 
     def skip(self, num_batches: int, draws: Mapping[str, str], shuffle_seed: int | None) -> None:
         """Begins after a number of batches, counted over all epochs.
@@ -139,7 +140,10 @@ class Epochs(Generic[T]):
         """
         epoch, num_left = self.epoch_after(num_batches)
         self.place = Place(epoch, 0, num_batches - num_left)
-        self._rest = self._begin_epoch(shuffle_seed, draws, num_left if self.is_indexed else 0)
+        self._remaining_batches = self._begin_epoch(
+            shuffle_seed, draws, num_left if self.is_indexed else 0
+        )
+        # An indexed loader has skipped by now. A stream loads and drops the batches here.
         deque(itertools.islice(self, num_batches - self.place.num_batches), maxlen=0)
 
     def epoch_after(self, num_batches: int) -> tuple[int, int]:
@@ -151,25 +155,31 @@ class Epochs(Generic[T]):
 
     def can_reach(self, epoch: int) -> bool:
         """Whether an epoch is not before the first one. An iterator reaches only its first."""
-        is_single = isinstance(self.loader, Iterator)
-        return epoch == self._first_place.epoch if is_single else epoch >= self._first_place.epoch
+        has_one_epoch = isinstance(self.loader, Iterator)
+        return (
+            epoch == self._first_place.epoch if has_one_epoch else epoch >= self._first_place.epoch
+        )
 
     def compare(self, start: EpochStart, place: Place, *, is_forced: bool = False) -> bool | None:
         """Begins the epoch of ``place`` as recorded, and returns whether it has the same samples.
 
-        None means that they cannot be compared. With ``is_forced``, `advance` may follow whatever
-        the result.
+        None means that they cannot be compared. With ``is_forced``, an indexed loader moves to
+        ``place`` even if its indices differ, so that `advance` may follow whatever the result.
         """
         self._states_before_compare = self._generators.states()
-        if self._rest is None:
-            self._attributes = SavedAttributes(self._list_mutable_parts())
+        if self._remaining_batches is None:
+            self._attributes_before_compare = SavedAttributes(self._list_mutable_parts())
         if self.is_indexed:
             return self._seek(start, place, is_forced=is_forced)
-        if self._rest is None or place.epoch != self.place.epoch:
+        if self._remaining_batches is None or place.epoch != self.place.epoch:
             self.place = Place(place.epoch)
-            self._rest = self._begin_epoch(start.shuffle_seed, start.draws, recorded=start.samples)
-        if (now := self.start) is None:
+            self._remaining_batches = self._begin_epoch(
+                start.shuffle_seed, start.draws, recorded=start.samples
+            )
+        if (now := self.start) is None:  # The epoch has no batch.
             return False
+        # `samples`, `values` and `row` are checksums of the first batch: of its samples before
+        # collation, of the collated batch, and of its first row. Each is empty if unavailable.
         is_same = samples.compare_stable(start.samples, [now.samples])
         if is_same or (start.values and now.values == start.values):
             return True
@@ -188,10 +198,10 @@ class Epochs(Generic[T]):
         """Forgets the place, so that the loader is started again."""
         self.place = self._first_place
         self.start = None
-        self._rest = None
+        self._remaining_batches = None
         self.is_approximate = False
         self._is_epoch_over = False
-        self._attributes.restore()
+        self._attributes_before_compare.restore()
 
     def _list_mutable_parts(self) -> list[Any]:
         """Returns the parts that a pass may change, such as a sampler that skips only once."""
@@ -203,11 +213,12 @@ class Epochs(Generic[T]):
     def load(self, state: object, place: Place, draws: Mapping[str, str]) -> None:
         """Gives the loader a result of its ``state_dict``, which was taken at ``place``.
 
-        That state may lack a shuffle from the global generators, so it gets its ``draws`` again.
+        Such a state may lack the global generators from which the epoch was shuffled. Their
+        recorded states, in ``draws``, are therefore replayed when the loader starts.
         """
         self.loader.load_state_dict(state)
         self.place = place
-        self._rest = None
+        self._remaining_batches = None
         self._draws_to_replay = {name: x for name, x in draws.items() if name in GLOBAL}
 
     def advance(self, start: EpochStart, place: Place) -> None:
@@ -222,7 +233,8 @@ class Epochs(Generic[T]):
                 next(self)
             self.is_approximate |= has_drawn()
         self.place = self.place._replace(num_batches=max(before.num_batches, place.num_batches))
-        if self.start is None and self.place.epoch == place.epoch:  # It was given its state.
+        # After `load`, the loader never gave the epoch's first batch, so the record stands in.
+        if self.start is None and self.place.epoch == place.epoch:
             self.start = replace(start, seeds=self.seeds)
 
     def _seek(self, start: EpochStart, place: Place, *, is_forced: bool) -> bool | None:
@@ -254,7 +266,7 @@ class Epochs(Generic[T]):
         if not first_indices or not (is_forced or loaders.checksum(first_indices) == start.indices):
             if is_first_pass and not draws.states:  # A second pass may give other indices.
                 self._unused_pass = items
-                self._attributes = SavedAttributes()
+                self._attributes_before_compare = SavedAttributes()
             return False
         self._unused_pass = None
         with self._generators.preserve_global() as has_drawn:
@@ -277,7 +289,8 @@ class Epochs(Generic[T]):
             return True
         is_same_batch = samples.compare_stable(start.values, batch_checksums)
         is_same = samples.judge(start.samples, sample_checksums, is_same_batch)
-        # Another share may well cut other rows out of the same batch.
+        # Samples that are mere ids prove nothing, so compare the data that they were collated into.
+        # That needs the same share, since another rank may cut other rows out of a batch.
         if is_same and is_lookup and start.share == self.share:
             return samples.judge_lookup(start.batch, batches)
         return is_same
@@ -300,8 +313,8 @@ class Epochs(Generic[T]):
                 loaders.swap_attributes(loader, generator=worker_seeds),
                 samples.watch_samples(loader, start.samples) as seen,
             ):
-                self._rest = tap.load(loader)
-            batches = [x for x, _ in itertools.islice(self._rest, samples.NUM_PROBES)]
+                self._remaining_batches = tap.load(loader)
+            batches = [x for x, _ in itertools.islice(self._remaining_batches, samples.NUM_PROBES)]
             checksums = list(map(loaders.checksums, batches))
             # If only the first repeat is as recorded, and no global generator was used, the data
             # set draws from a generator of its own, which has begun again.
@@ -310,7 +323,10 @@ class Epochs(Generic[T]):
         return batches, checksums, seen()
 
     def _move_sampler_to(self, epoch: int) -> None:
-        """Sets the epoch. A custom sampler without ``set_epoch`` runs through the earlier ones."""
+        """Sets the epoch. A custom sampler without ``set_epoch`` runs through the earlier ones.
+
+        Such a sampler may count its passes, or advance a generator of its own with each.
+        """
         parts = [x for x in loaders.parts_of(self.loader)[1:] if x is not self.loader.dataset]
         is_custom = any(not type(x).__module__.startswith("torch.") for x in parts)
         if is_custom and not any(hasattr(x, "set_epoch") for x in parts):
@@ -336,8 +352,10 @@ class Epochs(Generic[T]):
             recorded: earlier checksums, to whose shapes the samples are cut for the new ones.
         """
         epoch, num_samples, num_batches = self.place
+        is_mid_epoch = num_samples > 0  # After `load`, the next batch is not the epoch's first.
         draws = Draws(self._generators, replayed_draws)
         tap = _SamplerTap(self._open_sampler(epoch), draws, num_skipped)
+        # The tap records a sampler's draws. A stream may shuffle anywhere up to its first batch.
         recording = contextlib.nullcontext() if self.is_indexed else draws.record()
         with self._seed_samplers(shuffle_seed, epoch), recording:
             with samples.watch_samples(self.loader, recorded or []) as seen:
@@ -347,11 +365,11 @@ class Epochs(Generic[T]):
                     else self._pair_with_size(iter(self.loader))
                 )
             # A script may catch the error of a bad sample and go on, even in the first batch.
-            self._rest = rest
-            if not num_samples:
+            self._remaining_batches = rest
+            if not is_mid_epoch:
                 self.start = None
             head = list(itertools.islice(rest, 1))
-        if head and not num_samples:  # A loader that was given its state begins in mid-epoch.
+        if head and not is_mid_epoch:
             self.start = self._describe_start(shuffle_seed, draws, tap.first)
             if not num_skipped:
                 batch, size = head[0]
@@ -415,6 +433,7 @@ class Epochs(Generic[T]):
         return getattr(self.loader, _sampler_name(self.loader))
 
     def _pair_with_size(self, batches: Iterator[T]) -> Iterator[tuple[T, int]]:
+        # Unlike a generator, a zip goes on after a batch has raised. The sizes are endless.
         return zip(batches, iter(lambda: self.batch_size, None), strict=False)
 
     def _stated_epoch_size(self) -> int:
@@ -462,10 +481,12 @@ class _SamplerTap:
     def load(self, loader: Any) -> Iterator[tuple[Any, int]]:  # noqa: ANN401 - private members
         """Starts the loader, and returns each batch with its number of samples."""
         self._is_batched = loader.batch_sampler is not None
-        if (kept := getattr(loader, "_iterator", None)) is not None:  # By persistent workers.
+        # With persistent workers, the loader reuses an iterator that still has the real sampler.
+        if (kept := getattr(loader, "_iterator", None)) is not None:
             kept._index_sampler = self
         with loaders.swap_attributes(loader, **{_sampler_name(loader): self}):
             batches = iter(loader)
+        # This pass now reads from the tap. A later one by the script must get the real sampler.
         batches._index_sampler = loader._index_sampler
         return _SizedBatches(batches, self._sizes)
 
@@ -479,7 +500,7 @@ class _SamplerTap:
         """Yields the indices of each batch that is not skipped, and queues its size."""
         for number, indices in enumerate(batches):
             size = operator.length_hint(indices, 1) if self._is_batched else 1
-            if not number:
+            if number == 0:
                 is_listed = self._is_batched and not isinstance(indices, Iterator)
                 self.first = list(indices) if is_listed else [indices]
             if number < self._num_skipped:

@@ -14,8 +14,10 @@ position therefore tell the leader all that has been trained.
 - A lease is *lost* once the leader has given it to others. It stays here until its handed-out
   samples are trained, so that those steps can be discarded.
 
-The unnamed source's leases lie within one epoch. A named source counts its positions through all
-epochs.
+A *source* is one data set. The *unnamed* one is the run's default, and its leases lie within one
+epoch. A named source, as in a weighted *mixture*, counts its positions through all epochs.
+
+To *join* is to register with the leader, which a learner repeats after a lost connection.
 """
 
 from __future__ import annotations
@@ -39,12 +41,12 @@ from learner_client.data.order import make_order
 MAX_KEPT_LEASES: Final = 1024
 """Used-up leases to remember, which the sources share. A leader never holds more unmerged ones."""
 
-_FEWEST_KEPT: Final = 8
-_FEWEST_IN_RESERVE: Final = 8
+_MIN_KEPT_LEASES: Final = 8
+_MIN_LEASES_IN_RESERVE: Final = 8
 """A lease is short enough that the reserve consists of at least so many."""
-_ENOUGH: Final = 2
+_WITH_SPARE: Final = 2
 """One to use and one to spare, whether of leases, batches or round trips."""
-_MOST_AHEAD: Final = 256
+_MAX_LEASES_AHEAD: Final = 256
 """Limit on the leases in reserve, which the sources share. Every round record lists them."""
 _LEASES_PER_SYNC: Final = 32
 """A lease is long enough that one sync uses up about so many, in all sources together."""
@@ -78,7 +80,7 @@ class LeaseQueue:
         per_batch, per_step: the samples that a batch and an inner step are expected to take.
         wanted_at: the inner step of the last batch in which it had a share.
         num_ahead: leased samples that are not handed out yet.
-        num_handed: samples handed out since the process started.
+        num_handed: samples handed out since the process started, even if they were taken back.
     """
 
     def __init__(self, name: str, length: int = 0) -> None:
@@ -97,9 +99,9 @@ class LeaseQueue:
         self._order = functools.lru_cache(2)(functools.partial(make_order, name))
         self._held: deque[_HeldLease] = deque()
         self._used_up: deque[Lease] = deque()
-        self._reserve: int | None = None  # None whenever the leases have changed
+        self._cached_reserve: int | None = None  # None whenever the leases have changed
         self._handed_at_request = 0
-        self._round_trips = deque([0, 0], maxlen=2)
+        self._round_trip_samples = deque([0, 0], maxlen=2)
         """The samples handed out during each of the last requests."""
 
     @property
@@ -109,7 +111,8 @@ class LeaseQueue:
 
     def adopt(self, recorded: DataSource) -> None:
         """Adopts the length and the seed that the run has recorded, in place of the script's."""
-        if self.length not in (0, recorded.length):  # The script has asked for other data.
+        # If the script declared another length, its seed and demand were meant for other data.
+        if self.length not in (0, recorded.length):
             self.own_seed = ""
             self.per_batch = 0.0
             self.per_step = 0.0
@@ -135,9 +138,8 @@ class LeaseQueue:
         self.num_ahead -= num_samples
         if self.name == UNNAMED:
             return positions
-        return [
-            divmod(position, self.length) for _, position in positions
-        ]  # Its leases run through epochs.
+        # A named source's positions run on through the epochs.
+        return [divmod(position, self.length) for _, position in positions]
 
     def shuffle(
         self, positions: Iterable[tuple[int, int]], offset: int
@@ -148,7 +150,10 @@ class LeaseQueue:
             yield epoch, offset + self._order(self.length, seed, epoch)[position]
 
     def take_back(self, num_samples: int) -> None:
-        """Lets the newest samples be handed out again, as far as they are untrained."""
+        """Lets the newest samples be handed out again, as far as they are untrained.
+
+        `num_handed` stays. It measures the script's pace of drawing, and must never fall.
+        """
         for held in reversed(self._held):
             count = min(held.handed_to - held.trained_to, num_samples)
             held.handed_to -= count
@@ -178,8 +183,8 @@ class LeaseQueue:
             held.popleft()
         while len(held) > 1 and held[0].trained_to == held[0].lease.stop:
             self._used_up.append(held.popleft().lease)
-            self._reserve = None
-            while len(self._used_up) > max(MAX_KEPT_LEASES // num_sources, _FEWEST_KEPT):
+            self._cached_reserve = None
+            while len(self._used_up) > max(MAX_KEPT_LEASES // num_sources, _MIN_KEPT_LEASES):
                 self._used_up.popleft()
 
     @property
@@ -203,11 +208,12 @@ class LeaseQueue:
         """Loads the leases of a snapshot. Their untrained samples are handed out again."""
         self._used_up.extend(saved.used)
         self._held.extend(
-            _HeldLease(lease, trained_to, trained_to) for lease, trained_to in saved.held
+            _HeldLease(lease, handed_to=trained_to, trained_to=trained_to)
+            for lease, trained_to in saved.held
         )
         self.num_ahead += sum(lease.stop - trained_to for lease, trained_to in saved.held)
-        self.is_recorded = bool(saved.held)
-        self._reserve = None
+        self.is_recorded = bool(saved.held)  # The leader leases only what it has recorded.
+        self._cached_reserve = None
 
     # -- leasing -----------------------------------------------------------------------------------
 
@@ -218,18 +224,18 @@ class LeaseQueue:
         leader. Beyond that it fills the reserve, up to a limit on the number of leases.
         """
         unused = (x for x in self._held if not x.is_lost and x.handed_to < x.lease.stop)
-        if len(list(islice(unused, _ENOUGH))) < _ENOUGH:
+        if len(list(islice(unused, _WITH_SPARE))) < _WITH_SPARE:
             return True
-        if self.num_ahead < _ENOUGH * max(self.per_batch, min(self._round_trips)):
+        if self.num_ahead < _WITH_SPARE * max(self.per_batch, min(self._round_trip_samples)):
             return True
-        if len(self._held) >= _MOST_AHEAD // num_sources:
+        if len(self._held) >= _MAX_LEASES_AHEAD // num_sources:
             return False
         return self.num_ahead < self._find_reserve(ignores_epochs)
 
     def _find_reserve(self, ignores_epochs: bool) -> int:
-        if self._reserve is None:
-            self._reserve = self._compute_reserve(ignores_epochs)
-        return self._reserve
+        if self._cached_reserve is None:
+            self._cached_reserve = self._compute_reserve(ignores_epochs)
+        return self._cached_reserve
 
     def _compute_reserve(self, ignores_epochs: bool) -> int:
         """Returns the number of samples to hold for an outage.
@@ -253,7 +259,7 @@ class LeaseQueue:
         first = min(x.epoch * self.length + x.start for x in leases)
         last = max(x.epoch * self.length + x.stop for x in leases)
         num_own = sum(x.stop - x.start for x in leases)
-        num_remaining = -last % self.length
+        num_remaining = -last % self.length  # From `last` to the end of its epoch.
         margin = 1 if self.name == UNNAMED else _SHARE_MARGIN
         return num_remaining * num_own // (margin * (last - first))
 
@@ -269,9 +275,11 @@ class LeaseQueue:
         num_steps = max(settings.sync_interval / _LEASES_PER_SYNC, 1)
         # `data_lease_length` counts only up to this bound. Otherwise a slow learner holds the end
         # of an epoch for many syncs, while the others already repeat the source.
-        most = self._find_reserve(ignores_epochs) / _FEWEST_IN_RESERVE
+        most = self._find_reserve(ignores_epochs) / _MIN_LEASES_IN_RESERVE
         for_reserve = min(settings.data_lease_length * self.share, most)
-        length = max(self.per_step * num_steps, _ENOUGH * min(self._round_trips), for_reserve, 1)
+        length = max(
+            self.per_step * num_steps, _WITH_SPARE * min(self._round_trip_samples), for_reserve, 1
+        )
         if num_sources > 1 and self._used_up:
             per_sync = self.per_step * settings.sync_interval
             length = max(
@@ -294,7 +302,9 @@ class LeaseQueue:
             return wanted
         share_of_rest = self._estimate_share_of_rest()
         return min(
-            wanted, share_of_rest / _ENOUGH, max(per_sync, share_of_rest / _FEWEST_IN_RESERVE)
+            wanted,
+            share_of_rest / _WITH_SPARE,
+            max(per_sync, share_of_rest / _MIN_LEASES_IN_RESERVE),
         )
 
     def on_requested(self) -> None:
@@ -303,7 +313,7 @@ class LeaseQueue:
 
     def on_answered(self) -> None:
         """Records how many samples were handed out since `on_requested`."""
-        self._round_trips.append(self.num_handed - self._handed_at_request)
+        self._round_trip_samples.append(self.num_handed - self._handed_at_request)
 
     def add(self, lease: Lease) -> None:
         """Adds a lease from the synchronizer. Raises MALFORMED if it is invalid."""
@@ -314,9 +324,9 @@ class LeaseQueue:
             raise DilocoError(
                 Reason.MALFORMED, f"leased {lease} of data with {self.length} samples"
             )
-        self._held.append(_HeldLease(lease, lease.start, lease.start))
+        self._held.append(_HeldLease(lease, handed_to=lease.start, trained_to=lease.start))
         self.num_ahead += lease.stop - lease.start
-        self._reserve = None
+        self._cached_reserve = None
 
     @property
     def claims(self) -> list[Lease]:
@@ -331,7 +341,8 @@ class LeaseQueue:
     def drop_reserve(self) -> list[Lease]:
         """Removes and returns what is not handed out, and asks for no more until the next batch.
 
-        One sample stays. Its open lease tells the leader at a join which older claims are settled.
+        One sample stays, so that the claims at the next join include a lease that is still open.
+        From that lease, the leader can tell which older claims are settled.
         """
         unused = [x for x in self._held if not x.is_lost and x.handed_to < x.lease.stop]
         dropped = []
@@ -343,7 +354,7 @@ class LeaseQueue:
         self._held = deque(x for x in self._held if x.lease.start < x.lease.stop)
         self.num_ahead -= sum(x.stop - x.start for x in dropped)
         self.share = 0.0
-        self._reserve = None
+        self._cached_reserve = None
         return dropped
 
     def lose_all(self) -> int:
@@ -351,7 +362,7 @@ class LeaseQueue:
         num_lost = sum(not x.is_lost for x in self._held)
         self._used_up.clear()
         self.num_ahead = 0
-        self._reserve = 0
+        self._cached_reserve = 0  # The reserve grows from the used-up leases, and none is left.
         for held in self._held:
             held.is_lost = True
         self._held = deque(x for x in self._held if x.trained_to < x.handed_to)

@@ -24,6 +24,10 @@ The training loop takes samples, and `LeasedData.trained` counts them oldest fir
 learner's background thread asks the leader for `list_wishes`, and passes the answer to
 `on_granted`. The leader leases again whatever is not merged, so a sample must never count as
 trained too early.
+
+The *leader* is the active synchronizer, and a learner *joins* by registering with it. A leader of
+an earlier release (``leader_has_sources`` is False) leases only the unnamed source, in ranges of a
+fixed length.
 """
 
 from __future__ import annotations
@@ -53,7 +57,7 @@ from learner_client.private_names import Warn, log_warning
 Index = tuple[int, int]
 """The epoch, counted from 0, and a sample's index within it."""
 
-_USUAL_LEASES: Final = 512
+_PLANNED_LEASES: Final = 512
 """The unmerged leases that a learner plans for, which is half of what it can remember."""
 
 _IDLE_SYNCS: Final = 4
@@ -137,14 +141,15 @@ class LeasedData:
         self._settings = RunSettings()
         self._is_leased = False
         self._largest_batch = 0
-        self._per_step = 0
+        self._last_step_samples = 0
         self._last_draw_step = 0
         self._sources = LeasedSources(warn)
         self._untrained: list[LeaseQueue] = []
         """The queue of each sample that is handed out and not trained, oldest first."""
         self._prefetch: Prefetch | None = None
         self._wait_reason = "the first lease"
-        self._waits_for = ""
+        """The reason to show if training has to wait. `_current_wait` is empty unless it does."""
+        self._current_wait = ""
         self._num_leases = 0
         self._num_samples = 0
         self._num_lost = 0
@@ -211,7 +216,7 @@ class LeasedData:
                 with self._lock:
                     if self._waits_since is None:
                         self._waits_since = time.monotonic()
-                    if self._num_leases == num_leases:
+                    if self._num_leases == num_leases:  # None has arrived since `take`.
                         self._lock.wait(_POLL_S)
             return None
         finally:
@@ -247,18 +252,19 @@ class LeasedData:
             if is_ready and mixture is None:
                 self._sources.on_drawn_by_length(drawn[0])
             positions = self._hand_out(drawn, counts) if is_ready else None
-            was_ready = not self._waits_for
+            was_ready = not self._current_wait
             has_changed = is_ready != was_ready
             if was_ready and not is_ready:
                 self._num_waits += 1
-            waits_for = self._waits_for = "" if is_ready else self._wait_reason
+            waits_for = self._current_wait = "" if is_ready else self._wait_reason
         if has_changed:
             self._on_wait(waits_for)
         if self.wants:
             self.on_want()
         if positions is None:
             return None
-        # An order may take seconds, so this must not hold the lock that heartbeats need.
+        # Computing an epoch's shuffle may take seconds, so it must not hold the lock that
+        # heartbeats need.
         is_shuffled = mixture is not None or shuffle_seed is not None
         samples = {
             queue: queue.shuffle(pairs, offsets[queue]) if is_shuffled else iter(pairs)
@@ -276,7 +282,7 @@ class LeasedData:
                 num_lost=self._num_lost,
                 num_waits=self._num_waits,
                 wait_s=self._waited_s(),
-                waits_for=self._waits_for,
+                waits_for=self._current_wait,
             )
 
     def _waited_s(self) -> float:
@@ -327,7 +333,7 @@ class LeasedData:
         """Sets the samples that each queue expects per batch and step, which size its leases."""
         self._check_size(num_samples, shares)
         self._largest_batch = max(self._largest_batch, num_samples)
-        per_step = max(self._per_step, num_samples)
+        per_step = max(self._last_step_samples, num_samples)
         self._last_draw_step = self.num_steps
         for queue, share in shares.items():
             if share:
@@ -339,7 +345,7 @@ class LeasedData:
     def _compute_min_lease_length(self, num_samples: int) -> float:
         """Returns the shortest leases with which such batches stay within the leader's limits."""
         # A sample is merged about H steps after training, so at most 2H steps are unmerged.
-        return 2 * self._settings.sync_interval * num_samples / _USUAL_LEASES
+        return 2 * self._settings.sync_interval * num_samples / _PLANNED_LEASES
 
     def _check_size(self, num_samples: int, shares: Mapping[LeaseQueue, float]) -> None:
         """Refuses or warns of a batch size that is too large for the leases or for a source."""
@@ -358,22 +364,28 @@ class LeasedData:
             if 0 < queue.length < share * lease_length:
                 message = (
                     f"batches of {num_samples} pass over the {queue.length} samples of "
-                    f"{describe_source(queue.name)} more than {_USUAL_LEASES // 2} times in each "
+                    f"{describe_source(queue.name)} more than {_PLANNED_LEASES // 2} times in each "
                     "sync; use more data, or a lower batch size or weight"
                 )
-                if (
-                    not self._sources.leader_has_sources
-                ):  # Such a leader ends each lease with its epoch.
+                # An older leader ends each lease with its epoch, which would need too many leases.
+                if not self._sources.leader_has_sources:
                     raise UsageError(Reason.CONFIG_CONFLICT, message)
                 self._sources.warn_once(Reason.SOURCE_REPEATS, queue.name, message)
 
     def _awaits_seed(self, queue: LeaseQueue) -> bool:
-        """Whether leases came before the script stated a seed, which the run must yet confirm."""
-        is_open = bool(queue.own_seed) and not (queue.run_seed or queue.num_handed)
-        return is_open and self.may_wait and self._sources.leader_has_sources
+        """Whether the first batch must wait until the leader has answered the script's seed.
+
+        Leases may arrive before the script states a seed. Another learner may have recorded a
+        different one, and shuffling with the script's would then train the wrong samples.
+        """
+        is_unconfirmed = bool(queue.own_seed) and not (queue.run_seed or queue.num_handed)
+        return is_unconfirmed and self.may_wait and self._sources.leader_has_sources
 
     def _follow_loader(self, iterator: object | None) -> None:
-        """Tracks the loader that takes samples now, and takes back what an abandoned one held."""
+        """Tracks the loader that takes samples now, and takes back what an abandoned one held.
+
+        ``iterator`` is that of a ``DataLoader`` with workers, or None for any other caller.
+        """
         if (before := self._prefetch) is not None:
             if before.is_of(iterator):
                 return
@@ -421,11 +433,11 @@ class LeasedData:
     def progress(self) -> LeaseProgress:
         """The current lease and the position in it."""
         with self._lock:
-            return self._make_progress(False)
+            return self._make_progress(is_lost=False)
 
     def _make_progress(self, is_lost: bool) -> LeaseProgress:
         places = {name: at for name, x in self._sources.queues.items() if (at := x.place)}
-        lease_id, position = places.pop(UNNAMED, (0, 0))
+        lease_id, position = places.pop(UNNAMED, (0, 0))  # Lease ids begin at 1.
         return LeaseProgress(
             lease_id=lease_id, position=position, is_lost=is_lost, named=places or None
         )
@@ -457,7 +469,7 @@ class LeasedData:
             )
         if not num_trained:
             return False
-        self._per_step = num_trained
+        self._last_step_samples = num_trained
         is_lost = False
         for queue, count in Counter(self._untrained[:num_trained]).items():
             is_lost |= queue.count_trained(count)
@@ -482,7 +494,7 @@ class LeasedData:
     def wants(self) -> bool:
         """Whether any source needs another lease, or has a reserve to give back."""
         with self._lock:
-            return any(self._find_wanting()) or bool(self._find_idle())
+            return any(self._find_queues_to_refill()) or bool(self._find_idle())
 
     def _find_idle(self) -> list[LeaseQueue]:
         """Returns the queues that hold a reserve, but had no share in the batches of some syncs."""
@@ -498,7 +510,7 @@ class LeasedData:
         with self._lock:
             return {x.source: x.drop_reserve() for x in self._find_idle()}
 
-    def _find_wanting(self) -> Iterator[LeaseQueue]:
+    def _find_queues_to_refill(self) -> Iterator[LeaseQueue]:
         """Yields the queues that run low, or whose source or seed the leader has yet to record."""
         sources = self._sources
         num_sources = sources.count
@@ -510,13 +522,14 @@ class LeasedData:
                 if is_low or self._awaits_seed(queue):
                     yield queue
             elif queue.name != UNNAMED and not queue.is_recorded:
-                yield queue  # A source of a later stage is recorded now, so that errors come early.
+                yield queue  # Its weight is still 0, but recording it now shows conflicts early.
 
     def _should_lease_unasked(self) -> bool:
         """Whether to lease the unnamed source before the script has asked for it."""
-        # The first lease fixes the length, which the script may yet declare.
-        is_known = bool(self.length or self._sources.unnamed.is_recorded)
-        return not self.may_wait or (is_known and not self._sources.has_named)
+        # The first lease fixes the run's length for good, so wait until the length is known. A
+        # script that cannot wait for leases needs them in advance regardless.
+        is_length_known = bool(self.length or self._sources.unnamed.is_recorded)
+        return not self.may_wait or (is_length_known and not self._sources.has_named)
 
     def list_wishes(self) -> dict[DataSource, int]:
         """Returns the sources that need another lease, each with the length to ask for."""
@@ -526,7 +539,7 @@ class LeasedData:
                 queue.source: queue.choose_length(
                     self._settings, num_sources, ignores_epochs=self.ignores_epochs
                 )
-                for queue in self._find_wanting()
+                for queue in self._find_queues_to_refill()
             }
 
     def on_requested(self) -> None:
@@ -560,11 +573,13 @@ class LeasedData:
     def offer(self, lease: Lease, length: int | None = None) -> None:
         """Adds a lease of the unnamed source, with the run's ``length`` if it has stated that.
 
+        This is the answer of a leader of an earlier release. A current one leads to `on_granted`.
+
         Raises:
             DilocoError: MALFORMED if the lease is invalid.
         """
         length = self._settings.data_length if length is None else length
-        self.on_requested()  # A leader that answers like this does not size its leases.
+        self.on_requested()  # Records a round trip of 0, as that leader ignores requested lengths.
         self.on_granted({DataSource(UNNAMED, length): [lease]})
 
     def on_granted(self, granted: Mapping[DataSource, Sequence[Lease]]) -> None:

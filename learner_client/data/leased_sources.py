@@ -5,6 +5,11 @@
 A *source* is one data set, of which the leader leases ranges to the learners. The run records its
 length and shuffle seed once, and all learners follow that record. Otherwise the same leased range
 would mean different samples to each of them.
+
+A script names its data sets, or gives only a length. The first *nameless* data becomes the run's
+default source, whose name is `UNNAMED`. Other nameless data becomes a *separate* source, with a
+generated name such as ``unnamed-7000``. A length of 0 means unknown or endless data, and an empty
+seed means no shuffle.
 """
 
 from __future__ import annotations
@@ -32,10 +37,7 @@ def check_length(length: int, leased: int) -> None:
 
 
 class LeasedSources:
-    """The queues of one learner. The lock of `LeasedData` guards them.
-
-    Data without a name is known by its length. The first such data is the run's unnamed source,
-    and any other becomes a source with a name such as ``unnamed-7000``.
+    """One learner's queues of leases, one for each source. The lock of `LeasedData` guards them.
 
     Args:
         warn: raises a warning in the run.
@@ -52,41 +54,48 @@ class LeasedSources:
         self.leader_has_sources = False
         self._warn = warn
         self._warned: set[tuple[Reason, str]] = set()
-        self._recorded: dict[str, DataSource] = {}
-        self._last_without_name: LeaseQueue | None = None
+        self._listed_at_join: dict[str, DataSource] = {}
+        """The run's sources as the leader listed them when this learner last connected."""
+        self._last_nameless: LeaseQueue | None = None
 
     @property
     def has_named(self) -> bool:
         """Whether the run or this process is known to have a named source."""
-        return len(self.queues) > 1 or any(name != UNNAMED for name in self._recorded)
+        return len(self.queues) > 1 or any(name != UNNAMED for name in self._listed_at_join)
 
     @property
     def count(self) -> int:
         """The number of sources that this process uses, and at least 1."""
         num_named = len(self.queues) - 1
-        return max(num_named + bool(self.unnamed.share), 1)
+        draws_unnamed = self.unnamed.share > 0  # Its queue exists even if no batch uses it.
+        return max(num_named + draws_unnamed, 1)
+
+    @property
+    def _is_unnamed_taken(self) -> bool:
+        """Whether the unnamed source has a length, or the run has recorded it as endless."""
+        return bool(self.unnamed.length) or self.unnamed.is_recorded
 
     def on_joined(self, recorded: Sequence[DataSource] | None, data_length: int) -> None:
         """Adopts the sources that the leader has listed in its answer to a join.
 
         Args:
-            recorded: the run's sources, or None from a leader that records none.
+            recorded: the run's sources, or None from a leader of an earlier release.
             data_length: that of the unnamed source, or 0 while a script may still replace it.
         """
         self.unnamed.length = data_length or self.unnamed.length
         self.leader_has_sources = recorded is not None
-        self._recorded = {source.name: source for source in recorded or ()}
-        for name in self.queues.keys() & self._recorded.keys():
+        self._listed_at_join = {source.name: source for source in recorded or ()}
+        for name in self.queues.keys() & self._listed_at_join.keys():
             if name != UNNAMED or data_length:
-                self.queues[name].adopt(self._recorded[name])
+                self.queues[name].adopt(self._listed_at_join[name])
 
     def open(self, source: DataSource) -> LeaseQueue:
         """Returns the queue of a source, which it adds if necessary."""
         queue = self.queues.get(source.name)
         if queue is None:
             queue = self.queues[source.name] = LeaseQueue(source.name, source.length)
-            if source.name in self._recorded:
-                queue.adopt(self._recorded[source.name])
+            if source.name in self._listed_at_join:
+                queue.adopt(self._listed_at_join[source.name])
         queue.own_seed = source.seed
         return queue
 
@@ -99,7 +108,7 @@ class LeasedSources:
                 "later",
             )
         if new := {x.name for x in declared if x.name not in self.queues}:
-            check_num_sources([*new, *self.queues, *self._recorded])
+            check_num_sources([*new, *self.queues, *self._listed_at_join])
         return [self._open_and_check(source) for source in declared]
 
     def find_by_length(self, length: int, shuffle_seed: int | None, shortest: float) -> LeaseQueue:
@@ -122,7 +131,7 @@ class LeasedSources:
         ):
             return self.find_named([separate])[0]
         unnamed = self.unnamed
-        if not (unnamed.length or unnamed.is_recorded):
+        if not self._is_unnamed_taken:
             unnamed.length = length
         if length:
             check_length(length, unnamed.length)
@@ -135,15 +144,20 @@ class LeasedSources:
         return self._open_and_check(DataSource(UNNAMED, unnamed.length, seed))
 
     def _is_separate(self, source: DataSource) -> bool:
-        """Whether data without a name is a source of its own instead of the unnamed one."""
-        if source.name in self.queues or source.name in self._recorded:
+        """Whether nameless data becomes the separate ``source``, instead of the unnamed one."""
+        if source.name in self.queues or source.name in self._listed_at_join:
             return True
-        if self.unnamed.length or self.unnamed.is_recorded:
+        if self._is_unnamed_taken:
             return source.length != self.unnamed.length
-        if UNNAMED in self._recorded and self._recorded[UNNAMED].length == source.length:
-            return False  # A branch continues its parent's data.
-        # A source of its own has an order that takes no time to compute.
-        return bool(source.seed) and is_slow_to_begin(source.length)
+        # A run that began at another run's snapshot lists that run's unnamed source, which a script
+        # may still replace. Data of the same length continues it.
+        inherited = self._listed_at_join.get(UNNAMED)
+        if inherited is not None and inherited.length == source.length:
+            return False
+        # The unnamed source is shuffled as by `torch.randperm`, which delays the first batch at
+        # some lengths. A separate source's shuffle takes constant time.
+        is_shuffled = source.seed != ""
+        return is_shuffled and is_slow_to_begin(source.length)
 
     def _open_and_check(self, declared: DataSource) -> LeaseQueue:
         queue = self.open(declared)
@@ -159,10 +173,11 @@ class LeasedSources:
         That is so if this process begins with a length that is new to the run, or if it returns to
         one data set after another.
         """
-        last = self._last_without_name
-        self._last_without_name = queue
-        if last is None and queue.name and queue.name not in self._recorded:
-            others = [self.unnamed.source, *self._recorded.values()]
+        last = self._last_nameless
+        self._last_nameless = queue
+        is_new_source = queue.name != UNNAMED and queue.name not in self._listed_at_join
+        if last is None and is_new_source:
+            others = [self.unnamed.source, *self._listed_at_join.values()]
             nameless = [x for x in others if x.name in (UNNAMED, f"{BY_LENGTH}{x.length}")]
             lengths = [x.length for x in nameless if x.length not in (0, queue.length)]
             if lengths:

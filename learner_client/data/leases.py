@@ -76,7 +76,7 @@ class SavedLeases:
         return [[x.name, x.length, x.seed, own._to_rows()] for x, own in self.named.items()]
 
     def _to_rows(self) -> Sequence[Sequence[int]]:
-        rows = [(self.incarnation.term, self.incarnation.number, 0, 0, 0)]
+        rows = [(self.incarnation.term, self.incarnation.number, 0, 0, 0)]  # Padded to 5 columns.
         rows += [(x.lease_id, x.epoch, x.start, x.stop, _USED) for x in self.used]
         rows += [(x.lease_id, x.epoch, x.start, x.stop, to) for x, to in self.held]
         return rows
@@ -99,7 +99,7 @@ def saved_leases_from(rows: torch.Tensor, named: Sequence[Any] = ()) -> SavedLea
         if lease_id <= previous_id or epoch < 0 or not 0 <= start < stop:
             raise ValueError(f"{lease} is invalid")
         previous_id = lease_id
-        if trained_to == _USED and not held:
+        if trained_to == _USED and not held:  # Used-up leases precede all others.
             used.append(lease)
         elif start <= trained_to <= stop:
             held.append((lease, trained_to))

@@ -72,6 +72,7 @@ def is_indexed(loader: object, warn: Warn) -> bool:
     if isinstance(loader.dataset, IterableDataset) or any(map(has_state, parts_of(loader))):
         return False
     without = "a loader reaches its place by loading and dropping batches"
+    # Each is None, after a warning, if this version of PyTorch lacks the private member.
     get_iterator, index_sampler = (
         private_name(f"torch.utils.data:DataLoader.{name}", without=without, warn=warn)
         for name in ("_get_iterator", "_index_sampler")
@@ -87,6 +88,7 @@ def has_own_batches(loader: object) -> bool:
 
 def follows_local_step(loader: object) -> bool:
     """Whether the loader reads a sampler or stream of this library, which resumes by itself."""
+    # Those classes set this flag. Two levels are searched, since a wrapper may hold them.
     parts = (x for part in parts_of(loader) for x in parts_of(part))
     return any(getattr(type(x), "follows_local_step", False) for x in parts)
 
@@ -104,6 +106,7 @@ def kind_of(loader: object) -> LoaderKind:
     num_workers = None
     if isinstance(loader, DataLoader):
         parts = [loader.dataset, getattr(loader.batch_sampler, "sampler", loader.sampler)]
+        # The number of workers changes the order only in a stream.
         num_workers = loader.num_workers if isinstance(loader.dataset, IterableDataset) else None
     return LoaderKind([type(x).__name__ for x in parts], list(map(length_of, parts)), num_workers)
 

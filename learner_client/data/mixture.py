@@ -80,6 +80,7 @@ class Mixture:
 
     def choose(self, first: int, count: int) -> list[int]:
         """Returns an index into `sources` for each of ``count`` samples, from ``first`` on."""
+        # The product wraps around at 2**64, which leaves its fractional part.
         turns = np.arange(first + 1, first + 1 + count, dtype=np.uint64) * _GOLDEN_STEP
         points = (turns >> np.uint64(11)) / 2.0**53  # A float holds 53 bits, so all stay below 1.
         ends = np.cumsum(self.shares)

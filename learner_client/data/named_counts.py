@@ -60,14 +60,24 @@ class NamedCounts:
         return [self._sources[x.name] for x in declared]
 
     def count_consumed(self, name: str, num_shares: int) -> int:
-        """Returns the samples of this rank's share of a source that the steps so far consumed."""
+        """Returns the samples of this rank's share of a source that the steps so far consumed.
+
+        If the number of shares has changed, the count is scaled to keep the total of all ranks.
+        """
         old = self.counts.get(name)
         return 0 if old is None else old.num_samples * old.num_shares // num_shares
 
     def on_step(self, amounts: Mapping[str, int], num_shares: int) -> None:
         """Adds the samples that an inner step has consumed, by the name of their source."""
+        # `per_step` extrapolates a count after a restart, so it is 0 for sources left unread.
         counts = {name: x._replace(per_step=0) for name, x in self.counts.items()}
         for name, amount in amounts.items():
             total = self.count_consumed(name, num_shares) + amount
-            counts[name] = SourceCount(self._sources[name].label, 0, num_shares, total, amount)
+            counts[name] = SourceCount(
+                name=self._sources[name].label,
+                contents=0,
+                num_shares=num_shares,
+                num_samples=total,
+                per_step=amount,
+            )
         self.counts = counts

@@ -115,7 +115,7 @@ class _PagedRandperm:
         number, offset = divmod(position, _PAGE)
         sample = int(self._page(number).result()[offset])
         if offset >= _PAGE // 8 and (number + 1) * _PAGE < self._length:
-            self._page(number + 1)  # Starts to compute it.
+            self._page(number + 1)  # Starts to compute the next page in the background.
         return sample
 
     def _start_page(self, number: int) -> Future[_Numbers]:
@@ -137,6 +137,7 @@ class _PagedRandperm:
         slots = self._list_steps(number)
         # In the ordinary form, no later step touches an earlier slot.
         last = (self._length - 1) // _PAGE if self._is_inside_out else number
+        # The generator runs only forward, so first find its state at the start of each page.
         while len(self._states) <= last:
             self._draw(len(self._states) - 1)
             self._states.append(self._random.get_state())
@@ -155,6 +156,7 @@ class _PagedRandperm:
     def _draw_partners(self, page: int) -> _Numbers:
         """Returns the slot with which each step of a page swaps its own."""
         steps = self._list_steps(page)
+        # Step i picks from the slots 0 to i in the inside-out form, and otherwise from i on.
         choices = steps + 1 if self._is_inside_out else self._length - steps
         drawn = (self._draw(page)[: len(steps)] % choices.view(np.uint64)).view(np.int64)
         return drawn if self._is_inside_out else steps + drawn

@@ -11,7 +11,12 @@ which returns it to the next process of this data shard. That process resumes as
 3. At the first step, a warning names each reader that may now repeat or leave out data.
 
 A position has at most one reader. Unclaimed positions stay in later records, because the script may
-yet open their loaders. They are then *idle*: their ``fewest_per_step`` is None.
+yet open their loaders. They are then *idle*.
+
+A *position* consists of a ``place`` (epoch, samples and batches so far), the epoch's ``start`` (its
+shuffle and checksums of its first batch), and perhaps the loader's own ``state``. A reader's
+``start`` is unrelated: it is the script's argument, the batches to skip, or None to resume.
+*Sources* are this library's own samplers and streams, which are *self-positioned* by a count.
 
 The *local step* counts a learner's steps over all its processes. A *branch* is a new run that
 begins at a snapshot of a parent run. See docs/checkpoints.md#resuming-data for the user's view.
@@ -47,7 +52,7 @@ _MAX_UNCLAIMED: Final = 16
 
 
 class JoinResult(NamedTuple):
-    """The state in which a process has joined its run.
+    """The state in which a process has joined its run, that is, registered with the leader.
 
     Attributes:
         share: the index of this rank's part of the data, and the number of such parts in the run.
@@ -102,7 +107,7 @@ class DataPosition:
         self.take: Callable[..., Any] = Reader.take
         self._warn = warn
         self._encoder = RecordEncoder()
-        self._previous = Record([], None, {})
+        self._loaded_record = Record(positions=[], sources=None, trainer={})
         """The record of the process before this one."""
         self._record_step = 0
         """The local step of the newest record."""
@@ -110,19 +115,22 @@ class DataPosition:
         self._feeding: list[tuple[LoaderPosition, Any]] = []
         """The position and `Epochs` of each loader that fed the training at the last step."""
         self._bare_count: BareCount | None = None
-        """Replaces the record if the checkpoint holds only a number of batches."""
-        self._waiting: weakref.WeakValueDictionary[int, Reader[Any]] = weakref.WeakValueDictionary()
+        """Replaces the record if an earlier release's checkpoint holds only a number of batches."""
+        self._waiting_readers: weakref.WeakValueDictionary[int, Reader[Any]] = (
+            weakref.WeakValueDictionary()
+        )
         """The readers that were added since the last resume, in order."""
         self._reader_ids = itertools.count()
-        self._open: list[Reader[Any]] = []
+        self._open_readers: list[Reader[Any]] = []
         self._has_stepped = False
 
     def join(self, joined: JoinResult) -> None:
         """Stores the join's result. Call it between `load_state_dict` and `load_from_leader`."""
         self.joined = joined
-        if self._previous.shard not in (None, joined.shard) and not joined.is_leased:
-            self._record_step = 0  # A branch has given this id another shard.
-            self._load(Record([], None, self.trainer))
+        if self._loaded_record.shard not in (None, joined.shard) and not joined.is_leased:
+            # A branch has given this learner another shard, so the positions are of other data.
+            self._record_step = 0
+            self._load(Record(positions=[], sources=None, trainer=self.trainer))
         self._load_sources()
 
     def add(
@@ -143,21 +151,21 @@ class DataPosition:
             batches_per_step: as a trainer states it; None for a script's own loop.
         """
         reader = Reader(loader, start, shuffle_seed, batches_per_step, self._warn)
-        self._waiting[next(self._reader_ids)] = reader
+        self._waiting_readers[next(self._reader_ids)] = reader
         return reader
 
     def begin(self, reader: Reader[T]) -> None:
         """Skips the reader's ``start`` batches, or else resumes it with all waiting readers."""
-        waiting = list(self._waiting.values())
+        waiting = list(self._waiting_readers.values())
         for other in waiting:
             other.epochs.share = list(self.joined.share)
         if reader.start:
             self.skip(reader, reader.start)
         elif reader in waiting and self._may_resume(reader):
-            self._waiting.clear()  # The readers of a zip must resume together.
+            self._waiting_readers.clear()  # All resume now, because the script may zip() them.
             self._resume([x for x in waiting if self._may_resume(x)])
-        if reader not in self._open:
-            self._open.append(reader)
+        if reader not in self._open_readers:
+            self._open_readers.append(reader)
 
     def next_batch(self, reader: Reader[T], *, within_epoch: bool = False) -> T:
         """Returns the next batch of a reader that has begun. Raises what its loader raises."""
@@ -169,10 +177,10 @@ class DataPosition:
         reader.epochs.close()
         reader.is_closed = True
         # A loader with a state keeps its place from call to call, so it may feed this step.
-        if reader in self._open and not loaders.has_state(reader.epochs.loader):
-            self._open = [x for x in self._open if x is not reader]
+        if reader in self._open_readers and not loaders.has_state(reader.epochs.loader):
+            self._open_readers = [x for x in self._open_readers if x is not reader]
             if reader.resumed_from is not None and not reader.num_steps:  # It served an evaluation.
-                idle = replace(reader.resumed_from, fewest_per_step=None)
+                idle = reader.resumed_from.as_idle()
                 self._unclaimed.insert(0, idle if self._has_stepped else reader.resumed_from)
 
     def on_step(self, local_step: int) -> None:
@@ -181,10 +189,10 @@ class DataPosition:
             self._end_resuming()
         self._record_step = local_step
         self._feeding = []
-        for reader in self._open:
+        for reader in self._open_readers:
             if position := reader.end_step():
                 self._feeding.append((position, reader.epochs))
-        self._open = [x for x in self._open if not x.is_closed]
+        self._open_readers = [x for x in self._open_readers if not x.is_closed]
         if not self.joined.is_leased:
             self.sources.on_step()
         self._encode_record()
@@ -199,14 +207,19 @@ class DataPosition:
     def state_dict(self) -> dict[str, Any]:
         """Returns the record, with the state of each loader that has one."""
         self._encode_record()
-        states: list[Any] = []
+        loader_states: list[Any] = []  # For each position of the record, [state, place] or None.
         for _, epochs in self._feeding:
             has_state = loaders.has_state(epochs.loader)
-            states.append([epochs.loader.state_dict(), list(epochs.place)] if has_state else None)
+            loader_states.append(
+                [epochs.loader.state_dict(), list(epochs.place)] if has_state else None
+            )
         for position in self._list_idle_positions():
-            saved = position.state
-            states.append(None if saved is None else [saved[0], list(saved[1])])
-        state = self.encoded._asdict() | {"local_step": self._record_step, "states": states}
+            if position.state is None:
+                loader_states.append(None)
+            else:
+                loader_state, place = position.state
+                loader_states.append([loader_state, list(place)])
+        state = self.encoded._asdict() | {"local_step": self._record_step, "states": loader_states}
         opening = {} if self.first_opening is None else {"opening": list(self.first_opening)}
         return (state if self._bare_count is None else self._bare_count.stored) | opening
 
@@ -215,12 +228,13 @@ class DataPosition:
         if "opening" in state:
             self.first_opening = Opening(*state["opening"])
         self._record_step = state.get("local_step", 0)
-        if "starts" not in state:
+        if "starts" not in state:  # An earlier release stored no record, at most a count.
             self._bare_count = BareCount.read(state)
             return
         record = Record.read(EncodedPosition(state["starts"], state["places"]), self._record_step)
+        # With leased data the record has no positions, so "states" may be the longer list.
         positions = [
-            replace(position, state=saved and (saved[0], Place(*saved[1])))
+            replace(position, state=_decode_loader_state(saved))
             for position, saved in zip(record.positions, state["states"], strict=False)
         ]
         self._load(record._replace(positions=positions))
@@ -242,24 +256,29 @@ class DataPosition:
         try:
             record = Record.read(encoded, local_step)
         except (ValueError, TypeError, KeyError):  # A later release wrote it.
-            self.is_record_lost = not self._record_step
+            self.is_record_lost = self._record_step == 0  # No checkpoint has given one either.
             return
-        older = self._unclaimed
+        from_checkpoint = self._unclaimed
         positions = []
         self._record_step = local_step
         self._bare_count = None
         for position in record.positions:
-            same = next((x for x in older if x.start.loader == position.start.loader), None)
-            older = [x for x in older if x is not same]
-            is_earlier = same and same.state and same.state[1] <= position.place
-            positions.append(
-                replace(position, state=same.state) if same and is_earlier else position
+            same = next(
+                (x for x in from_checkpoint if x.start.loader == position.start.loader), None
             )
+            from_checkpoint = [x for x in from_checkpoint if x is not same]
+            usable_state = None
+            if same is not None and same.state is not None:
+                _, saved_at = same.state
+                if saved_at <= position.place:
+                    usable_state = same.state
+            positions.append(replace(position, state=usable_state))
         self._load(record._replace(positions=positions))
 
     def _load(self, record: Record) -> None:
         """Makes a record the one to resume from."""
-        self._previous = record._replace(
+        # This copy lasts as long as the process, so it must not keep the loaders' states alive.
+        self._loaded_record = record._replace(
             positions=[replace(x, state=None) for x in record.positions]
         )
         self._unclaimed = record.positions
@@ -269,7 +288,7 @@ class DataPosition:
     def _load_sources(self) -> None:
         """Gives `sources` the recorded counts, extrapolated to the local step of the join."""
         local_step = self.joined.local_step
-        counts = self._previous.sources
+        counts = self._loaded_record.sources  # None if the earlier steps have left no counts.
         self.sources.load(
             [x.after(local_step - self._record_step) for x in counts or ()],
             unrecorded_steps=local_step if counts is None else 0,
@@ -277,7 +296,7 @@ class DataPosition:
 
     def _list_idle_positions(self) -> list[LoaderPosition]:
         """Returns the positions of earlier processes that no step of this one has replaced."""
-        claimed = [] if self._has_stepped else [x.resumed_from for x in self._open]
+        claimed = [] if self._has_stepped else [x.resumed_from for x in self._open_readers]
         return [x for x in claimed if x is not None] + self._unclaimed[:_MAX_UNCLAIMED]
 
     def _encode_record(self) -> None:
@@ -285,14 +304,14 @@ class DataPosition:
         positions = [position for position, _ in self._feeding] + self._list_idle_positions()
         joined = self.joined
         record = Record(
-            [] if joined.is_leased else positions,
-            self.sources.to_record(),
-            self.trainer,
-            joined.run_uid,
-            joined.shard,
+            positions=[] if joined.is_leased else positions,
+            sources=self.sources.to_record(),
+            trainer=self.trainer,
+            run_uid=joined.run_uid,
+            shard=joined.shard,
         )
         if not self._has_stepped:
-            record = self._previous._replace(positions=positions)
+            record = self._loaded_record._replace(positions=positions)
         self.encoded = self._encoder.encode(record)
 
     # -- resuming --------------------------------------------------------------------------
@@ -300,7 +319,7 @@ class DataPosition:
     @property
     def _is_inherited(self) -> bool:
         """Whether this run is a branch, and the loaded record is still that of its parent."""
-        return self.joined.is_branch and self._previous.run_uid != self.joined.run_uid
+        return self.joined.is_branch and self._loaded_record.run_uid != self.joined.run_uid
 
     @property
     def _num_later_steps(self) -> int:
@@ -312,7 +331,7 @@ class DataPosition:
         joined = self.joined
         if joined.is_leased or reader.start or not joined.resumes:
             return False
-        if reader.batches_per_step:  # A trainer reads it.
+        if reader.is_read_by_trainer:
             return reader.start is None
         if joined.restores_itself:
             return False
@@ -325,21 +344,21 @@ class DataPosition:
 
     def _try_match(self, reader: Reader[Any], position: LoaderPosition) -> bool:
         """Calls `Reader.try_match`, which may start the loader, if the position is eligible."""
-        is_idle = position.fewest_per_step is None
-        if reader.start == 0 and is_idle:
-            return False
-        is_counted = self._previous.sources is not None
-        if is_counted and reader.meter and self.sources.recorded(reader.meter) is None:
-            return False  # The position's state is that of another source.
+        if reader.start == 0 and position.is_idle:
+            return False  # It may be the parent run's position, which start=0 has discarded.
+        has_counts = self._loaded_record.sources is not None  # Earlier releases may store none.
+        if has_counts and reader.meter and self.sources.recorded(reader.meter) is None:
+            return False  # The reader's source is new, so the position belongs to another.
         return reader.try_match(position, self.similarity, is_inherited=self._is_inherited)
 
     def _resume(self, readers: Sequence[Reader[Any]]) -> None:
         """Opens readers, and moves each to the position that it claims."""
-        self._open += readers
+        self._open_readers += readers
         if self._bare_count is not None:
             self._resume_by_count(readers, self._bare_count)
             return
-        if self.joined.local_step and not (self._previous.positions or self._has_stepped):
+        is_restarting = self.joined.local_step > 0 and not self._has_stepped
+        if is_restarting and not self._loaded_record.positions:
             for reader in readers:
                 if self.without_record is not None and not reader.is_self_positioned:
                     self.without_record(reader)
@@ -354,7 +373,8 @@ class DataPosition:
             reader.resume(position, self._num_later_steps)
             if self.similarity is not None and reader.match and reader.match.doubt:
                 self.similarity.on_resumed(reader, reader.match)
-        # A loaded state may be past its position. Loaders that were read in step must follow it.
+        # A loader's own state may have put it past its position. Loaders with equal recorded counts
+        # were read together, as by zip(), so they all move to the furthest of them.
         for reader, position in resumed.items():
             num_batches = position.place.num_batches
             in_step = (x for x in resumed if resumed[x].place.num_batches == num_batches)
@@ -370,8 +390,8 @@ class DataPosition:
             if reader in claims:
                 continue
             for position in self._unclaimed:
-                is_in_turn = is_alike(reader.epochs, position.start) == wants_alike
-                if is_in_turn and self._try_match(reader, position):
+                is_for_this_pass = is_alike(reader.epochs, position.start) == wants_alike
+                if is_for_this_pass and self._try_match(reader, position):
                     claims[reader] = position
                     self._unclaimed = [x for x in self._unclaimed if x is not position]
                     break
@@ -386,19 +406,22 @@ class DataPosition:
         return claims
 
     def _resume_by_count(self, readers: Sequence[Reader[Any]], saved: BareCount) -> None:
-        """Continues the first loader, and others of its length, without comparing any samples."""
+        """Continues the first loader, and others of its length, without comparing any samples.
+
+        This serves checkpoints of an earlier release, which counted only that loader's batches.
+        """
         self._bare_count = None
         count = saved.num_batches + self._num_later_steps
         _announce(f"batches() continues after {count} batches; to begin anew, pass start=0")
         first = readers[0].epochs
         if saved.loader_state is not None and loaders.has_state(first.loader):
             state, epoch = saved.loader_state
-            first.load(state, Place(epoch), {})
+            first.load(state, Place(epoch), draws={})
         elif saved.num_batches:
-            first.skip(count, {}, saved.choose_seed(readers[0].shuffle_seed))
+            first.skip(count, draws={}, shuffle_seed=saved.choose_seed(readers[0].shuffle_seed))
             for other in readers[1:]:
                 if loaders.length_of(other.epochs.loader) == loaders.length_of(first.loader) > 0:
-                    other.epochs.skip(count, {}, other.shuffle_seed)
+                    other.epochs.skip(count, draws={}, shuffle_seed=other.shuffle_seed)
         for reader in readers:
             reader.match = Continuation(reader.epochs.place)
 
@@ -442,22 +465,24 @@ class DataPosition:
 
     def _end_resuming(self) -> None:
         """At the first step, warns of doubtful readers, and makes all unclaimed positions idle."""
-        for reader in self._open if self.joined.local_step else ():
+        is_restart = self.joined.local_step > 0
+        for reader in self._open_readers if is_restart else ():
             if not reader.is_self_positioned and (warning := self._compose_warning(reader)):
                 self._warn(Reason.DATA_NOT_RESUMED, warning)
-        self._unclaimed = [replace(x, fewest_per_step=None) for x in self._unclaimed]
+        self._unclaimed = [x.as_idle() for x in self._unclaimed]
         self._bare_count = None
         self._has_stepped = True
 
     def _compose_warning(self, reader: Reader[Any]) -> str:
         """Returns why a reader may repeat or leave out data after this restart, or else ""."""
-        if reader.match is None and self._may_miss_skip(reader):
+        has_resumed = reader.match is not None
+        if not has_resumed and self._may_miss_skip(reader):
             return (
                 "the run was restored with --skip-data, but the script positions "
                 f"{reader.epochs.kind} by itself, and may train on the skipped data; move it past "
                 f"the data of {self.joined.local_step} inner steps"
             )
-        if reader.match is None:
+        if not has_resumed:
             return self._explain_fresh_start(reader) if reader.num_given else ""
         if reader.has_skipped_too:
             return (
@@ -473,10 +498,14 @@ class DataPosition:
         return ""
 
     def _may_miss_skip(self, reader: Reader[Any]) -> bool:
-        """Whether a reader that the script positions may be in data that ``--skip-data`` skips."""
-        if not (self._previous.is_skipped_to and reader.num_given) or self._may_resume(reader):
+        """Whether a reader that the script positions may be in data that ``--skip-data`` skips.
+
+        That flag sets the model back to a snapshot but keeps the newest record, so that the data in
+        between is not trained again. A reader that began before that record defeats this.
+        """
+        if not (self._loaded_record.is_skipped_to and reader.num_given) or self._may_resume(reader):
             return False
-        feeding = (x for x in self._previous.positions if x.fewest_per_step is not None)
+        feeding = (x for x in self._loaded_record.positions if not x.is_idle)
         return reader.num_skipped < min((x.place.num_batches for x in feeding), default=0)
 
     def _explain_fresh_start(self, reader: Reader[Any]) -> str:
@@ -509,14 +538,23 @@ class DataPosition:
         )
         if self._unclaimed and self.similarity is None:
             return f"{remedy}. With +similar_data in automatic, such data may continue by count"
-        if reader.batches_per_step and not self._unclaimed and self.without_record is None:
+        if reader.is_read_by_trainer and not self._unclaimed and self.without_record is None:
             return ". With +data_by_steps in automatic, it continues by the number of steps"
         return remedy
 
 
+def _decode_loader_state(saved: Sequence[Any] | None) -> tuple[Any, Place] | None:
+    """Returns a loader's own stored ``state_dict``, with the place at which it was taken."""
+    if saved is None:
+        return None
+    loader_state, place = saved
+    return loader_state, Place(*place)
+
+
 def _is_repeating(epochs: Epochs[Any], recorded: LoaderPosition) -> bool:
     """Whether a loader began with the same batch as one that had been trained far further."""
-    if epochs.start is None or not epochs.start.values or not recorded.fewest_per_step:
+    fed_every_step = bool(recorded.fewest_per_step)
+    if epochs.start is None or not epochs.start.values or not fed_every_step:
         return False
     is_far_behind = recorded.place.num_batches > MANY_STEPS * epochs.place.num_batches
     return is_far_behind and recorded.start.values == epochs.start.values

@@ -32,7 +32,8 @@ class Prefetch:
         self._iterator = weakref.ref(iterator)
         self._sampler = iterator._index_sampler
         self._undelivered: Container[int] = iterator._task_info
-        self._sizes: Counter[int] = Counter()
+        """PyTorch's live dict of outstanding batches, by number. Each pass makes a new one."""
+        self._samples_by_batch: Counter[int] = Counter()
 
     def is_of(self, iterator: object) -> bool:
         """Whether an iterator is in this pass. With persistent workers, one serves all passes."""
@@ -49,15 +50,15 @@ class Prefetch:
     def add(self, num_samples: int) -> None:
         """Adds samples to the batch that the iterator is about to send to a worker."""
         iterator: Any = self._iterator()
-        self._sizes[iterator._send_idx] += num_samples
+        self._samples_by_batch[iterator._send_idx] += num_samples
 
     def count_waiting(self) -> int:
         """Forgets the batches before the oldest undelivered one, and counts the samples left."""
-        for number in list(self._sizes):
+        for number in list(self._samples_by_batch):
             if number in self._undelivered:
                 break
-            del self._sizes[number]
-        return self._sizes.total()
+            del self._samples_by_batch[number]
+        return self._samples_by_batch.total()
 
 
 def check_support(warn: Warn) -> None:
@@ -72,6 +73,7 @@ def check_support(warn: Warn) -> None:
 def calling_iterator() -> object | None:
     """Returns the iterator of the loader for whose workers the caller takes samples, if any."""
     frame = inspect.currentframe()
+    # In this method, PyTorch asks the sampler for the next batch of a worker.
     while frame is not None and frame.f_code.co_name != "_try_put_index":
         frame = frame.f_back
     iterator = None if frame is None else frame.f_locals.get("self")

@@ -7,6 +7,10 @@ before those, or a restart would leave them out. A reader therefore remembers th
 recent batch.
 
 To resume, call `Reader.try_match` with a recorded position, and then `resume` or `give_up`.
+
+A *place* is an epoch with the samples and batches given so far. A *position* is a recorded place,
+with its epoch's ``start`` (the shuffle, and checksums of the first batch) and perhaps the loader's
+own ``state``. A *branch* is a new run that begins at a snapshot of another.
 """
 
 from __future__ import annotations
@@ -76,7 +80,14 @@ class Reader(Generic[T]):
         self.ended_at: int | None = None
         self._most_per_step = 0
         self._fewest_per_step: int | None = None
-        self._before_batches: deque[tuple[EpochStart | None, Place]] = deque(maxlen=_MAX_AHEAD)
+        self._places_before_batches: deque[tuple[EpochStart | None, Place]] = deque(
+            maxlen=_MAX_AHEAD
+        )
+
+    @property
+    def is_read_by_trainer(self) -> bool:
+        """Whether a trainer reads it, rather than the script's own loop."""
+        return bool(self.batches_per_step)
 
     @property
     def is_restartable(self) -> bool:
@@ -90,21 +101,22 @@ class Reader(Generic[T]):
 
         The sign is that it has taken far more samples than any recorded step did.
         """
-        if self.resumed_from is None or self.batches_per_step:
+        if self.resumed_from is None or self.is_read_by_trainer:
             return False
         size = self.epochs.batch_size
-        usual = self.resumed_from.most_per_step * max(self.resumed_from.start.batch_size, size)
-        return self.num_given * size > MANY_STEPS * usual
+        recorded = self.resumed_from
+        most_samples_per_step = recorded.most_per_step * max(recorded.start.batch_size, size)
+        return self.num_given * size > MANY_STEPS * most_samples_per_step
 
     def filter_advice(self, text: str) -> str:
         """Returns advice to pass ``start``, or "" if the script does so or a trainer reads here."""
-        return text if self.start is None and not self.batches_per_step else ""
+        return text if self.start is None and not self.is_read_by_trainer else ""
 
     def take(self, *, within_epoch: bool) -> T:
         """Returns the next batch. Raises what the loader raises."""
         before = self.epochs.start, self.epochs.place
         batch = self.epochs.next_in_epoch() if within_epoch else next(self.epochs)
-        self._before_batches.append(before)
+        self._places_before_batches.append(before)
         self.num_given += 1
         if self.meter is not None:
             self.meter.on_given(self._samples_per_batch)
@@ -115,7 +127,7 @@ class Reader(Generic[T]):
 
         Returns None if this loader does not feed the training.
         """
-        num_ahead = max(min(self.num_ahead, self.num_given, len(self._before_batches)), 0)
+        num_ahead = max(min(self.num_ahead, self.num_given, len(self._places_before_batches)), 0)
         num_trained = self.num_given - num_ahead
         self.num_given = num_ahead
         if self.meter is not None:
@@ -125,14 +137,17 @@ class Reader(Generic[T]):
         if self._fewest_per_step is None or num_trained < self._fewest_per_step:
             self._fewest_per_step = num_trained
         now = self.epochs.start, self.epochs.place
-        start, place = self._before_batches[-num_ahead] if num_ahead else now
-        # An evaluation's iterator may be left open, but serves no later step.
+        start, place = self._places_before_batches[-num_ahead] if num_ahead else now
+        # A loader that gave batches in just one earlier step is taken for an evaluation's, which
+        # the script has left open.
         is_feeding = num_trained or self.num_steps > 1 or self.resumed_from is not None
         if not is_feeding or start is None:
             return None
         # A first step may include batches that the script dropped, or that a GradScaler skipped.
         fewest = self._fewest_per_step if self.num_steps > 1 else min(num_trained, 1)
-        return LoaderPosition(start, place, self._most_per_step, fewest)
+        return LoaderPosition(
+            start, place, most_per_step=self._most_per_step, fewest_per_step=fewest
+        )
 
     def try_match(
         self, position: LoaderPosition, similarity: Similarity | None, *, is_inherited: bool
@@ -147,15 +162,21 @@ class Reader(Generic[T]):
             similarity: decides about a loader whose samples cannot be compared.
             is_inherited: whether the record is from the run of which this one is a branch.
         """
-        # A saved state is trusted, since a later epoch cannot be repeated without the generators in
-        # it. In the first epoch, a branch does compare the samples, because its data may be new.
-        if self._can_load(position) and (not is_inherited or position.place.epoch):
+        # A loader's saved state is used without comparing samples. After the first epoch, the order
+        # depends on random generators that only this state holds, so a comparison would fail. A
+        # branch may have new data, so it does compare while that is possible.
+        must_compare = is_inherited and position.place.epoch == 0
+        if self._can_load_state(position) and not must_compare:
             self.match = Continuation(position.place)
         elif self.is_self_positioned:
             self.match = None
         else:
-            is_current = position.fewest_per_step is not None
-            candidate = Candidate(position.start, position.place, is_current, is_inherited)
+            candidate = Candidate(
+                position.start,
+                position.place,
+                is_current=not position.is_idle,
+                is_inherited=is_inherited,
+            )
             self.match = recognize(self.epochs, candidate, similarity)
         return self.match is not None
 
@@ -171,14 +192,15 @@ class Reader(Generic[T]):
         """
         assert self.match is not None, "try_match has succeeded"
         epochs = self.epochs
-        if position.state is not None and self._can_load(position):
-            state, place = position.state
-            epochs.load(
-                state, place, position.start.draws if place.epoch == position.place.epoch else {}
-            )
+        if position.state is not None and self._can_load_state(position):
+            state, saved_at = position.state
+            # The state may be from an earlier epoch, to which the recorded shuffle does not apply.
+            draws = position.start.draws if saved_at.epoch == position.place.epoch else {}
+            epochs.load(state, saved_at, draws)
         epochs.advance(position.start, self.match.place)
         num_samples = num_later_steps * (position.fewest_per_step or 0) * position.start.batch_size
-        if position.place.num_samples:  # With other ranks, this one's part scales as its place did.
+        # If the number of ranks has changed, the match is a scaled place. Scale these samples too.
+        if position.place.num_samples:
             num_samples = num_samples * self.match.place.num_samples // position.place.num_samples
         self.skip_to(position.place.num_batches + num_samples // epochs.batch_size)
         self.resumed_from = position
@@ -190,13 +212,16 @@ class Reader(Generic[T]):
         deque(itertools.islice(self.epochs, num_left), maxlen=0)
         self.num_skipped = self.epochs.place.num_batches
 
-    def _can_load(self, position: LoaderPosition) -> bool:
+    def _can_load_state(self, position: LoaderPosition) -> bool:
         has_state = position.state is not None and loaders.has_state(self.epochs.loader)
         return has_state and position.start.loader == self.epochs.kind
 
 
 def _find_meter(loader: object) -> tuple[SourceMeter | None, int]:
-    """Returns the meter of the source that a loader reads directly, and the samples per batch."""
+    """Returns the meter of the source that a loader reads directly, and the samples per batch.
+
+    Only this library's samplers and streams have one. Other loaders give (None, 0).
+    """
     parts = [loader]
     items_per_batch = 1
     # Accelerate's loaders have this attribute, and may cut or join the batches.

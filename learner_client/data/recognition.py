@@ -6,6 +6,10 @@ checksums. If they can be neither verified nor ruled out, only an optional `Simi
 loader continue.
 
 A ``share`` is the index of a rank's part of the data, and the number of such parts in the run.
+
+An `EpochStart` is the recorded side of each comparison, and `Epochs` the live loader. The former's
+``loader`` and the latter's ``kind`` both hold classes and lengths. ``length`` is the samples per
+epoch, or 0 if that is unknown, and ``size`` is the samples in the first batch.
 """
 
 from __future__ import annotations
@@ -68,7 +72,8 @@ def may_deal_batches(epochs: Epochs[Any], start: EpochStart) -> bool:
     Rank 0 then has the same first batch with any number of ranks, so an equal first batch does not
     prove that the later ones are equal.
     """
-    return loaders.has_own_batches(epochs.loader) or (start.size == 1 and not start.length)
+    may_yield_whole_batches = start.size == 1 and not start.length  # A stream of unknown items.
+    return loaders.has_own_batches(epochs.loader) or may_yield_whole_batches
 
 
 def recognize(
@@ -91,7 +96,8 @@ def recognize(
     if not (is_alike(epochs, start) or (is_current and _may_be_same(epochs, start, place))):
         return None
     if start.seeds != epochs.seeds and not epochs.is_indexed:
-        start = replace(start, draws={})  # The new seed may be how the script gets new samples.
+        # The script may have changed the seed to get new samples, so do not replay the old shuffle.
+        start = replace(start, draws={})
     is_same = epochs.compare(start, place)  # None if the samples cannot be compared.
     has_grown = bool(is_same) and 0 < start.length < epochs.length and start.loader != epochs.kind
     if is_same and not has_grown:
@@ -112,12 +118,13 @@ def _may_be_same(epochs: Epochs[Any], start: EpochStart, place: Place) -> bool:
         return False  # The epoch is over, and the script has seeded the next one.
     if start.loader == epochs.kind or start.length == epochs.length:
         return True
-    # A script that positions its data makes it shorter.
+    # Only longer data qualifies. If it is shorter, the script may have cut off the trained part.
     return start.loader.has_classes_of(epochs.kind) and 0 < start.length < epochs.length
 
 
 def _is_divided_anew(epochs: Epochs[Any], start: EpochStart) -> bool:
     """Whether the same kind of loader serves another share, or a stream has other workers."""
+    # An earlier release's record has no share.
     if not (start.share and start.loader.has_classes_of(epochs.kind)):
         return False
     return start.share != epochs.share or start.loader.num_workers != epochs.kind.num_workers

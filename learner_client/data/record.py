@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final, NamedTuple, Self
 
 from learner_client.compat.data_records import arrange_starts, upgrade_record
@@ -107,7 +107,7 @@ class LoaderPosition:
 
     Attributes:
         most_per_step: the most batches that one inner step has taken from it.
-        fewest_per_step: the fewest; None if the loader no longer fed the training.
+        fewest_per_step: the fewest, or None if the position `is_idle`.
         state: a result of its ``state_dict``, with the place at which that was taken.
     """
 
@@ -116,6 +116,15 @@ class LoaderPosition:
     most_per_step: int
     fewest_per_step: int | None = 0
     state: tuple[Any, Place] | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether its loader no longer fed the training when the record was taken."""
+        return self.fewest_per_step is None
+
+    def as_idle(self) -> Self:
+        """Returns a copy that `is_idle`."""
+        return replace(self, fewest_per_step=None)
 
 
 class SourceCount(NamedTuple):
@@ -179,14 +188,20 @@ class Record(NamedTuple):
         positions = []
         for fields, row in zip(starts["marks"], places["marks"], strict=True):
             start = EpochStart(**fields | {"loader": LoaderKind(**fields["loader"])})
+            # A row holds the three fields of `Place`, then `most_per_step` and `fewest_per_step`.
             positions.append(LoaderPosition(start, Place(*row[:3]), *row[3:]))
         counts = places["sources"]
         sources = None if counts is None else [SourceCount(*x) for x in counts]
         trainer = places["trainer"]
-        if trainer and places.get(_RESTORED):
+        if trainer and places.get(_RESTORED):  # See `flag_skipped_data`.
             trainer |= {_RESTORED: places[_RESTORED]}
         return cls(
-            positions, sources, trainer, starts["run_uid"], starts["shard"], _RESTORED in places
+            positions,
+            sources,
+            trainer,
+            run_uid=starts["run_uid"],
+            shard=starts["shard"],
+            is_skipped_to=_RESTORED in places,
         )
 
 
@@ -211,6 +226,7 @@ class RecordEncoder:
 
 
 def _encode_starts(record: Record) -> str:
+    # Earlier releases must be able to read the result, and they know a loader only by its text.
     starts = arrange_starts((asdict(x.start), str(x.start.loader)) for x in record.positions)
     return json.dumps(starts | {"run_uid": record.run_uid, "shard": record.shard})
 
@@ -234,7 +250,7 @@ def flag_skipped_data(places: str, at_snapshot: str) -> str:
         places: the newest `EncodedPosition.places`, which the restore keeps.
         at_snapshot: the places that the snapshot holds.
     """
-    if not places.startswith("{"):  # The record is lost, or is a list that cannot hold a flag.
+    if not places.startswith("{"):  # It is empty, or an earlier release's list without flags.
         return places
     before = json.loads(at_snapshot) if at_snapshot.startswith("{") else {}
     return json.dumps(json.loads(places) | {_RESTORED: before.get("trainer")})

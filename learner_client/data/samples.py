@@ -34,6 +34,8 @@ def checksum_samples(samples: Sequence[object], recorded: SampleChecksums) -> Sa
     """Returns the checksums of the first samples' values, or [] if those samples all look alike.
 
     Values are cut to their ``recorded`` shapes, because a length warm-up makes them grow.
+
+    Each item is [checksum, *shape]. With an empty ``recorded``, nothing is cut.
     """
     shapes = itertools.chain((shape for _, *shape in recorded), itertools.repeat([]))
     by_sample = [list(map(_checksum_value, _values_of(x), shapes)) for x in samples[:_NUM_SAMPLES]]
@@ -73,8 +75,9 @@ def judge(
         is_same_batch: `compare_stable` for the collated batch, which padding may change.
     """
     if (is_same := compare_stable(recorded, probes)) is not False:
-        return is_same or is_same_batch or None
-    # An augmentation such as a flip may treat one sample alike in all probes, but hardly all.
+        return is_same or is_same_batch or None  # A differing batch alone proves nothing.
+    # By chance, a random flip may change one sample in the same way in every probe. So only several
+    # changed values, in probes that agree entirely, prove other data.
     num_changed = sum(map(operator.ne, recorded, probes[0]))
     is_certain = num_changed >= _NUM_SAMPLES and all(x == probes[0] for x in probes)
     return False if is_certain else is_same_batch
@@ -94,7 +97,8 @@ def judge_lookup(recorded: SampleChecksums, batches: Sequence[object]) -> bool |
         return True
     # Another shape may come from other padding or a shorter cut of the same data.
     pairs = zip(recorded, checksum_samples(batches[:1], []), strict=False)
-    return False if all(before[1:] == now[1:] for before, now in pairs) else None
+    has_same_shapes = all(before[1:] == now[1:] for before, now in pairs)
+    return False if has_same_shapes else None
 
 
 class SeenSamples(NamedTuple):
@@ -113,7 +117,7 @@ class SeenSamples(NamedTuple):
 def watch_samples(loader: Any, recorded: SampleChecksums) -> Iterator[Callable[[], SeenSamples]]:  # noqa: ANN401
     """Taps the ``collate_fn`` of iterators that the block starts. Yields a getter of the result.
 
-    No sample is read for this, since a data set may count its reads or open files at the first.
+    It reads no sample itself, since a data set may count reads or open its files on the first one.
     The checksums are empty unless the loader `shows_samples`, and its workers are new.
     """
     if not shows_samples(loader):
@@ -151,11 +155,12 @@ class _WatchedCollate:
             return self._collate(data)
         samples = data if self._is_batched and isinstance(data, list) else [data]
         checksums = checksum_samples(samples, self._recorded)
-        global_generators = Generators(None)
+        global_generators = Generators(loader=None)
         before = global_generators.states() if all(map(_is_number, samples)) else None
         batch = self._collate(data)
         is_lookup = before is not None and before == global_generators.states()
         text = json.dumps([checksums, is_lookup]).encode()
+        # Overlong text is cut, and `_decode_slot` then finds no checksums.
         self._slots.numpy()[batch_number, : len(text)] = np.frombuffer(text[:_SLOT_BYTES], np.uint8)
         return batch
 
@@ -177,6 +182,6 @@ def _is_number(sample: object) -> bool:
 def _decode_slot(slot: bytes) -> tuple[SampleChecksums, bool]:
     try:
         checksums, is_lookup = json.loads(slot.rstrip(b"\0"))
-    except ValueError:  # That batch has not been loaded yet.
+    except ValueError:  # That batch has not been loaded yet, or its text did not fit.
         return [], False
     return checksums, is_lookup

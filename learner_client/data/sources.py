@@ -34,15 +34,16 @@ _CHECKSUM_RANGE: Final = 1 << 32
 _MAX_DRAWN_NAMES: Final = 1 << 22
 
 # The layout of a meter's shared tensor: the draws of each worker, and then three single values.
-_NUM_SLOTS: Final = 64
-_ITERATION: Final = _NUM_SLOTS
+_NUM_WORKER_SLOTS: Final = 64
+_ITERATION_SLOT: Final = _NUM_WORKER_SLOTS
 """Rises whenever the stream is iterated anew."""
-_WORKER_PID: Final = _NUM_SLOTS + 1
+_WORKER_PID_SLOT: Final = _NUM_WORKER_SLOTS + 1
 """The process id of one of the loader's workers, or 0 without workers."""
-_COUNT: Final = _NUM_SLOTS + 2
-"""The source's count after the last step."""
+_CONSUMED_SLOT: Final = _NUM_WORKER_SLOTS + 2
+"""Holds the samples consumed from the source up to the last step."""
 
-# A stream may be made before its callback has a learner, and then be read only by workers.
+# Every meter of the process. A meter cannot register with its learner: a stream may be made before
+# the learner exists, and afterwards run only in a loader's workers.
 _METERS: Final[weakref.WeakSet[SourceMeter]] = weakref.WeakSet()
 _METERS_LOCK: Final = threading.Lock()
 
@@ -54,13 +55,13 @@ class SourceMeter:
         name: identifies the source in the stored record.
         per_step: the samples per inner step that the script has declared.
         locate: returns the learner's counts and the number of shares. It raises ``UsageError``
-            before the join.
+            until the learner has joined its run.
         contents: a checksum of the source's files or parts, or 0 if they are unknown.
-        is_shared: whether a loader's workers may draw the samples.
+        may_use_workers: whether a loader's workers may draw the samples.
 
     Attributes:
         num_ahead: samples that ``batches`` has given, but that this step does not train on.
-        usual: the smaller amount of the last two steps.
+        measured_per_step: the samples consumed by the smaller of the last two steps.
         is_unobserved: whether only other threads or workers read it, so that the last step's amount
             is an estimate.
         drawn_names: for a mixture, the source of each drawn sample that is not consumed yet.
@@ -73,23 +74,23 @@ class SourceMeter:
         locate: Callable[[], tuple[SourceCounts, int]],
         *,
         contents: int = 0,
-        is_shared: bool = False,
+        may_use_workers: bool = False,
     ) -> None:
         self.name = name
         self.contents = contents
         self.per_step = per_step
         self.locate = locate
         self.num_ahead = 0
-        self.usual = 0
+        self.measured_per_step = 0
         self.is_unobserved = False
         self.drawn_names: deque[str] = deque(maxlen=_MAX_DRAWN_NAMES)
-        self._shared = torch.zeros(_COUNT + 1, dtype=torch.int64, device="cpu")
-        if is_shared:
-            self._shared.share_memory_()  # type: ignore[no-untyped-call]
+        self._slots = torch.zeros(_CONSUMED_SLOT + 1, dtype=torch.int64, device="cpu")
+        if may_use_workers:
+            self._slots.share_memory_()  # type: ignore[no-untyped-call]
         self._drawing_thread: int | None = None
         self._giving_thread: int | None = None
         self._num_given = 0
-        self._num_drawn_here = 0
+        self._num_drawn_in_process = 0
         self._iteration = 0
         self._begin_iteration()
         with _METERS_LOCK:
@@ -104,9 +105,9 @@ class SourceMeter:
         return self
 
     def _begin_iteration(self) -> None:
-        self._num_drawn = 0
-        self._num_counted = 0
-        self._num_unsure = 0
+        self._total_drawn = 0
+        self._total_consumed = 0
+        self._num_maybe_prefetched = 0
         self._last_amount = 0
 
     def restart(self) -> int:
@@ -114,19 +115,19 @@ class SourceMeter:
 
         Persistent workers need that count, because their copy of the learner is an old one.
         """
-        slots = self._shared.numpy()
+        slots = self._slots.numpy()
         slot = _own_slot()
         slots[slot] = 0
-        self._num_drawn_here = 0
+        self._num_drawn_in_process = 0
         if slot == 0:  # Every worker calls this method, and the first counts for all.
-            slots[_ITERATION] += 1
-        slots[_WORKER_PID] = 0 if get_worker_info() is None else os.getpid()
-        return int(slots[_COUNT])
+            slots[_ITERATION_SLOT] += 1
+        slots[_WORKER_PID_SLOT] = 0 if get_worker_info() is None else os.getpid()
+        return int(slots[_CONSUMED_SLOT])
 
     def on_drawn(self, num_samples: int) -> None:
         """Counts samples that have left the source, in any thread or worker."""
-        self._shared.numpy()[_own_slot()] += num_samples
-        self._num_drawn_here += num_samples
+        self._slots.numpy()[_own_slot()] += num_samples
+        self._num_drawn_in_process += num_samples
         self._drawing_thread = threading.get_ident()
 
     def on_given(self, num_samples: int) -> None:
@@ -145,45 +146,47 @@ class SourceMeter:
           else at most the declared amount. So does a step in which this process has drawn nothing.
         - In later steps that queue keeps its length, so they consume as much as they draw.
         """
-        slots = self._shared.numpy()
-        if self._iteration != slots[_ITERATION]:
-            self._iteration = int(slots[_ITERATION])
+        slots = self._slots.numpy()
+        if self._iteration != slots[_ITERATION_SLOT]:
+            self._iteration = int(slots[_ITERATION_SLOT])
             self._begin_iteration()
             self._giving_thread = self._giving_thread if self._num_given else None
-        drawn_before = self._num_drawn
-        self._num_drawn = int(slots[:_NUM_SLOTS].sum())
-        num_drawn = self._num_drawn_here
-        self._num_drawn_here = 0
+        drawn_before = self._total_drawn
+        self._total_drawn = int(slots[:_NUM_WORKER_SLOTS].sum())
+        num_drawn = self._num_drawn_in_process
+        self._num_drawn_in_process = 0
         num_given = max(self._num_given - self.num_ahead, 0)
         self._num_given -= num_given
-        is_first = not self._num_counted
+        is_first = not self._total_consumed
         num_late = 0
-        drawing_thread = None if slots[_WORKER_PID] else self._drawing_thread
+        drawing_thread = None if slots[_WORKER_PID_SLOT] else self._drawing_thread
         self.is_unobserved = threading.get_ident() not in (drawing_thread, self._giving_thread)
         if self.is_unobserved:
-            is_abandoned = self._num_drawn == drawn_before and _has_ended(int(slots[_WORKER_PID]))
+            is_abandoned = self._total_drawn == drawn_before and _has_ended(
+                int(slots[_WORKER_PID_SLOT])
+            )
             amount = 0 if is_abandoned else max(min(self.per_step, self.num_uncounted), 0)
         elif is_first or not num_drawn:
             amount = num_given or min(num_drawn, self.per_step)
-            self._num_unsure += 0 if num_given else num_drawn - amount
+            self._num_maybe_prefetched += 0 if num_given else num_drawn - amount
         else:
             amount = num_drawn
             # If this step exceeds the declared amount, the first one did so too. Add that now.
-            num_late = min(self._num_unsure, max(amount - self.per_step, 0))
-            self._num_unsure = 0
-        self.usual = amount if is_first else min(amount, self._last_amount)
+            num_late = min(self._num_maybe_prefetched, max(amount - self.per_step, 0))
+            self._num_maybe_prefetched = 0
+        self.measured_per_step = amount if is_first else min(amount, self._last_amount)
         self._last_amount = amount
-        self._num_counted += amount + num_late
+        self._total_consumed += amount + num_late
         return amount + num_late
 
     @property
     def num_uncounted(self) -> int:
         """The samples that were drawn up to the last step, but do not count as consumed."""
-        return self._num_drawn - self._num_counted
+        return self._total_drawn - self._total_consumed
 
     def publish(self, num_samples: int) -> None:
         """Shows the source's count to the workers."""
-        self._shared.numpy()[_COUNT] = num_samples
+        self._slots.numpy()[_CONSUMED_SLOT] = num_samples
 
 
 class SourceCounts:
@@ -227,10 +230,15 @@ class SourceCounts:
         self._opened.add(meter)
         if (old := self.recorded(meter)) is None:
             return self._unrecorded_steps * meter.per_step
+        # If the number of shares has changed, this keeps the total of all ranks.
         return old.num_samples * old.num_shares // num_shares
 
     def recorded(self, meter: SourceMeter) -> SourceCount | None:
-        """Returns the count of a meter's source. Of several, one with its ``per_step`` wins."""
+        """Returns the count of a meter's source, or None if the source is new.
+
+        An earlier release kept one count for each batch size. The newest with the meter's
+        ``per_step`` is then preferred.
+        """
         same = [x for x in reversed(self.counts) if _is_same_source(x, meter)]
         return min(same, key=lambda count: count.per_step != meter.per_step, default=None)
 
@@ -247,9 +255,16 @@ class SourceCounts:
                 self._warn_of_repeats(meter, num_shares, [] if meter.drawn_names else dropped)
                 count = self.samples_before(meter, num_shares) + amount
                 updated.append(
-                    SourceCount(meter.name, meter.contents, num_shares, count, meter.usual)
+                    SourceCount(
+                        meter.name,
+                        meter.contents,
+                        num_shares,
+                        num_samples=count,
+                        per_step=meter.measured_per_step,
+                    )
                 )
                 self.counts = [x for x in self.counts if not _is_same_source(x, meter)]
+        # A `per_step` of 0 marks the sources that this step has not read.
         self.counts = [*(x._replace(per_step=0) for x in self.counts), *updated][-_MAX_SOURCES:]
         self._unrecorded_steps = 0
         self._is_first_step = False
@@ -285,7 +300,7 @@ class SourceCounts:
             meters = list(_METERS)
         own = []
         for meter in meters:
-            with contextlib.suppress(UsageError):
+            with contextlib.suppress(UsageError):  # Its learner has not joined, or leases its data.
                 counts, num_shares = meter.locate()
                 if counts is self:
                     own.append((meter, num_shares))
@@ -321,8 +336,10 @@ class SourceCounts:
                 f"{meter.name} continues after {old.num_samples:,} samples, but {doubt}; to begin "
                 "at its first sample, give it a name",
             )
-        is_outrun = meter.is_unobserved and meter.num_uncounted > _MAX_AHEAD_STEPS * meter.per_step
-        if is_outrun and meter.name not in self._warned_of_excess:
+        exceeds_declared = (
+            meter.is_unobserved and meter.num_uncounted > _MAX_AHEAD_STEPS * meter.per_step
+        )
+        if exceeds_declared and meter.name not in self._warned_of_excess:
             self._warned_of_excess.add(meter.name)
             self._warn(
                 Reason.DATA_NOT_RESUMED,
@@ -338,18 +355,20 @@ def combine_checksums(files: int, mixing: int) -> int:
     Only the files select the count, because beginning anew after a change of the weights would
     repeat all the data so far. A change of the mixing gives a warning.
     """
+    # The 1 keeps the high part above 0, by which a mixture is recognized.
     return (mixing + 1) * _CHECKSUM_RANGE + files
 
 
 def _is_same_source(count: SourceCount, meter: SourceMeter) -> bool:
     are_known = count.contents and meter.contents
+    # The low 32 bits cover the files; see `combine_checksums`.
     has_same_files = count.contents % _CHECKSUM_RANGE == meter.contents % _CHECKSUM_RANGE
     return count.name == meter.name and (has_same_files or not are_known)
 
 
 def _own_slot() -> int:
     worker = get_worker_info()
-    return 0 if worker is None else worker.id % _NUM_SLOTS
+    return 0 if worker is None else worker.id % _NUM_WORKER_SLOTS
 
 
 def _has_ended(worker_pid: int) -> bool:

@@ -7,6 +7,9 @@ callbacks import the library in turn, so they are imported only when training st
 
 All learners run the same script, and would overwrite each other's files. To *separate* a folder is
 to replace it by a subfolder with the learner's id.
+
+A function under `patch_method` replaces the named method, and gets the original as its first
+argument.
 """
 
 # ruff: noqa: ANN401, PLC0415 - wrappers take whatever the library does, and import late
@@ -112,6 +115,7 @@ def _save_in_turn(
     with _lock_folder(output_dir) if output_dir and is_writer else contextlib.nullcontext():
         save(output_dir, *args, **kwargs)
         if trainer in _endings:
+            # Adds NOT_FINAL.txt to the folder, unless these are the run's final weights.
             _endings[trainer].claim(output_dir or trainer.args.output_dir)
 
 
@@ -126,6 +130,7 @@ def attach_lightning(package: ModuleType) -> None:
 
     @patch_method(package.Trainer, "fit")
     def _(fit: Callable[..., None], trainer: Any, model: Any, *args: Any, **kwargs: Any) -> None:
+        # "lightning" or "pytorch_lightning". Each has a module of that name beside this one.
         name = package.__name__.partition(".")[0]
         callback = importlib.import_module(f"{__package__}.{name}").DilocoCallback
         # `Tuner` calls `fit` for a search, and then restores the weights.

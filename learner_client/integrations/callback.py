@@ -16,6 +16,9 @@ A script may run several trainers in turn, and each is a *stage*. A *restore* se
 snapshot, and discards the later steps. A *branch* is a new run from a snapshot of a parent run. The
 *published* parameters are the run's merged model. A *guess* is an optional inference about the
 script, and is None if it is turned off.
+
+To *join* is to register with the run's leader and receive its model. A learner is *draining* once
+it is told to stop before the run's end. An *island* is several ranks that act as one learner.
 """
 
 from __future__ import annotations
@@ -81,7 +84,9 @@ _UNLIMITED_FACTOR: Final = 100
 """Scripts write ``max_steps=10**9`` to mean unlimited. A limit that is a power of ten, and at least
 so many times the run's length, is therefore only logged and raises no warning in the run."""
 
-_ended_stages: Final[weakref.WeakKeyDictionary[object, list[int]]] = weakref.WeakKeyDictionary()
+_first_limits_of_ended: Final[weakref.WeakKeyDictionary[object, list[int]]] = (
+    weakref.WeakKeyDictionary()
+)
 """For each model, the `Count.first_limit` of each trainer that has ended in this process."""
 
 
@@ -191,7 +196,7 @@ class LearnerCallback:
         is_resumed: bool = False,
         data_parallel: tuple[int, int] | None = None,
         placement: PlacementProvider | None = None,
-        **usual: Any,  # noqa: ANN401 - passed to Learner
+        **defaults: Any,  # noqa: ANN401 - passed to Learner
     ) -> None:
         """Joins the run, and writes the published parameters into the model.
 
@@ -205,7 +210,7 @@ class LearnerCallback:
                 was restored from a snapshot, and the learner finds a state of that history.
             data_parallel: as for ``Island``.
             placement: as for ``Island``. With it, a single process joins as an island too.
-            **usual: arguments of ``Learner`` that suit this trainer. The constructor's arguments
+            **defaults: arguments of ``Learner`` that suit this trainer. The constructor's arguments
                 and the ``DILOCO_*`` variables override them.
 
         Raises:
@@ -219,7 +224,7 @@ class LearnerCallback:
         if optimizers is not None and "inner_state" not in options:
             options["inner_state"] = OptimizerState(whole, optimizers, placement=placement)
         environ = os.environ if options.get("environ") is None else options["environ"]
-        for name, value in {"recover": "peer", **usual}.items():
+        for name, value in {"recover": "peer", **defaults}.items():
             if options.get(name) is None and not environ.get(ENV_PREFIX + name.upper(), "").strip():
                 options[name] = value
         self._add_tokenizer(options)
@@ -239,7 +244,9 @@ class LearnerCallback:
         self.while_joined.enter_context(learner)
         self._learner = learner
         self.figures = Figures(self._learner)
-        self._ended_stages = _ended_stages.setdefault(getattr(parts[0], "module", parts[0]), [])
+        self._first_limits_of_ended = _first_limits_of_ended.setdefault(
+            getattr(parts[0], "module", parts[0]), []
+        )
         self._begin_progress()
 
     def _add_tokenizer(self, options: dict[str, Any]) -> None:
@@ -252,12 +259,13 @@ class LearnerCallback:
     def _begin_progress(self) -> None:
         """Resets the state of schedules and counts for a new join, and reads the recorded count."""
         run = self.learner.settings
-        # Progress is counted in inner steps of a typical learner: H / P per global step.
-        self._round_steps = run.sync_interval / len(self.learner.status.versions)
+        # Progress is counted in inner steps of a typical learner.
+        num_fragments = len(self.learner.status.versions)
+        self._steps_per_global_step = run.sync_interval / num_fragments
         self._max_steps = math.inf
         self._has_warned_of_limit = False
         self._driver = ScheduleDriver(may_jump=True)
-        self._schedules: list[tuple[FleetSchedule, float]] = []
+        self._schedules: list[tuple[FleetSchedule, float]] = []  # Each with its period.
         self._followers: list[Callable[[float], None]] = []
         self._has_finished_rounds = False
         uses_record = (
@@ -267,6 +275,7 @@ class LearnerCallback:
         self._recorded_count = self._trainer_record.read() if uses_record else None
         self._is_run_restored = self._trainer_record.is_run_restored()
         self._count: Count | None = None
+        """The trainer's current count; None unless a subclass has called `_continue_count`."""
         self._plateaus: list[Any] = []
         self._follows_count = False
         """Whether a schedule that ends at the trainer's limit goes by the trainer's own steps."""
@@ -277,12 +286,15 @@ class LearnerCallback:
     @property
     def _branch_schedule(self) -> str:
         """The setting ``branch_schedule`` in a branch, and "parent" in any other run."""
-        return self.learner.settings.branch_schedule if self.learner.branch_step else "parent"
+        is_branch = self.learner.branch_step > 0
+        return self.learner.settings.branch_schedule if is_branch else "parent"
 
     def _begin_schedule(self, *, is_own: bool) -> None:
         """Restarts the schedules' clock. With ``is_own``, it counts from the branch's start."""
         self._has_own_schedule = is_own
-        self._schedule_clock = ScheduleClock(1, self._round_steps, self._round_steps)
+        self._schedule_clock = ScheduleClock(
+            per_step=1, limit=self._steps_per_global_step, round_steps=self._steps_per_global_step
+        )
         self._advance_schedules()
 
     @property
@@ -300,7 +312,7 @@ class LearnerCallback:
 
         def fetch() -> int:
             run = local_settings(options.get("mode", "fleet"), options.get("settings"))
-            if run is None:
+            if run is None:  # Outside local mode, only the synchronizer knows them.
                 defaults = read_environment(options.get("environ") or os.environ)
                 run = wait_for_settings(
                     options.get("address") or defaults.required("address"),
@@ -309,7 +321,7 @@ class LearnerCallback:
                 )
             return run.num_learners
 
-        if _has_several_ranks():  # Only rank 0 has credentials.
+        if _has_several_ranks():  # Only rank 0 has credentials, so it fetches and broadcasts.
             return Ranks(options.get("rank_timeout_s", 1800.0)).on_root(fetch, may_wait=True)
         return fetch()
 
@@ -324,10 +336,12 @@ class LearnerCallback:
                 the schedule keeps its length.
             period: inner steps per step of the scheduler.
         """
+        # The scheduler steps to stretch the span to. With 0, it keeps its own length.
         run_length = self.run_steps / period if self.stretch_schedule else 0
         is_complete = self.learner.settings.has_end and self.learner.progress == 1
         is_complete |= self._count is not None and self._count.is_complete
-        if span and not is_complete and self.fleet_steps / period >= (run_length or span.length):
+        is_past_end = span is not None and self.fleet_steps / period >= (run_length or span.length)
+        if is_past_end and not is_complete:
             remedy = "raise max_steps or the length of the schedule"
             self._trainer_record.warn(
                 Reason.SCHEDULE_NOT_FITTED,
@@ -358,10 +372,13 @@ class LearnerCallback:
         self._update_run_steps()
 
     def _update_run_steps(self) -> None:
-        """Sets ``run_steps`` to the run's estimated length, capped by the trainer's limit."""
+        """Sets ``run_steps`` to the run's estimated length, capped by the trainer's limit.
+
+        A run without an end has the length 0, which only an unchanged script's limit replaces.
+        """
         run = self.learner.settings
-        reached = position_of(self._progress, round_steps=self._round_steps)
-        length = length_of_run(self._progress, self._round_steps, run.total_tokens)
+        reached = position_of(self._progress, round_steps=self._steps_per_global_step)
+        length = length_of_run(self._progress, self._steps_per_global_step, run.total_tokens)
         is_settled = not run.total_tokens or reached >= _SETTLING_SYNCS * run.sync_interval
         if length and is_settled and not self._has_warned_of_limit:
             self._warn_of_limit(length)
@@ -441,12 +458,14 @@ class LearnerCallback:
         self._plateaus = [x for x in schedulers if is_plateau(x)]
         # At equal steps the checkpoint is newer: it includes the evaluation that followed the step.
         if self._count is not None and self._count.step != own.step:
+            # An earlier release's count has no such states, so the lengths may differ.
             for scheduler, state in zip(self._plateaus, self._count.plateaus, strict=False):
                 load_plateau_state(scheduler, state)
         if self._plateaus:  # An evaluation may follow the last step before a stop.
             self.while_joined.callback(self._write_count)
 
     def _write_count(self) -> None:
+        """Hands the count to the learner, which stores it with the data position."""
         if self._count is not None:
             plateaus = [plateau_state(x) for x in self._plateaus]
             self._trainer_record.write(replace(self._count, plateaus=plateaus))
@@ -455,7 +474,10 @@ class LearnerCallback:
 
     @property
     def _trainer_stage(self) -> int:
-        return len(self._ended_stages) if self._stated_stage is None else self._stated_stage
+        """The stage that the script states, or else the number of trainers that have ended."""
+        return (
+            len(self._first_limits_of_ended) if self._stated_stage is None else self._stated_stage
+        )
 
     def _open_feed(self, loader: Iterable[Any], **options: Any) -> Feed:  # noqa: ANN401
         """Continues a loader until the run is left. Arguments: ``Learner.resume_loader``."""
@@ -474,7 +496,7 @@ class LearnerCallback:
         can_go_back: bool = True,
         loader: object = None,
     ) -> Count:
-        """Returns where the trainer goes on, and records its steps from there. All ranks call it.
+        """Returns where the trainer goes on. All ranks call it, and get the decision of rank 0.
 
         Args:
             own: the trainer's plan, and the place that its own checkpoint has given it.
@@ -489,7 +511,8 @@ class LearnerCallback:
             UsageError: ``CONFIG_CONFLICT`` if it cannot, and a restore has discarded those steps.
         """
         if self._recorded_count is not None:
-            # Without a feed or a loader, the script chooses the data by the trainer's epoch.
+            # After a restore with --skip-data, the count returns to the snapshot, unless it is tied
+            # to the data. Without feed and loader, the script picks the data by the epoch.
             follows_data = counts_epochs or not can_go_back or (feed is None and loader is None)
             self._recorded_count = self._recorded_count.after_skip(follows_data=follows_data)
         run = self.learner.settings
@@ -497,7 +520,7 @@ class LearnerCallback:
         own = replace(
             own,
             stage=self._trainer_stage,
-            first_limit=next(iter(self._ended_stages), own.limit),
+            first_limit=next(iter(self._first_limits_of_ended), own.limit),
             branch_step=self.learner.branch_step,
         )
         is_fitted = self.stretch_schedule and (run.has_end or self.is_script_unchanged)
@@ -511,7 +534,7 @@ class LearnerCallback:
             may_go_back=self._is_run_restored and (can_go_back or self._is_discarded(own.step)),
             decays=decays,
             may_repeat=not decays and (run.has_end or not self.is_script_unchanged),
-            parent_steps=self.learner.branch_step * self._round_steps,
+            parent_steps=self.learner.branch_step * self._steps_per_global_step,
             fleet_steps=self.fleet_steps,
             run_steps=self.run_steps or math.inf,
         )
@@ -525,8 +548,8 @@ class LearnerCallback:
 
     def _may_end_at_limit(self, schedulers: Sequence[LRScheduler]) -> bool:
         """Whether a rate is the script's own function, with no declared or inferred length."""
-        is_examined = self._is_stretch_stated or self._trainer_record.guess(ScheduleLength)
-        return not is_examined and any(map(has_own_function, schedulers))
+        is_length_decided = self._is_stretch_stated or self._trainer_record.guess(ScheduleLength)
+        return not is_length_decided and any(map(has_own_function, schedulers))
 
     def _decide_count(self, start: Start) -> Count:
         """On rank 0, chooses between continuing the recorded count and beginning another."""
@@ -537,7 +560,9 @@ class LearnerCallback:
         lacks_count = recorded is None and not own.step
         if stages and lacks_count and learner.local_step and not learner.finished:
             recorded = stages.count_without_record(start, learner.local_step)
+        # A count with another `branch_step` was recorded in the parent run.
         if recorded is not None and recorded.branch_step == own.branch_step:
+            # This trainer is the recorded one, a stage that came before it, or a new one.
             finding = role_of(recorded, start)
             if stages is not None:
                 finding = stages.revise(recorded, start, finding)
@@ -553,7 +578,11 @@ class LearnerCallback:
         return count
 
     def _begin_count(self, of_parent: Count | None, start: Start) -> Count:
-        """Returns the count of a data shard's first trainer in this run."""
+        """Returns the count of a data shard's first trainer in this run.
+
+        In a branch, ``of_parent`` is the parent run's count, if it has one. The trainer may
+        continue that count, unless the branch has its own schedule, which begins at step 0.
+        """
         choice = self._branch_schedule
         is_own = self._branch_schedule == "own"
         if choice == "auto" and (guess := self._trainer_record.guess(FineTuning)):
@@ -599,7 +628,8 @@ class LearnerCallback:
             f"the run was restored from a snapshot, so the trainer continues at step {step:,} and "
             f"not at its checkpoint's {own_step:,}"
         )
-        if self.learner.status.state_source == "script" and self._is_discarded(own_step):
+        keeps_trainers_optimizer = self.learner.status.state_source == "script"
+        if keeps_trainers_optimizer and self._is_discarded(own_step):
             self._trainer_record.warn(
                 Reason.FRESH_STATE,
                 f"{went_back}. It keeps the optimizer state of the discarded steps, because no "
@@ -610,10 +640,9 @@ class LearnerCallback:
 
     def _end_stage(self) -> None:
         """Notes that the trainer has ended without an error, so a further one is no restart."""
-        count = (
-            self._count or self._recorded_count or Count()
-        )  # A complete trainer may never begin.
-        self._ended_stages.append(count.first_limit)
+        # A trainer whose checkpoint was already complete may end without ever getting a count.
+        count = self._count or self._recorded_count or Count()
+        self._first_limits_of_ended.append(count.first_limit)
 
     def _update_place(self, count: Count) -> Count:
         """A subclass returns the count with its trainer's epoch and batch after this step."""
@@ -655,7 +684,8 @@ class LearnerCallback:
             self._write_count()
         self._trainer_record.report_steps_left(self._trainer_steps_left())
         learner.step(num_tokens=num_tokens, loss=loss, num_samples=num_samples)
-        # Reading `draining` would declare that the script can tell a stop from the end.
+        # This avoids `learner.draining`: once that is read, the learner assumes that the script
+        # itself tells an early stop from the run's end.
         is_over = learner.finished or learner.status.state is State.DRAINING
         if is_over or is_last:  # Adopt before the trainer's final evaluation and checkpoint.
             self._adopt_last()
@@ -700,11 +730,13 @@ class LearnerCallback:
         self.fleet_steps: float = self._schedule_clock.read(global_step)
         count = self._count
         # A trainer that lags behind the fleet would take its last steps at a rate of 0. So its own
-        # steps are spread over the part of the schedule that was left when it began.
+        # steps are spread over the part of the schedule that was left when it began, which is the
+        # part after `late_steps`.
         is_by_count = self._ends_at_limit and self._follows_count
         if count and is_by_count and (num_left := count.limit - count.late_steps) > 0:
             self.fleet_steps = count.late_steps + count.step * num_left / count.limit
         for schedule, period in self._schedules:
+            # With a token budget, the run's length in steps is an estimate that keeps changing.
             if self.stretch_schedule and self.learner.settings.total_tokens:
                 schedule.run_length = self.run_steps / period
             schedule.aim(self.fleet_steps / period)

@@ -70,6 +70,7 @@ def save_checkpoint(
     tensors: _Tensors = {}
     for name, state in states.items():
         tensors |= flatten(name, state)
+    # Tensor subclasses, such as quantized ones, are stored as their plain values.
     tensors = {key: decoded(tensor) for key, tensor in tensors.items()}
     _untie(tensors)
     partial = folder.with_name(f".{folder.name}.partial")
@@ -115,6 +116,7 @@ def load_checkpoint(
         )
     live: _Tensors = {}
     for name, state in _shared_states(model, optimizer).items():
+        # The key `name` holds the outline, whose size must come from the checkpoint.
         live |= {key: x for key, x in flatten(name, state).items() if key != name}
     _check_model(folder, live, stored)
     tensors = {
@@ -126,7 +128,7 @@ def load_checkpoint(
     with _convert_errors(folder, "reading"):
         load(tensors, storage_reader=reader)
     for key in tensors.keys() & live:
-        if is_encoded(live[key]):
+        if is_encoded(live[key]):  # A tensor subclass, of which DCP has filled a plain copy.
             write_values(live[key], tensors[key])
             tensors[key] = live[key]
     states = {name: unflatten(name, tensors) for name in names}

@@ -29,7 +29,7 @@ class Feed:
     def __init__(self, loader: Any, batches: Batches[Any]) -> None:  # noqa: ANN401 - any iterable
         self.loader = loader
         self.batches = batches
-        self._window = 0
+        self._window_batches = 0
         """The batches in each of the trainer's epochs if those are shifted, and otherwise 0."""
         self._num_done = 0
         self._is_mid_epoch = False
@@ -39,10 +39,12 @@ class Feed:
 
         If the epochs are shifted, the first window is shorter by ``num_done`` batches.
         """
+        # Shifted epochs of unknown length have no window, so they finish the data's epoch first.
         self._is_mid_epoch = count.batch > 0 or (count.is_shifted and not count.epoch_batches)
-        # The trainer has planned with whole epochs, and would stop short of its limit.
+        # The trainer plans with whole epochs. If its first were only the rest of the data's epoch,
+        # it would stop short of its step limit.
         if count.is_shifted and count.epoch_batches == length_of(self.loader):
-            self._window = count.epoch_batches
+            self._window_batches = count.epoch_batches
             self._num_done = num_done
 
     def on_trained(self, num_batches: int) -> None:
@@ -60,15 +62,16 @@ class Feed:
 
     def _next_epoch(self) -> Iterator[Any]:
         """Returns a window, or the rest of a resumed epoch, or else the data's next whole epoch."""
-        if self._window:
-            num_left = self._window - self._num_done
+        if self._window_batches:
+            num_left = self._window_batches - self._num_done
             self._num_done = 0
             return itertools.islice(self.batches, num_left)
         if self._is_mid_epoch:
             self._is_mid_epoch = False
             rest = self.batches.rest_of_epoch()
-            for first in rest:  # A trainer takes an empty epoch for the end of its data.
+            # An empty rest falls through, since a trainer would take it for the end of its data.
+            for first in rest:
                 return itertools.chain([first], rest)
-        if self.batches.place.num_samples:
+        if self.batches.place.num_samples:  # The data's epoch has begun, so drop its rest.
             self.batches.end_epoch()
         return self.batches.rest_of_epoch()

@@ -10,6 +10,10 @@ goes on.
 
 After a restart, the run's record of the Trainer's step, epoch and batch (a `Count`) replaces the
 Trainer's *own* count, and the learner skips the trained batches in place of the Trainer.
+
+To *join* is to register with the run's leader. The *published* parameters are the run's merged
+model. A learner is *draining* once it is told to stop before the run's end. The base class holds
+``while_joined``, an ``ExitStack`` whose closing leaves the run and undoes all changes.
 """
 
 # ruff: noqa: ANN401 - the Trainer hands its objects to every hook as keywords
@@ -68,6 +72,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
 
     splits_batches = True
     _make_shard_loader: Callable[[int, int], Any] | None = None
+    """Builds the loader of (shard, number of shards); None unless the data is being split."""
 
     def __init__(self, *, count_tokens: CountTokens | None = None, **options: Any) -> None:
         super().__init__(**options)
@@ -132,7 +137,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         scheduler = plain_scheduler(kwargs["lr_scheduler"])  # That of DeepSpeed is wrapped.
         span = self._find_phases(scheduler, state.max_steps) if can_follow(scheduler) else None
         if span is not None and 0 < args.warmup_steps < 1:
-            # A fractional warm-up stretches with the schedule.
+            # A span's warm-up keeps its length. One given as a fraction must stretch instead.
             span = dataclasses.replace(span, warmup=0)
         control.should_training_stop |= self._continue_trainer(loader, scheduler, span).is_complete
         self._measure_steps()
@@ -160,7 +165,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         loss = self._meter.take_loss()
         if self._leased is not None:
             self._leased.on_batch_trained()
-        elif self._epoch_steps:
+        elif self._epoch_steps:  # It is 0 for a loader without a length.
             self.learner.record_epochs((self.learner.local_step + 1) / self._epoch_steps)
         if self.end_step(num_tokens, loss, is_last=state.global_step >= state.max_steps):
             # Do what the Trainer does at max_steps.
@@ -188,10 +193,10 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self._end_stage()
         with self.while_joined:
             if args.load_best_model_at_end and state.best_model_checkpoint:
-                self._trainer_record.ending.on_changed()
+                self._trainer_record.ending.on_changed()  # These are not the published weights.
             else:
                 self._adopt_last()
-        self.saved_to(args.output_dir)
+        self.saved_to(args.output_dir)  # Marks the folder unless it gets the run's final model.
 
     def _measure_steps(self) -> None:
         trainer = _calling_trainer()
@@ -251,10 +256,11 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                     "the run leases one data set to all learners; pass split_data=True and leave "
                     "DILOCO_SPLIT_DATA unset, or serve data_mode = shards"
                 )
-            whole = self._make_shard_loader(0, 1)
+            whole = self._make_shard_loader(0, 1)  # The only shard of one is all the data.
             self._leased = LeasedEpochs(self.learner, whole, length_of(loader))
             on_failure.pop_all()
-        vars(whole.base_dataloader).update(batch_sampler=self._leased)  # It refuses an assignment.
+        # A DataLoader refuses a plain assignment of its batch sampler.
+        vars(whole.base_dataloader).update(batch_sampler=self._leased)
         _overwrite_loader(loader, whole)
         # The leases hold the position. Batches that the Trainer skipped would never be trained.
         self.while_joined.enter_context(swap_attributes(args, ignore_data_skip=True))
@@ -267,16 +273,19 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self._until_first_step = self.while_joined.enter_context(contextlib.ExitStack())
         self.while_joined.enter_context(wrap_method(trainer, "get_batch_samples", loop.fetch))
         own = loop.read_count()
+        # The learner skips the trained batches, unless the script has turned that off or the loader
+        # reads one of this library's sources, which resume by themselves.
         if not (args.ignore_data_skip or follows_local_step(loader)):
-            if loop.source is not None:
+            if loop.source is not None:  # It is None on a rank that gets its batches from rank 0.
                 start = own.epoch * length_of(loop.source) + own.batch * loop.num_parts
                 loop.feed = self._open_feed(
                     loop.source,
                     batches_per_step=own.step_batches * loop.num_parts,
+                    # None follows the run's record. Without one, the checkpoint's count decides.
                     start=start if own.step and self._recorded_count is None else None,
                 )
             self._until_first_step.enter_context(swap_attributes(args, ignore_data_skip=True))
-            if own.batch:
+            if own.batch:  # The checkpoint lies in mid-epoch.
                 self._restore_random_state_later(trainer)
         count = self._continue_count(
             own,
@@ -289,6 +298,8 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         )
         self._continue_plateaus([scheduler], own)
         loop.move_to(count)
+        # The Trainer's loop begins at its checkpoint's epoch. If the run was set back to an earlier
+        # one, the loop lacks the epochs in between.
         first_epoch = count.epoch if self._has_gone_back else own.epoch
         if first_epoch < own.epoch:
             self.while_joined.enter_context(loop.add_epochs(own.epoch - first_epoch))

@@ -38,7 +38,7 @@ class TrainerLoop:
         self._loader = loader
         self.source = getattr(loader, "base_dataloader", loader)
         self.num_parts = 1
-        if type(loader) is DataLoaderDispatcher:
+        if type(loader) is DataLoaderDispatcher:  # Rank 0 reads the batches of all ranks.
             self.source = None if trainer.args.process_index else self.source
             if not (loader.split_batches or getattr(loader, "submesh_tp", None)):
                 self.num_parts = trainer.args.world_size
@@ -47,7 +47,7 @@ class TrainerLoop:
         self._batches: Iterator[Any] = iter(())
         self._epoch = 0
         self._batch = 0
-        self._is_moved = False
+        self._is_resumed = False
         self._is_complete = False
 
     def read_count(self) -> Count:
@@ -67,7 +67,7 @@ class TrainerLoop:
         state = self._trainer.state
         self._epoch = count.epoch
         self._batch = count.batch
-        self._is_moved = count.step > 0
+        self._is_resumed = count.step > 0
         self._is_complete = count.is_complete
         state.global_step = count.step
         state.num_input_tokens_seen = count.totals.get("tokens", 0)
@@ -83,7 +83,7 @@ class TrainerLoop:
     def add_epochs(self, num_epochs: int) -> contextlib.AbstractContextManager[None]:
         """Makes the Trainer run epochs that it has left out because of its checkpoint."""
         trainer = self._trainer
-        extra = iter(range(num_epochs))
+        extra = iter(range(num_epochs))  # Shared by all calls, so they are added only once.
 
         def run_epochs(run_epoch: Callable[..., None], **arguments: Any) -> None:
             run_epoch(**arguments)
@@ -97,17 +97,18 @@ class TrainerLoop:
     def update_place(self, count: Count) -> Count:
         """Returns the count with the epoch, batch and tokens after the current step."""
         self._correct_epoch(count)
-        is_last = getattr(self._loader, "end_of_dataloader", self._batch == count.epoch_batches)
+        ends_epoch = getattr(self._loader, "end_of_dataloader", self._batch == count.epoch_batches)
         return replace(
             count,
-            epoch=self._epoch + is_last,
-            batch=0 if is_last else self._batch,
+            epoch=self._epoch + ends_epoch,
+            batch=0 if ends_epoch else self._batch,
             totals={"tokens": int(self._trainer.state.num_input_tokens_seen)},
         )
 
     def _correct_epoch(self, count: Count) -> None:
         """Corrects the Trainer's epoch, which it computes from the variables of its own loops."""
-        if self._is_moved:
+        if self._is_resumed:
+            # If the loader has no length, the Trainer takes all its steps for one epoch.
             length = count.epoch_batches or count.limit * count.step_batches
             self._trainer.state.epoch = self._epoch + min(self._batch / length, 1)
 
@@ -124,7 +125,9 @@ class TrainerLoop:
             self._begin_epoch(iterator)
         if self.feed is None or self.source is self._loader:
             batches, num_items = get_batch_samples(self._batches, *args)
-        else:  # Accelerate calls this method by name, when it is first asked for a batch.
+        else:
+            # Accelerate's loader must still process the batches. It calls `source.__iter__()` at
+            # its first batch, and gets the feed's iterator instead.
             with wrap_method(self.source, "__iter__", lambda _: self._batches):
                 batches, num_items = get_batch_samples(iterator, *args)
         self._batch += len(batches)
@@ -133,10 +136,10 @@ class TrainerLoop:
         return batches, num_items
 
     def _begin_epoch(self, iterator: Iterator[Any]) -> None:
-        if self._trainer_iterator is not None:
+        if self._trainer_iterator is not None:  # The first epoch keeps the counters of `move_to`.
             self._epoch += 1
             self._batch = 0
         self._trainer_iterator = iterator
         self._batches = iterator if self.feed is None else iter(self.feed)
-        if self._is_moved and hasattr(self._loader, "set_epoch"):
+        if self._is_resumed and hasattr(self._loader, "set_epoch"):
             self._loader.set_epoch(self._epoch)

@@ -1,4 +1,8 @@
-"""Measures the tokens and the loss of a Hugging Face ``Trainer``'s steps, on their device."""
+"""Measures the tokens and the loss of a Hugging Face ``Trainer``'s steps, on their device.
+
+An *island* is several ranks that act as one learner. It adds up the tokens that its data-parallel
+ranks report, and weights their losses by those tokens.
+"""
 
 # ruff: noqa: ANN401 - a batch is whatever the user's collator gives
 
@@ -20,7 +24,7 @@ class StepMeter:
     """Adds up the batches of each optimizer step, by way of `fetch` and `train`.
 
     Args:
-        trainer: a Trainer whose counters are where it continues.
+        trainer: a Trainer that has already resumed, since tokens count from its present total.
         learner: its learner, which has joined.
         count_tokens: the script's own count, which replaces all others.
     """
@@ -61,7 +65,8 @@ class StepMeter:
             return None
         loss = torch.stack(self._losses).sum()
         self._losses = []
-        # The Trainer may have weighted each rank's loss by its tokens, as an island would again.
+        # The Trainer may have weighted each rank's loss by its tokens already. All ranks report the
+        # same mean, so that the island's weighting does not apply a second time.
         mean: Tensor = self._trainer.accelerator.reduce(loss, "mean")
         return mean
 
@@ -73,6 +78,7 @@ class StepMeter:
         """
         num_seen = int(self._trainer.state.num_input_tokens_seen) - self._tokens_seen
         self._tokens_seen += num_seen
+        # The Trainer's total rises only if it counts, as with `include_num_input_tokens_seen`.
         if num_seen > 0 and self._given_count_tokens is None:
             # The Trainer has summed over all ranks, also over those that share a batch. An island
             # sums again over its data-parallel ranks, so only the first passes the tokens.
@@ -80,9 +86,9 @@ class StepMeter:
             data_rank, num_data_ranks = (
                 learner.data_parallel if isinstance(learner, Island) else (0, 1)
             )
-            return (
-                0 if data_rank else int(num_seen * num_data_ranks // self._trainer.args.world_size)
-            )
+            if data_rank != 0:
+                return 0
+            return int(num_seen * num_data_ranks // self._trainer.args.world_size)
         return sum([*self._token_counts, *(self._count_unknown(x) for x in self._unknown_batches)])
 
     def _count_main_input(self, batch: Any) -> int | Tensor | None:

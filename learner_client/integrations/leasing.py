@@ -70,27 +70,28 @@ class LeasedEpochs:
         self._learner = learner
         self._num_batches = num_batches
         self._seed = _SEEDS[kind]
-        self._num_untrained = 0
-        self._indices = [i % self._length for i in range(self.batch_size)]
+        self._num_untrained_batches = 0
+        # A filler, in case the run ends before the first leased batch.
+        self._last_batch = [i % self._length for i in range(self.batch_size)]
 
     def __len__(self) -> int:
         return self._num_batches
 
     def __iter__(self) -> Iterator[list[int]]:
-        self._num_untrained = 0
+        self._num_untrained_batches = 0
         data = self._learner.data
         for _ in range(self._num_batches):
-            # The Trainer saves and stops only after a step. Once the leases have ended, the last
-            # batch therefore fills that step.
+            # Once the run has ended, there is no new batch. The Trainer saves and stops only after
+            # a whole step, so the last batch is repeated until then.
             if batch := data.batch(self.batch_size, length=self._length, shuffle_seed=self._seed):
-                self._indices = [index for _, index in batch]
-                self._num_untrained += 1
-            yield self._indices
+                self._last_batch = [index for _, index in batch]
+                self._num_untrained_batches += 1
+            yield self._last_batch
 
     def on_batch_trained(self) -> None:
         """Reports the oldest batch as trained in this step. A repeated last batch counts as 0."""
-        is_leased = self._num_untrained > 0
-        self._num_untrained -= is_leased
+        is_leased = self._num_untrained_batches > 0
+        self._num_untrained_batches -= is_leased
         self._learner.record_samples(self.batch_size if is_leased else 0)
 
 

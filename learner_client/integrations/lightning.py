@@ -6,6 +6,10 @@ The run records the trainer's step, epoch and batch (a `Count`) with the positio
 a restart, that *recorded* count replaces the trainer's *own*, which is 0 or comes from Lightning's
 checkpoint. The loop reads its loader through a `Feed`, by which the learner follows the position.
 The *published* parameters are the run's merged model.
+
+To *join* is to register with the run's leader. A learner is *draining* once it is told to stop
+before the run's end. A *restored* run was set back to a snapshot, perhaps to before Lightning's
+checkpoint. The loop is *movable* if this version of Lightning lets its counters be set.
 """
 
 # ruff: noqa: ANN401 - a batch is whatever the user's loader gives
@@ -97,7 +101,8 @@ class DilocoCallback(LearnerCallback, Callback):
         self._count_tokens = self._given_count_tokens or choose_count(
             self.learner, extract_batch_size
         )
-        # In a restored run, the join may have found a better state than Lightning is about to load.
+        # In a restored run, the join may have loaded an optimizer state that fits the snapshot.
+        # Lightning is about to overwrite it from its checkpoint, so `on_train_start` puts it back.
         is_replaced = is_resumed and self.learner.status.state_source != "script"
         self._restore_optimizers: Callable[[], None] | None = None
         if is_replaced and (inner_state := self._inner_state):
@@ -136,6 +141,7 @@ class DilocoCallback(LearnerCallback, Callback):
                 even = Span(phases.length)
                 self._drive_and_warn(config.scheduler, even, period=self.run_steps / phases.length)
             elif trainer.current_epoch > own.epoch or self._has_gone_back:
+                # Lightning goes on stepping this one, but the record has changed the epoch.
                 move(config.scheduler, trainer.current_epoch // config.frequency)
         self._continue_plateaus(_schedulers_of(trainer), own)
         if self.is_script_unchanged and trainer.max_epochs == -1 and not self.run_steps:
@@ -163,7 +169,7 @@ class DilocoCallback(LearnerCallback, Callback):
         if trainer.global_step == self._step_began_at:  # The batch was only accumulated.
             return
         mean = torch.stack(self._losses).mean() if self._losses else None
-        # With a limit on its batches, an epoch is no pass over the data.
+        # Report the passes over the data. An epoch is one only at the default limit of 1.0 (100 %).
         if trainer.limit_train_batches == 1 and 1 < trainer.num_training_batches < math.inf:
             epoch_steps = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
             self.learner.record_epochs((self.learner.local_step + 1) / epoch_steps)
@@ -198,7 +204,7 @@ class DilocoCallback(LearnerCallback, Callback):
             raise self._leave_for_discarded(step)
         self._end_stage()
         self.leave()
-        self._claim_folders(trainer)
+        self._mark_weight_folders(trainer)
         if trainer.received_sigterm:
             raise self._import("utilities.exceptions").SIGTERMException(EXIT_TERMINATED)
 
@@ -217,7 +223,7 @@ class DilocoCallback(LearnerCallback, Callback):
         """Returns a module of the package that the trainer comes from."""
         return importlib.import_module(f"{self._package}.{name}")
 
-    def _claim_folders(self, trainer: Trainer) -> None:
+    def _mark_weight_folders(self, trainer: Trainer) -> None:
         """Declares the folders with weights, which get ``NOT_FINAL.txt`` unless those are final."""
         paths = (getattr(x, "dirpath", None) for x in trainer.checkpoint_callbacks)
         folders = [path for path in paths if path and os.path.isdir(path)]
@@ -287,6 +293,7 @@ class DilocoCallback(LearnerCallback, Callback):
                 f"Lightning's checkpoint has set the loader back by {count.step - own.step} steps, "
                 "whose data is trained again; save more often, or start without ckpt_path",
             )
+        # Only a recorded count has totals; `read_count` leaves them empty.
         is_from_record = bool(count.totals) or count.step != own.step
         if is_from_record:
             loop.move_to(count)
@@ -295,11 +302,12 @@ class DilocoCallback(LearnerCallback, Callback):
         elif is_reloaded:  # The script may choose the data by the epoch, which is known only now.
             if count.epoch != own.epoch:
                 loop.reload()
-            self._feed_loop(trainer, is_anew=not count.batch)
+            self._feed_loop(trainer, is_anew=count.batch == 0)
         if self._feed is not None and (count.batch or not is_reloaded):
             self._feed.align(count, num_done=count.batch)
 
     def _on_loader(self, trainer: Trainer) -> None:
+        """Follows a loader that Lightning has reloaded. `_continue_trainer` handles the first."""
         if self._is_training:
             self._feed_loop(trainer, is_anew=True)
 
@@ -326,14 +334,16 @@ class DilocoCallback(LearnerCallback, Callback):
     def _set_epoch(self, epoch_of_data: int) -> None:
         """Sets the samplers' epoch where Lightning's own call would give the wrong order.
 
-        If the data's epochs are not the trainer's, they get the data's. Otherwise they need it only
-        while resuming, and get the epoch of the last trained batch.
+        If the trainer's epochs begin in the middle of the data's (``is_shifted``), the samplers get
+        the data's epoch. Otherwise Lightning's call is right, except while the loader resumes: that
+        replays the epoch of the last trained batch.
         """
         count = self._count if self._is_training else self._recorded_count
         if count is None or count.is_shifted:
             self._loop.set_sampler_epoch(epoch_of_data)
         elif not self._is_training:
-            self._loop.set_sampler_epoch(count.epoch - (count.batch == 0))
+            last_trained_epoch = count.epoch - 1 if count.batch == 0 else count.epoch
+            self._loop.set_sampler_epoch(last_trained_epoch)
 
     def _update_place(self, count: Count) -> Count:
         return self._loop.update_place(count)
@@ -354,11 +364,8 @@ class DilocoCallback(LearnerCallback, Callback):
             if config.interval == "step":
                 # The frequency counts batches, but Lightning checks it only on optimizer steps.
                 period = math.lcm(config.frequency, plan.step_batches) // plan.step_batches
-                yield (
-                    config,
-                    self._find_phases(config.scheduler, plan.limit // period or None),
-                    period,
-                )
+                scheduler_steps = plan.limit // period or None  # A limit of 0 means none.
+                yield config, self._find_phases(config.scheduler, scheduler_steps), period
             else:
                 period = config.frequency * plan.epoch_steps
                 yield config, self._find_phases(config.scheduler, trainer.max_epochs), period

@@ -77,13 +77,15 @@ class FitLoop:
         def setup_data(original: Callable[[], None]) -> None:
             before = self._fit_loop._combined_loader
             with contextlib.ExitStack() as stack:
+                # Lightning calls this method after it has built the loader, and before it starts
+                # it.
                 hold = wrap_method(
                     self._fit_loop, "_load_combined_loader_states", self._hide_batches, stack
                 )
                 stack.enter_context(hold)
                 original()
             if self._fit_loop._combined_loader is not before:
-                self._fit_loop._data_fetcher.iterator = None
+                self._fit_loop._data_fetcher.iterator = None  # It ran over the stand-ins.
                 on_loader()
 
         with (
@@ -109,7 +111,7 @@ class FitLoop:
         start(fetcher)
         if fetcher.iterator is None:
             iter(fetcher)
-            fetcher.fetched += progress.ready
+            fetcher.fetched += progress.ready  # The fetcher finds the epoch's end by this count.
 
     # -- data ------------------------------------------------------------------------------
 
@@ -119,11 +121,8 @@ class FitLoop:
         parts = self._fit_loop._combined_loader.flattened
         if self.has_restored_loader or any(map(loaders.follows_local_step, parts)):
             return None
-        return (
-            parts[0]
-            if parts[0] is self._trainer.train_dataloader
-            else SeveralLoaders(self._fit_loop)
-        )
+        is_single = parts[0] is self._trainer.train_dataloader
+        return parts[0] if is_single else SeveralLoaders(self._fit_loop)
 
     def drop_loader(self) -> None:
         """Makes Lightning ask the script for its loader again."""
@@ -141,10 +140,9 @@ class FitLoop:
         """Makes the loop fetch from a feed. Others still see the loader, as for a validation."""
         combined = type(self._fit_loop._combined_loader)(feed)
         combined.limits = self._trainer.num_training_batches
-        self._fit_loop._data_fetcher.setup(
-            iter(combined)
-        )  # It has no length before it is iterated.
-        self._fit_loop._data_fetcher.iterator = None
+        # `iter` returns the CombinedLoader itself, which has no length before that call.
+        self._fit_loop._data_fetcher.setup(iter(combined))
+        self._fit_loop._data_fetcher.iterator = None  # Makes `_start_epoch` start it.
 
     def set_sampler_epoch(self, epoch: int) -> None:
         """Calls ``set_epoch`` on the samplers but not on the data set, as Lightning does."""
@@ -176,8 +174,9 @@ class FitLoop:
     def update_place(self, count: Count) -> Count:
         """Returns the count with the loop's epoch, batch and totals after the current batch."""
         progress = self._epoch_loop.batch_progress
-        is_last = self._epoch_loop._num_ready_batches_reached()
+        ends_epoch = self._epoch_loop._num_ready_batches_reached()
         totals = {
+            # Lightning counts each optimizer's steps. `count.step` still lacks the current step.
             "further_optimizer_steps": self._trainer.global_step - count.step - 1,
             "batches": progress.total.ready,
         }
@@ -186,8 +185,8 @@ class FitLoop:
             totals["dataset_epoch"] = epoch
         return replace(
             count,
-            epoch=self._trainer.current_epoch + is_last,
-            batch=0 if is_last else progress.current.ready,
+            epoch=self._trainer.current_epoch + ends_epoch,
+            batch=0 if ends_epoch else progress.current.ready,
             totals=totals,
         )
 

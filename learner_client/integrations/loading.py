@@ -8,6 +8,9 @@ With *data leases*, the leader assigns ranges of samples as training goes on. Wi
 each of n ranks reads every n-th sample or file. Each object then tells a `SourceMeter` what it
 yields, and the run records how much of that was trained, so that a restart continues there. The
 attribute ``follows_local_step`` tells the learner that such an object resumes by itself.
+
+A *place* holds a rank's index among those n, and the samples that it has trained. A *position*
+counts the samples that a sampler has drawn, through all epochs.
 """
 
 from __future__ import annotations
@@ -104,7 +107,7 @@ class FleetBatchSampler(Sampler[list[int]]):
         self._batch_size = batch_size
         self._samples_per_item = batch_size
         self._seed = seed
-        self._position: int | None = None
+        self._position: int | None = None  # None until a state is loaded or the shard is read.
         self._named_positions: dict[str, int] = {}
         self._is_loaded = False
         self._meter = SourceMeter(
@@ -147,7 +150,7 @@ class FleetBatchSampler(Sampler[list[int]]):
             self._mixture.set_weights(self._weights(self._learner.progress))
 
     def _draw_leased(self) -> Iterator[list[int]]:
-        check_support(self._learner._script.warn)
+        check_support(self._learner._script.warn)  # Warns if prefetching cannot be observed.
         while True:
             self._update_weights()
             batch = self._learner.data.batch(
@@ -167,7 +170,8 @@ class FleetBatchSampler(Sampler[list[int]]):
         shortest = min(sources, key=lambda source: source.length)
         positions = self._named_positions
         for name in (source.name for source in sources):
-            if not (self._is_loaded and name in positions):  # Another sampler may have read on.
+            # A loaded position stands. Otherwise catch up with other samplers of this source.
+            if not (self._is_loaded and name in positions):
                 consumed = counts.named.count_consumed(name, num_shares)
                 positions[name] = max(positions.get(name, 0), consumed)
         self._is_loaded = False
@@ -182,9 +186,8 @@ class FleetBatchSampler(Sampler[list[int]]):
                 own_indices = range(place.shard, source.length, place.num_shards)
                 epoch, position = divmod(positions[source.name], len(own_indices))
                 positions[source.name] += 1
-                index = own_indices[
-                    order(source.name, len(own_indices), source.seed, epoch)[position]
-                ]
+                epoch_order = order(source.name, len(own_indices), source.seed, epoch)
+                index = own_indices[epoch_order[position]]
                 batch.append(mixture.offsets[source_index] + index)
                 self._meter.drawn_names.append(source.name)
             self._meter.on_drawn(self._batch_size)
@@ -258,7 +261,7 @@ class ShardedStream(IterableDataset[Any]):
                 "least 1 and 0",
             )
         self._source = source
-        self._reader: Learner | Island | LearnerCallback | SharePlace = learner
+        self._learner_or_place: Learner | Island | LearnerCallback | SharePlace = learner
         self._shuffle_buffer = shuffle_buffer
         self._epoch_stream: datasets.IterableDataset | None = None
         self._loaded_state: dict[str, Any] = {}
@@ -267,7 +270,7 @@ class ShardedStream(IterableDataset[Any]):
             samples_per_step,
             functools.partial(counts_of, learner),
             contents=0 if name else contents_of(source),
-            is_shared=True,
+            may_use_workers=True,
         )
 
     def __iter__(self) -> Iterator[Any]:
@@ -289,7 +292,7 @@ class ShardedStream(IterableDataset[Any]):
 
     def __getstate__(self) -> dict[str, Any]:
         """Replaces the learner with its position, because threads cannot go to a spawned worker."""
-        return vars(self) | {"_reader": self._find_place(), "_epoch_stream": None}
+        return vars(self) | {"_learner_or_place": self._find_place(), "_epoch_stream": None}
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the epoch, file and position, in the format of ``datasets``."""
@@ -305,9 +308,9 @@ class ShardedStream(IterableDataset[Any]):
         self._epoch_stream = None
 
     def _find_place(self) -> SharePlace:
-        if isinstance(self._reader, SharePlace):
-            return self._reader
-        return place_of(self._reader, self._meter)
+        if isinstance(self._learner_or_place, SharePlace):
+            return self._learner_or_place
+        return place_of(self._learner_or_place, self._meter)
 
     def _select_files(self, place: SharePlace) -> datasets.IterableDataset:
         # Strided, so that islands of different sizes do not overlap.
@@ -335,4 +338,4 @@ class ShardedStream(IterableDataset[Any]):
 
 def check_data_length(learner: Learner | Island, length: int) -> None:
     """Raises ``CONFIG_CONFLICT`` if the run is known to lease epochs of another length."""
-    check_length(length, learner.settings.data_length or length)
+    check_length(length, learner.settings.data_length or length)  # It is 0 until it is known.

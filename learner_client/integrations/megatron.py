@@ -98,6 +98,7 @@ class MegatronCallback(LearnerCallback):
         """Sets the scheduler to the run's progress, converted from steps to Megatron's unit."""
         cooldown = scheduler.wsd_decay_steps if scheduler.lr_decay_style == "WSD" else 0
         phases = Span(scheduler.lr_decay_steps, scheduler.lr_warmup_steps, cooldown)
+        # With 0, the schedule keeps its own length instead of ending with the run.
         run_length = self.run_steps * increment if self.stretch_schedule else 0
         scheduler.num_steps = int(stretched(fleet_steps * increment, phases, run_length))
-        scheduler.step(0)
+        scheduler.step(0)  # Applies the rates of `num_steps` without advancing it.

@@ -32,7 +32,7 @@ from learner_client import FlatRange, Placement
 from learner_client.model.parameters import plain_name
 from learner_client.model.wrappers import unwrapped
 
-_INDEX: Final = re.compile(r"(?:(?<=\.)|^)\d+(?=\.)|(?:(?<=\.weight)|(?<=\.bias))\d+$")
+_NUMBER_IN_NAME: Final = re.compile(r"(?:(?<=\.)|^)\d+(?=\.)|(?:(?<=\.weight)|(?<=\.bias))\d+$")
 """The number of a layer or an expert. Transformer Engine has ``weight0``, ``weight1`` and so on."""
 
 _OPTIMIZERS: Final = (FP32Optimizer, Float16OptimizerWithFloat16Params, DistributedOptimizer)
@@ -103,7 +103,8 @@ class MegatronPlacement:
     def settle(self) -> None:
         """Waits for a parameter gather that the optimizer's step has started.
 
-        It would overwrite an update. The handle stays, so that Megatron goes on as it would have.
+        Otherwise the gather could overwrite the merged weights that the learner writes next. The
+        handle is not cleared, because Megatron waits on it again.
         """
         for chunk in self._chunks:
             for group in (*chunk.bucket_groups, *chunk.expert_parallel_bucket_groups):
@@ -178,7 +179,8 @@ def _placement_of(
             "counterparts in Transformer Engine",
         )
     first = pieces[0]
-    num_prepended = pieces[0].prepend_axis_num
+    # Megatron's checkpoint stacks experts along leading axes, which the parameter itself lacks.
+    num_prepended = first.prepend_axis_num
     blocks = [
         [
             (start, start + size)
@@ -213,16 +215,20 @@ def _is_tied(parameter: nn.Parameter) -> bool:
 def _renumber(name: str, sharded: ShardedTensor) -> str:
     """Returns a parameter's name with the numbers that its layer and expert have in the model.
 
-    The key itself is no use as a name, since it is that of Transformer Engine's fused layers.
+    ``name`` numbers them within this rank, and the checkpoint's key and offsets within the whole
+    model. The key cannot serve as the name, since it follows Transformer Engine's fused layers.
     """
-    numbers = [*_INDEX.findall(sharded.key), *sharded.global_offset[: sharded.prepend_axis_num]]
-    if len(numbers) != len(_INDEX.findall(name)):
+    numbers = [
+        *_NUMBER_IN_NAME.findall(sharded.key),
+        *sharded.global_offset[: sharded.prepend_axis_num],
+    ]
+    if len(numbers) != len(_NUMBER_IN_NAME.findall(name)):
         raise _refusal(
             f"the parameter {name!r}, whose numbers do not match its key {sharded.key!r} in "
             "sharded_state_dict()",
             "use the layers of TransformerBlock, and SequentialMLP or TEGroupedMLP for experts",
         )
-    return _INDEX.sub(lambda _: str(numbers.pop(0)), name)
+    return _NUMBER_IN_NAME.sub(lambda _: str(numbers.pop(0)), name)
 
 
 def _refusal(what: str, remedy: str) -> UsageError:

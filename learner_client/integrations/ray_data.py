@@ -77,7 +77,8 @@ class ShardedDataset:
         self._samples_per_item = batch_size
         self._collate = collate_fn
         self._position: int | None = None
-        self._lengths: dict[int, int] = {}
+        """The rows taken from the share in all epochs; None leaves it to the run's record."""
+        self._rows_by_file: dict[int, int] = {}
         """The number of rows of each file that was read to its end, by index."""
         self._meter = SourceMeter(
             f"ShardedDataset {name}" if name else f"ShardedDataset of {len(files)} files",
@@ -101,13 +102,13 @@ class ShardedDataset:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the rows taken from the share, and the lengths of the files read so far."""
-        lengths = np.array(list(self._lengths.items()), dtype=np.int64)
+        lengths = np.array(list(self._rows_by_file.items()), dtype=np.int64)
         return {"position": self._position, "lengths": lengths}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Makes the next iteration resume from the position that `state_dict` returned."""
         self._position = state["position"]
-        self._lengths = dict(state["lengths"].tolist())
+        self._rows_by_file = dict(state["lengths"].tolist())
 
     def _read_rows(self, num_skipped: int, own_files: range) -> Generator[Row, None, None]:
         """Yields the rows of this rank's files endlessly, after the first ``num_skipped``.
@@ -124,24 +125,25 @@ class ShardedDataset:
                 self._check_rows(own_files)
                 opening = next_opening
                 next_opening = None
-                if index in self._lengths and self._lengths[index] <= num_skipped:
-                    num_skipped -= self._lengths[index]
+                if index in self._rows_by_file and self._rows_by_file[index] <= num_skipped:
+                    num_skipped -= self._rows_by_file[index]
                     continue
                 self._learner.record_epochs(number / len(own_files))
                 blocks = opening.result() if opening else self._open(index)
                 next_opening = pool.submit(self._open, following)
                 length = 0
                 for block in blocks:
-                    size = len(next(iter(block.values()), ()))
+                    size = len(next(iter(block.values()), ()))  # A block is a dict of columns.
                     yield from (_copy_row(block, at) for at in range(num_skipped, size))
                     num_skipped = max(num_skipped - size, 0)
                     length += size
-                self._lengths[index] = length
+                self._rows_by_file[index] = length
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
 
     def _check_rows(self, own_files: range) -> None:
-        if all(self._lengths.get(index) == 0 for index in own_files):
+        """Raises once all files have proved empty, since the reading would otherwise never end."""
+        if all(self._rows_by_file.get(index) == 0 for index in own_files):
             raise UsageError(
                 Reason.CONFIG_INVALID,
                 f"the {len(own_files)} files of this rank, such as {self._files[own_files[0]]}, "

@@ -10,6 +10,9 @@ An *island*, or *site*, is the job's workers, which the run sees as one learner.
 workers share a queue of *endings*: exceptions after which the job must not restart. Once it holds
 one, running workers stop after their step, restarted workers return at once, and the driver raises
 it.
+
+A *drain* is the run's request that a learner leave. A *termination* is requested by SIGTERM or by
+`_watch_for_stop`, and ends the training loop after its step.
 """
 
 from __future__ import annotations
@@ -151,6 +154,7 @@ def _forward_sigterm(endings: Queue, timeout_s: float) -> Iterator[None]:
     is_main = threading.current_thread() is threading.main_thread()
     replaces = is_main and getattr(handler, "__module__", "").startswith("ray.")
     if replaces:
+        # `Termination` would take Ray's handler for the script's own.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
     stopping = termination.Termination(drain=lambda: endings.put(SystemExit(EXIT_TERMINATED)))
     stopping.timeout_s = timeout_s
@@ -175,7 +179,7 @@ def _supervise(train: Callable[..., object], endings: Queue) -> Callable[..., ob
 
 def _run_worker(train: Callable[[], object], endings: Queue) -> object:
     """Runs the training function, and turns its end into an ending, a failure or a preemption."""
-    if not endings.empty():  # Ray cannot be told that an error deserves no restart.
+    if not endings.empty():  # Ray has restarted this worker after an ending. A return stops that.
         return None
     result = None
     try:

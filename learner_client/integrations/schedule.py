@@ -40,7 +40,7 @@ class FleetSchedule:
         run_length: the number of steps to stretch the span to, or 0 to keep its length. The
             attribute of this name may be changed later.
         driver: the one that moves the trainer's other schedulers, if it has several.
-        is_restored: whether the scheduler may have the state of rounds that were discarded.
+        is_restored: whether the run was set back to a snapshot, so the scheduler may be ahead.
     """
 
     def __init__(
@@ -55,6 +55,7 @@ class FleetSchedule:
         self._scheduler = scheduler = plain_scheduler(scheduler)
         self._span = span
         self.run_length = run_length
+        # Infinity makes the first `aim` count as a move backward, which rewinds the scheduler.
         self._progress = math.inf if is_restored else 0.0
         self._driver = driver or ScheduleDriver(may_jump=True)
         self._driver.add(scheduler)

@@ -23,15 +23,17 @@ class SharePlace(NamedTuple):
 
 
 def counts_of(reader: Learner | Island | LearnerCallback) -> tuple[SourceCounts, int]:
-    """Returns the counts of the reader's sources, and the number of shares."""
+    """Returns this rank's trained samples of each data set, and the number of shares."""
     learner = reader.learner if isinstance(reader, LearnerCallback) else reader
-    return learner._position.sources, _share_of(reader)[1]
+    _, num_shares = _share_of(reader)
+    return learner._position.sources, num_shares
 
 
 def place_of(reader: Learner | Island | LearnerCallback, meter: SourceMeter) -> SharePlace:
     """Returns the reader's place in a source. Raises ``CONFIG_CONFLICT`` if data is leased."""
     counts, num_shares = counts_of(reader)
-    return SharePlace(_share_of(reader)[0], num_shares, counts.samples_before(meter, num_shares))
+    index, _ = _share_of(reader)
+    return SharePlace(index, num_shares, num_trained=counts.samples_before(meter, num_shares))
 
 
 def _share_of(reader: Learner | Island | LearnerCallback) -> tuple[int, int]:

@@ -37,7 +37,7 @@ def share_of(data: Any, shard: int, num_shards: int) -> Any:
     Raises:
         UsageError: ``CONFIG_CONFLICT`` for too few samples, or a stream of another kind.
     """
-    if num_shards == 1 or isinstance(data, ShardedStream):
+    if num_shards == 1 or isinstance(data, ShardedStream):  # That stream splits itself.
         return data
     if _is_of_datasets(data, "DatasetDict"):  # sentence-transformers trains on all its parts.
         return type(data)({name: share_of(x, shard, num_shards) for name, x in data.items()})
@@ -64,7 +64,7 @@ def loader_of_share(loader: Any, shard: int, num_shards: int) -> Any:
         return loader
     if not isinstance(loader, DataLoader):
         raise _cannot_split(f"a {type(loader).__name__}, which is not a DataLoader")
-    changes: dict[str, Any] = {"_iterator": None}
+    changes: dict[str, Any] = {"_iterator": None}  # Persistent workers hold the unsplit data.
     if isinstance(loader.dataset, IterableDataset):
         changes["dataset"] = share_of(loader.dataset, shard, num_shards)
     elif loader.batch_sampler is None:
@@ -94,7 +94,10 @@ def _split(data: Any, sampler: Any, shard: int, num_shards: int) -> tuple[Any, A
         copied.data_source = share
     elif kind is RandomSampler:
         copied = RandomSampler(
-            share, copied.replacement, math.ceil(len(sampler) / num_shards), copied.generator
+            share,
+            replacement=copied.replacement,
+            num_samples=math.ceil(len(sampler) / num_shards),
+            generator=copied.generator,
         )
     elif kind is WeightedRandomSampler:
         copied.weights = sampler.weights[list(_Stride(len(data), shard, num_shards))]
@@ -124,6 +127,7 @@ class _Stride:
         return math.ceil(self.length / self.num_shards)
 
     def __getitem__(self, position: int) -> int:
+        # Indexing a range resolves negative positions, and raises IndexError beyond the end.
         index = self.shard + range(len(self))[position] * self.num_shards
         return index if index < self.length else self.shard
 
@@ -140,10 +144,12 @@ class _Share(Subset[Any]):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
+        # `self.dataset` would recurse in a copy that has no attributes yet.
         return getattr(object.__getattribute__(self, "dataset"), name)
 
 
 def _is_of_datasets(data: object, name: str) -> bool:
+    """Whether it is an instance of ``datasets.<name>``, without importing that package."""
     return isinstance(data, getattr(sys.modules.get("datasets"), name, ()))
 
 

@@ -11,6 +11,9 @@ It takes the arguments of ``torchtitan.train``.
 The job's ranks form an *island*, which the run sees as one learner, and to which it assigns one
 *shard* of the data. The run records the island's step, which is usually past torchtitan's last
 checkpoint. After a restart, the trainer continues at that step, and skips the data in between.
+
+To *join* is to register with the run's leader, which replaces the weights by the *published*
+(merged) ones. An island is *drained* when it is told to stop before the run's end.
 """
 
 # ruff: noqa: ANN401 - the overrides pass on whatever torchtitan gives them
@@ -49,12 +52,17 @@ _ROUTING_BIAS: Final = ".expert_bias_E"
 
 
 def as_learner(config: Any) -> Any:
-    """Changes a parsed config so that it builds a learner, with folders of its own."""
+    """Changes a parsed config so that it builds a learner, with folders of its own.
+
+    torchtitan keeps the trainer class to build in ``_owner`` of the config's class. The change
+    therefore applies to every config of that class in this process.
+    """
     owner = type(config)._owner
     if not issubclass(owner, FleetTrainer):
         # A config may belong to a subclass of the trainer, whose overrides must stay.
         type(config)._owner = type(owner.__name__, (FleetTrainer, owner), {})
     config.dump_folder = own_folder(config.dump_folder)
+    # A relative checkpoint folder lies within `dump_folder`, and has moved with it.
     if os.path.isabs(folder := config.checkpoint.folder) or "://" in folder:
         config.checkpoint.folder = own_folder(folder)
     return config
@@ -63,33 +71,34 @@ def as_learner(config: Any) -> Any:
 class FleetTrainer(Trainer):
     """Makes each step of a torchtitan trainer an inner step of an island."""
 
-    _diloco: _TitanCallback
+    _callback: _TitanCallback
 
     def train(self) -> None:
         """Trains until the run is complete or the island is drained."""
-        with _TitanCallback(self) as self._diloco:
+        with _TitanCallback(self) as self._callback:
             # The stock method begins by loading a checkpoint, which must precede the join.
             load = self.checkpointer.load
-            self.checkpointer.load = functools.partial(self._diloco.begin, load)
+            self.checkpointer.load = functools.partial(self._callback.begin, load)
             super().train()
             self.checkpointer.maybe_wait_for_saving()
         if (checkpoint := self.config.checkpoint).enable:
-            self._diloco.saved_to(os.path.join(self.config.dump_folder, checkpoint.folder))
+            # This saves nothing. It adds NOT_FINAL.txt unless the folder has the run's final model.
+            self._callback.saved_to(os.path.join(self.config.dump_folder, checkpoint.folder))
 
     def should_continue_training(self) -> bool:
         """Whether the island is to take another step."""
-        return not self._diloco.is_over and super().should_continue_training()
+        return not self._callback.is_over and super().should_continue_training()
 
     def batch_generator(self, data_iterable: Iterable[Any]) -> Iterator[Any]:
         """Counts the tokens of each batch."""
         for inputs, labels in super().batch_generator(data_iterable):
-            self._diloco.num_tokens += int((labels != IGNORE_INDEX).sum())
+            self._callback.num_tokens += int((labels != IGNORE_INDEX).sum())
             yield inputs, labels
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
         """Takes torchtitan's step, and then ends the inner step."""
         super().train_step(data_iterator)
-        self._diloco.after_step()
+        self._callback.after_step()
 
 
 class _TitanCallback(LearnerCallback):
@@ -109,14 +118,15 @@ class _TitanCallback(LearnerCallback):
         """Loads torchtitan's checkpoint, joins, and continues the data and the schedule.
 
         The weights are loaded before the join, so that they can seed a new run and never replace
-        those of a running one. The loader's state is loaded after it, which assigns the shard.
+        those of a running one. The loader's state waits for the join, which assigns the shard.
         """
         trainer = self._trainer
         is_loaded = self._load_model_and_optimizer(functools.partial(load, step=step))
         buffers = (name for part in trainer.model_parts for name, _ in part.named_buffers())
         has_bias = any(name.endswith(_ROUTING_BIAS) for name in buffers)
         self.tokenizer = trainer.tokenizer
-        # A peer's or the learner's own optimizer state is usually newer than torchtitan's.
+        # Without `is_resumed`, the join may replace torchtitan's optimizer state by that of a peer
+        # or of the learner's own checkpoint, which is usually newer.
         self.join(
             trainer.model_parts,
             list(trainer.optimizers),
@@ -129,13 +139,13 @@ class _TitanCallback(LearnerCallback):
                 Reason.CONFIG_CONFLICT,
                 "torchtitan chooses its samples itself; serve data_mode = shards",
             )
-        # The end of the run replaces the config's, so it is no limit.
+        # If the run has an end, that replaces `training.steps`. A limit of 0 means none.
         length = trainer.config.training.steps
         own = Count(step=trainer.step, limit=0 if learner.settings.has_end else length)
-        count = self._continue_count(own, None, counts_epochs=False, lengths=[length])
+        count = self._continue_count(own, feed=None, counts_epochs=False, lengths=[length])
         self.is_over = learner.finished or count.is_complete
         if not self.is_over:
-            with learner.paused():
+            with learner.paused():  # Skipping data may take longer than the step timeout.
                 self._continue_data(functools.partial(load, step=step), count.step)
         trainer.step = count.step
         self._follow_run()
@@ -154,7 +164,8 @@ class _TitanCallback(LearnerCallback):
         if self.is_over and self.learner.finished:
             training.steps = trainer.step  # torchtitan then saves as after its last step.
         elif self.is_over:
-            # The island will resume, so force a regular checkpoint. A last one may lack the state.
+            # The island is drained and will resume. Force a regular checkpoint at this step,
+            # because torchtitan's final one may hold only the model.
             trainer.checkpointer.interval = 1
 
     def _load_model_and_optimizer(self, load: Callable[[], bool]) -> bool:
@@ -170,7 +181,10 @@ class _TitanCallback(LearnerCallback):
             return load()
 
     def _continue_data(self, load: Callable[[], bool], step: int) -> None:
-        """Builds the loader of this island's share, and moves it past the data it has trained."""
+        """Builds the loader of this island's share, and moves it past the data it has trained.
+
+        ``step`` is where training continues, while ``trainer.step`` is still the checkpoint's.
+        """
         trainer = self._trainer
         accumulated = trainer.gradient_accumulation_steps
         batches_per_step = accumulated * trainer.num_pipeline_parallel_microbatches
@@ -202,7 +216,8 @@ class _TitanCallback(LearnerCallback):
         share, num_shares = self.learner.rank_shard if self.split_data else self._data_parallel
         batch_size = config.training.local_batch_size // trainer.num_pipeline_parallel_microbatches
         interval = config.checkpoint.interval * batches_per_step
-        with _split_in_two_levels(share, num_shares, num_shares // self._data_parallel[1]):
+        _, num_data_ranks = self._data_parallel
+        with _split_in_two_levels(share, num_shares, num_shards=num_shares // num_data_ranks):
             trainer.dataloader = config.dataloader.build(
                 dp_world_size=num_shares,
                 dp_rank=share,
@@ -244,13 +259,13 @@ class _TitanCallback(LearnerCallback):
             )
             if not tokens and self.run_steps < training.steps:
                 self._warn_of_short_run(self.run_steps, training.steps)
-            training.steps = sys.maxsize
+            training.steps = sys.maxsize  # Only `is_over` ends the loop now.
 
     def _log(
         self, log: Callable[..., None], step: int, loss: float, *args: Any, **kwargs: Any
     ) -> None:
         """Keeps torchtitan's reduced loss for the next report, and adds the fleet's figures."""
-        if getattr(self._trainer, "pp_has_last_stage", True):
+        if getattr(self._trainer, "pp_has_last_stage", True):  # Other stages have no real loss.
             self._loss = loss
         kwargs["extra_metrics"] = (kwargs.get("extra_metrics") or {}) | self.figures.read()
         log(step, loss, *args, **kwargs)
@@ -268,7 +283,7 @@ def _split_in_two_levels(share: int, num_shares: int, num_shards: int) -> Iterat
     own_rank, shard = divmod(share, num_shards)
 
     def split(dataset: Any, rank: int, world_size: int) -> Any:
-        # With fewer files than islands it takes every n-th sample, which never overlaps.
+        # With fewer files than islands, the original takes every n-th sample, which never overlaps.
         is_divisible = isinstance(dataset, Dataset) or dataset.num_shards >= num_shards
         if is_divisible and (rank, world_size) == (share, num_shares):
             return original(
@@ -276,6 +291,7 @@ def _split_in_two_levels(share: int, num_shares: int, num_shards: int) -> Iterat
             )
         return original(dataset, rank, world_size)
 
+    # Modules that have imported the function by name each hold a reference of their own.
     modules = list(sys.modules.values())
     users = [x for x in modules if getattr(x, "__dict__", {}).get(name) is original]
     for module in users:

@@ -56,10 +56,14 @@ class Figures:
         }
         if (num_rounds := now.global_step - first.global_step) > 0:
             accepted = now.pushes.get("ACCEPTED", 0) - first.pushes.get("ACCEPTED", 0)
-            # A push is accepted before its round's update arrives, so the ratio can exceed 1.
+            # The fraction of rounds to which this learner has contributed. It hears that a push is
+            # accepted before it hears of the round's end, so the ratio can exceed 1.
             figures["participation"] = min(accepted / num_rounds, 1.0)
             num_steps = now.local_step - first.local_step
-            figures["measured_h"] = num_steps * len(now.versions) / num_rounds
+            # A round (global step) merges one fragment of the model. H is the local steps between
+            # two merges of the same fragment.
+            num_fragments = len(now.versions)
+            figures["measured_h"] = num_steps * num_fragments / num_rounds
         return {f"diloco/{name}": float(value) for name, value in figures.items()}
 
 
@@ -197,6 +201,8 @@ def _wandb_identity(learner: Learner | Island, name: str) -> dict[str, Any]:
     """Returns the arguments by which all processes of a learner write to one W&B run.
 
     W&B drops points below its highest step, so a restore from a snapshot begins another run.
+
+    The result is empty if the training run has no id, or the user has chosen the W&B run.
     """
     origin = learner.trainer_record.origin
     if not origin.run_uid or any(map(os.environ.get, _WANDB_IDENTITY)):

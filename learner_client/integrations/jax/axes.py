@@ -27,7 +27,7 @@ from learner_client.model.boxes import Box, whole_box
 from learner_client.model.recipes import Recipe
 
 _VECTOR: Final = "vector"
-_WORDS: Final = ("stack", "lookup", "out", "in")
+_AXIS_KINDS: Final = ("stack", "lookup", "out", "in")
 """The kinds of axes, in the run's order."""
 _FLAX_MATRICES: Final = {"kernel": "in out", "embedding": "lookup out"}
 _FLAX_VECTORS: Final = ("bias", "scale")
@@ -68,7 +68,7 @@ class LeafForm:
 
         They follow each other along ``piece.dim``.
         """
-        cut = self.groups[piece.dim] if self.groups else ()
+        cut = self.groups[piece.dim] if self.groups else ()  # A scalar has no axes.
         for bounds in _cover_range([self.shape[axis] for axis in cut], piece.start, piece.stop):
             narrowed = dict(zip(cut, bounds, strict=True))
             yield tuple(narrowed.get(axis, (0, size)) for axis, size in enumerate(self.shape))
@@ -113,7 +113,7 @@ def describe_leaves(
 
 
 def _check_leaves(leaves: Mapping[str, object]) -> None:
-    if not leaves or "" in leaves:
+    if not leaves or "" in leaves:  # A bare array has the empty path.
         raise _invalid("params has no named arrays; pass a pytree, such as variables['params']")
     for name, leaf in leaves.items():
         if not isinstance(leaf, jax.Array):
@@ -179,7 +179,7 @@ def _group_axes(name: str, shape: tuple[int, ...], text: str) -> dict[str, tuple
         )
     return {
         kind: tuple(axis for axis, word in enumerate(words) if word == kind)
-        for kind in _WORDS
+        for kind in _AXIS_KINDS
         if kind in words
     }
 

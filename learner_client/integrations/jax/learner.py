@@ -1,4 +1,8 @@
-"""``JaxLearner``: connects a JAX training loop to a run."""
+"""``JaxLearner``: connects a JAX training loop to a run.
+
+The run merges the learners' models in *fragments*, one in each *round*. The *published* parameters
+are the merged ones.
+"""
 
 from __future__ import annotations
 
@@ -90,7 +94,7 @@ class JaxLearner(Learner):
         self._parameters = TreeParameters(self._params, forms)
         self._late_tokens = _LateNumber("num_tokens")
         self._late_loss = _LateNumber("loss")
-        self._previous_step: jax.Array | None = None
+        self._previous_step_marker: jax.Array | None = None
         super().__init__(self._parameters, inner_state=self._inner, **options)
         if unknown := [form.name for form in forms if not form.is_known]:
             _LOG.warning(
@@ -144,18 +148,19 @@ class JaxLearner(Learner):
         self._inner.tree.accept(opt_state)
         self._parameters.check_leaves()
         # Otherwise the host would run ahead, and report steps that no device has taken.
-        jax.block_until_ready(self._previous_step)
-        self._previous_step = copy_first(next(iter(self._params.leaves.values())))
+        jax.block_until_ready(self._previous_step_marker)
+        self._previous_step_marker = copy_first(next(iter(self._params.leaves.values())))
         known_tokens = self._late_tokens.read(num_tokens)
         self._loss = self._late_loss.read(self._loss if loss is None else loss)
         super().step(
+            # The first array has no predecessor to report, so that step waits for its value.
             num_tokens=int(num_tokens if known_tokens is None else known_tokens),
             num_samples=num_samples,
         )
         return self.state
 
     def _begin(self, entered_at: float) -> None:
-        """Compiles the copies of all fragments after the join, before the first step."""
+        """Compiles the reads and writes of all fragments, once the leader has sent their layout."""
         layout = self._root.exchange.layout
         assert layout is not None, "joined"
         try:
@@ -195,7 +200,11 @@ class _LateNumber:
         self._pending: jax.Array | None = None
 
     def read(self, value: float | jax.Array | None) -> float | None:
-        """Returns a plain number at once. For an array or None, returns the last call's array."""
+        """Returns a plain number at once, and an array's value one call later, to avoid a wait.
+
+        For an array or None, the result is the value of the previous call's array, or None if that
+        call had none.
+        """
         earlier = self._pending
         self._pending = None
         if isinstance(value, jax.Array):

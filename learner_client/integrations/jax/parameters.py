@@ -2,6 +2,9 @@
 
 The run exchanges a model in *fragments*. Each is one fp32 vector on the host, made of *pieces* of
 tensors. A piece maps to *boxes* of a leaf, which have a (start, stop) for each axis.
+
+A fragment's *pushed* values are those that this learner last sent, and its *published* values are
+the result of the run's merge.
 """
 
 from __future__ import annotations
@@ -46,6 +49,7 @@ class TreeParameters:
         """Gives an export the leaves' shapes, unless they are renamed to suit a PyTorch model."""
         if any(form.name != name for name, form in self._forms.items()):
             return ExportNames()
+        # A pytree has no tied names. Each recipe turns the run's tensor back into its leaf.
         return ExportNames(
             removed=[alias for spec in self.tensors for alias in spec.aliases],
             added={name: x.recipe for name, x in self._forms.items() if len(x.shape) > 1},
@@ -77,7 +81,7 @@ class TreeParameters:
                 view.fill(0)
                 list(start_reading(leaf, box, form.order, view))
                 write_box(leaf, box, form.order, view).block_until_ready()
-                write_box(leaf, box, form.order, view, view).block_until_ready()
+                write_box(leaf, box, form.order, view, pushed=view).block_until_ready()
 
     def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
         """Copies a fragment into ``out``, and waits for the devices."""
@@ -137,7 +141,9 @@ class TreeParameters:
         arrays = [vector.numpy() for vector in vectors]
         for piece, offset in zip(fragment.pieces, fragment.offsets, strict=True):
             form = self._forms[piece.tensor]
-            num_rows = prod(piece.shape[: piece.dim])  # A table is cut into columns.
+            # A piece may be cut along a later axis, as an embedding's is. Each box is then a range
+            # of columns in all rows. Along the first axis, there is just one row.
+            num_rows = prod(piece.shape[: piece.dim])
             parts = [x[offset : offset + piece.num_elements].reshape(num_rows, -1) for x in arrays]
             start = 0
             for box in form.cover(piece):

@@ -1,4 +1,4 @@
-"""Loads a run's published model into a pytree, once or for each evaluation."""
+"""Loads a run's published (merged) model into a pytree, once or for each evaluation."""
 
 from __future__ import annotations
 
@@ -91,11 +91,11 @@ class _HostModel(nn.Module):
             self._named |= dict.fromkeys((spec.name, *spec.aliases), nn.Parameter(values))
 
     def named_parameters(self, *_: object, **__: object) -> Iterator[tuple[str, nn.Parameter]]:
-        """Yields them under all their names, which need not be valid names of attributes."""
+        """Yields the tensors under all their names, which need not be valid names of attributes."""
         return iter(self._named.items())
 
     def copy_into(self, tree: Tree) -> None:
-        """Replaces every leaf."""
+        """Replaces every leaf by the run's tensor, rearranged into the leaf's own axes."""
         for form in self._forms:
             values = evaluate(form.recipe, lambda name: self._named[name].detach())
             tree.replace(form.name, convert_like(tree.leaves[form.name], values))

@@ -54,7 +54,11 @@ def start_reading(
 def write_box(
     leaf: jax.Array, box: Box, order: Order, published: Floats, pushed: Floats | None = None
 ) -> jax.Array:
-    """Returns a leaf whose box holds ``published``, plus its change since ``pushed`` if given."""
+    """Returns a leaf whose box holds ``published``, plus its change since ``pushed`` if given.
+
+    ``published`` holds the run's merged values, and ``pushed`` those that this learner had sent for
+    that merge. The change since then is local training, which is thus kept.
+    """
     # JAX may read its arguments after the learner has reused their memory, so it gets copies.
     sources = (
         [published.astype(leaf.dtype)] if pushed is None else [published.copy(), pushed.copy()]
@@ -67,7 +71,7 @@ def write_box(
         values = [_narrow(source, box, part, order) for source in sources]
         with jax.set_mesh(None):
             results.append(_update(shard.data, shard.locate(part), order, *values))
-    if not leaf.committed:
+    if not leaf.committed:  # It is its own only shard; see `_list_shards`.
         return results[0]
     return jax.make_array_from_single_device_arrays(leaf.shape, leaf.sharding, results)
 
@@ -80,7 +84,8 @@ def copy_first(leaf: jax.Array) -> jax.Array:
 
 
 def _list_shards(leaf: jax.Array) -> list[_Shard]:
-    if not leaf.committed:  # It must stay so, or the script's step would be compiled again.
+    # An array that is not committed to a device must stay so, or jit would compile the step again.
+    if not leaf.committed:
         return [_Shard(leaf, whole_box(leaf.shape))]
     shards = []
     for shard in leaf.addressable_shards:

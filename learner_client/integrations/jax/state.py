@@ -71,8 +71,8 @@ class TreeState:
         counts = [name for name in leaves if name.rpartition(".")[2] == "count"]
         reset = set(broken)
         for name in broken:
-            above = (x for x in counts if name.startswith(x.removesuffix("count")))
-            reset.add(max(above, key=len, default=name))
+            enclosing_counts = (x for x in counts if name.startswith(x.removesuffix("count")))
+            reset.add(max(enclosing_counts, key=len, default=name))
         for name in reset:
             zeros = torch.zeros(np.shape(leaves[name]), device="cpu")
             self.tree.replace(name, convert_like(leaves[name], zeros))
@@ -88,6 +88,7 @@ class TreeRegistry(Registry):
         stateful: Mapping[str, Stateful] | None,
         position: DataPosition,
     ) -> None:
+        # The base class gets an empty model. `_copy` and `restore` handle the parameters instead.
         super().__init__(nn.Module(), state, stateful, position, None)
         self._params = params
         self._opt_state = state.tree
@@ -117,11 +118,13 @@ class TreeRegistry(Registry):
     def _copy(
         self, model: Tensors, inner: Tensors, extra: Tensors, *, may_overlap: bool
     ) -> TrainingState:
+        """Adds the parameters to the host copy from which a checkpoint is written."""
         state = super()._copy(model, inner, extra, may_overlap=may_overlap)
         state.model.update(self._params.copy_to_host())
         return state
 
     def _copied_sizes(self, merged: Collection[str]) -> dict[str, int]:
+        """Returns the bytes that a checkpoint copies to the host, which are both whole trees."""
         trees = {"params": self._params, "opt_state": self._opt_state}
         return {
             label: sum(getattr(leaf, "nbytes", 0) for leaf in tree.leaves.values())

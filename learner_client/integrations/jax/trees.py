@@ -111,7 +111,7 @@ class Tree:
 
     def check_fit(self, saved: Mapping[str, torch.Tensor]) -> None:
         """Raises ``LAYOUT_MISMATCH`` unless tensors have the keys and shapes of `copy_to_host`."""
-        here = {f"{self._label}.{k}": np.shape(_unwrap(x)) for k, x in self.leaves.items()}
+        here = {f"{self._label}.{k}": np.shape(_unwrap_key(x)) for k, x in self.leaves.items()}
         there = {key: tuple(tensor.shape) for key, tensor in saved.items()}
         for key in here | there:
             if here.get(key) != there.get(key):
@@ -129,13 +129,13 @@ class Tree:
 
 def convert_like(leaf: Leaf, tensor: torch.Tensor) -> Leaf:
     """Returns a copy of a CPU tensor, with the dtype and the sharding of a leaf."""
-    note_progress()
+    note_progress()  # Keeps a long series of copies from counting as a hang.
     # The detour over bytes serves the dtypes that NumPy itself lacks, such as bfloat16.
     data = tensor.detach().reshape(-1).view(torch.uint8).numpy()
     values = data.view(jnp.dtype(str(tensor.dtype).removeprefix("torch."))).reshape(tensor.shape)
     if isinstance(leaf, int | float):
         return values.item()
-    values = values.astype(_unwrap(leaf).dtype)
+    values = values.astype(_unwrap_key(leaf).dtype)
     if not isinstance(leaf, jax.Array):
         return values
     if _is_key(leaf):
@@ -145,8 +145,8 @@ def convert_like(leaf: Leaf, tensor: torch.Tensor) -> Leaf:
 
 
 def _to_torch(leaf: Leaf) -> torch.Tensor:
-    note_progress()
-    values = np.asarray(_unwrap(leaf))
+    note_progress()  # Keeps a long series of copies from counting as a hang.
+    values = np.asarray(_unwrap_key(leaf))
     tensor = torch.empty(values.size, dtype=getattr(torch, values.dtype.name), device="cpu")
     tensor.view(torch.uint8).numpy().view(values.dtype)[:] = values.reshape(-1)
     return tensor.view(values.shape)
@@ -156,7 +156,7 @@ def _is_key(leaf: Leaf) -> bool:
     return isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
 
 
-def _unwrap(leaf: Leaf) -> Leaf:
+def _unwrap_key(leaf: Leaf) -> Leaf:
     return jax.random.key_data(leaf) if _is_key(leaf) else leaf
 
 
