@@ -58,7 +58,7 @@ def cut_portions(tensors: Sequence[torch.Tensor], limit: int) -> list[Sequence[t
     for tensor in tensors:
         if tensor.numel() > limit and _is_plain(tensor):
             num_rows = max(limit // tensor[0].numel(), 1)
-            blocks += tensor.split(num_rows)
+            blocks += torch.split(tensor, num_rows)
         else:
             blocks.append(tensor)
     portions: list[Sequence[torch.Tensor]] = []
