@@ -27,11 +27,6 @@ def written_to_disk(pid: int) -> int:
     return _field(pid, "io", "write_bytes")
 
 
-def main_thread_ns(pid: int) -> int:
-    """CPU time of the first thread, which runs a server's event loop."""
-    return int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0])
-
-
 def received_by_connection(pid: int) -> dict[str, int]:
     """Bytes received on each open TCP connection."""
     return parse_connections(_list_connections(), pid)

@@ -190,7 +190,7 @@ def size_hub(model: FleetModel, run: RunSettings, hub: Hub) -> Sizing:
     own_snapshots = snapshots * costs.snapshot_bytes(run) if count == 1 else 0.0
     own_memory = costs.PROCESS_BYTES + matrices.memory_bytes
     holder = Resources(
-        cores=cores_for(busy_cores / count) + matrices.threads,
+        cores=_holder_cores(busy_cores / count, matrices.threads),
         memory_bytes=own_memory + params * unit.memory_bytes / count,
         disk_bytes=_DISK_MARGIN * params * unit.store_bytes / count + own_snapshots,
         written_bytes_per_s=params * unit.written_bytes / sync_s / count,
@@ -214,6 +214,12 @@ def size_hub(model: FleetModel, run: RunSettings, hub: Hub) -> Sizing:
         total=_total(replica, 1 + hub.standby),
         shared_snapshot_bytes=0.0 if count == 1 else snapshots * costs.state_bytes(run),
     )
+
+
+def _holder_cores(busy_cores: float, num_threads: int) -> int:
+    """The thread that merges is one of those that flatten. The one that moves bytes is not."""
+    cores = cores_for(busy_cores)
+    return max(cores - 1, 1) + num_threads if num_threads else cores
 
 
 def _shards_needed(
