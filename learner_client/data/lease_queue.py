@@ -290,22 +290,25 @@ class LeaseQueue:
     def _choose_length_in_mixture(
         self, num_sources: int, per_sync: float, ignores_epochs: bool
     ) -> float:
-        """Returns the length at which all sources together need as few leases as a single one.
+        """Returns the length at which all sources together need as few leases as one source.
 
-        The rest of the epoch bounds it. The bound is tighter beyond one sync, because this
-        learner's share of the fleet may fall while such a lease lasts.
+        Args:
+            num_sources: the sources of the mixture.
+            per_sync: the samples that this learner takes from this source in one sync.
+            ignores_epochs: whether the lease may exceed this learner's part of the current epoch.
         """
-        # The factor keeps the leases of all sources from ending in the same round.
+        # The factor staggers the ends of the leases, so that not all are renewed at once.
         factor = 0.5 + zlib.crc32(self.name.encode()) / 2**32
         wanted = factor * per_sync * num_sources / _LEASES_PER_SYNC
         if ignores_epochs or not self.length:
             return wanted
-        share_of_rest = self._estimate_share_of_rest()
-        return min(
-            wanted,
-            share_of_rest / _WITH_SPARE,
-            max(per_sync, share_of_rest / _MIN_LEASES_IN_RESERVE),
-        )
+        own_rest = self._estimate_share_of_rest()
+        # The lease and its spare must fit into this learner's part of the rest of the epoch.
+        length = min(wanted, own_rest / _WITH_SPARE)
+        # That part shrinks if other learners join or speed up. A lease therefore lasts longer than
+        # one sync only if it is small beside that part.
+        longest_safe = max(per_sync, own_rest / _MIN_LEASES_IN_RESERVE)
+        return min(length, longest_safe)
 
     def on_requested(self) -> None:
         """Begins to measure a round trip."""

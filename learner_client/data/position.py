@@ -155,14 +155,17 @@ class DataPosition:
         return reader
 
     def begin(self, reader: Reader[T]) -> None:
-        """Skips the reader's ``start`` batches, or else resumes it with all waiting readers."""
+        """Skips the reader's ``start`` batches, or else resumes it if it may.
+
+        The other waiting readers that may resume do so now too, because the script may zip() them.
+        """
         waiting = list(self._waiting_readers.values())
         for other in waiting:
             other.epochs.share = list(self.joined.share)
         if reader.start:
             self.skip(reader, reader.start)
         elif reader in waiting and self._may_resume(reader):
-            self._waiting_readers.clear()  # All resume now, because the script may zip() them.
+            self._waiting_readers.clear()
             self._resume([x for x in waiting if self._may_resume(x)])
         if reader not in self._open_readers:
             self._open_readers.append(reader)

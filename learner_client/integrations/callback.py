@@ -384,7 +384,7 @@ class LearnerCallback:
             self._warn_of_limit(length)
         self._ends_at_limit = is_settled and self._max_steps < (length or math.inf)
         self.run_steps: float = min(length, self._max_steps)
-        if self._ends_at_limit and self.is_script_unchanged:
+        if self._ends_at_limit and self.is_script_unchanged and not length:
             self.run_steps = self._max_steps
 
     def _warn_of_limit(self, length: float) -> None:

@@ -277,10 +277,10 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         # reads one of this library's sources, which resume by themselves.
         if not (args.ignore_data_skip or follows_local_step(loader)):
             if loop.source is not None:  # It is None on a rank that gets its batches from rank 0.
-                start = own.epoch * length_of(loop.source) + own.batch * loop.num_parts
+                start = own.epoch * length_of(loop.source) + own.batch * loop.batches_per_fetch
                 loop.feed = self._open_feed(
                     loop.source,
-                    batches_per_step=own.step_batches * loop.num_parts,
+                    batches_per_step=own.step_batches * loop.batches_per_fetch,
                     # None follows the run's record. Without one, the checkpoint's count decides.
                     start=start if own.step and self._recorded_count is None else None,
                 )
@@ -304,10 +304,11 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         if first_epoch < own.epoch:
             self.while_joined.enter_context(loop.add_epochs(own.epoch - first_epoch))
         if loop.feed is not None:
-            # The Trainer's planned epochs must still hold all the steps that remain.
-            num_done = min(
-                count.batch, (count.step - first_epoch * own.epoch_steps) * own.step_batches
-            )
+            # The feed shortens the Trainer's first epoch by the batches that are done. It may take
+            # off only those of the steps since that epoch began, or the planned epochs would run
+            # out before the last step.
+            steps_in_first_epoch = count.step - first_epoch * own.epoch_steps
+            num_done = min(count.batch, steps_in_first_epoch * own.step_batches)
             loop.feed.align(count, num_done=max(num_done, 0))
         return count
 

@@ -29,7 +29,7 @@ class TrainerLoop:
 
     Attributes:
         source: the script's loader, inside Accelerate's. None on a rank that is sent its batches.
-        num_parts: batches of that loader in each of the Trainer's.
+        batches_per_fetch: batches of that loader in each of the Trainer's.
         feed: if it is set, the batches come from it, so that the learner records their position.
     """
 
@@ -37,11 +37,11 @@ class TrainerLoop:
         self._trainer = trainer
         self._loader = loader
         self.source = getattr(loader, "base_dataloader", loader)
-        self.num_parts = 1
+        self.batches_per_fetch = 1
         if type(loader) is DataLoaderDispatcher:  # Rank 0 reads the batches of all ranks.
             self.source = None if trainer.args.process_index else self.source
             if not (loader.split_batches or getattr(loader, "submesh_tp", None)):
-                self.num_parts = trainer.args.world_size
+                self.batches_per_fetch = trainer.args.world_size
         self.feed: Feed | None = None
         self._trainer_iterator: object = None
         self._batches: Iterator[Any] = iter(())
@@ -132,7 +132,7 @@ class TrainerLoop:
                 batches, num_items = get_batch_samples(iterator, *args)
         self._batch += len(batches)
         if self.feed is not None:
-            self.feed.on_trained(len(batches) * self.num_parts)
+            self.feed.on_trained(len(batches) * self.batches_per_fetch)
         return batches, num_items
 
     def _begin_epoch(self, iterator: Iterator[Any]) -> None:

@@ -307,7 +307,11 @@ def _combine(
 def _find_suspects(
     sharding: Sharding, descriptions: Mapping[Shard, _Description], stages: _Stages
 ) -> list[tuple[Shard, Shard]]:
-    """Returns the pairs of equal boxes under one name that are not known to be replicas."""
+    """Pairs the first holder of each box with later ones that are not known to be its replicas.
+
+    Holders under another of the parameter's tied names are left out. The tie says that they mean
+    the same weights.
+    """
     suspects = []
     for first, *others in sharding.by_box.values():
         for other in others:

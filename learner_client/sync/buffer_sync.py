@@ -148,7 +148,10 @@ class BufferSync:
             self._offered_at = time.monotonic()
 
     def after_step(self, num_tokens: int, *, is_finished: bool) -> None:
-        """Offers the buffers once per full sync, and when the run is complete."""
+        """Offers the buffers once per full sync, and when the run is complete.
+
+        It also writes the run's averaged buffers into the model, once their fetch has arrived.
+        """
         if self._buffers is None:
             return
         self._has_trained_since_offer = True
@@ -159,7 +162,7 @@ class BufferSync:
         if self._review is not None and self._review.done():
             review = self._review
             self._review = None
-            if review.exception() is None:
+            if review.exception() is None:  # Otherwise the next full sync fetches them again.
                 self._apply_review(review.result())
         full_sync = self._current_full_sync()
         was_reading_ahead = self._is_reading_ahead
@@ -404,7 +407,7 @@ class BufferSync:
                 fetched = await self._receive(link, self._fetches[0].merge_wait_s)
                 self._fetches.popleft().future.set_result(fetched)
         except DilocoError as error:
-            # These errors pass with the next join, but a learner never rejoins a complete run.
+            # Joining again cures the errors in REJOIN, but a learner never rejoins a complete run.
             is_over = error.reason in REJOIN and self._exchange.connection.state is State.FINISHED
             if not is_fatal(error) and not is_over:
                 return False

@@ -3,7 +3,8 @@
 The leader stores the record without reading it, so that a restarted learner continues in its data
 even without a checkpoint. The record has two JSON texts for each rank. ``starts`` describes how
 each loader began its epoch, and is large. ``places`` says how far each has been read, and changes
-with every step.
+with every step. If the run went back to a snapshot but skips the data that was trained since, the
+leader adds the snapshot's places as ``restored_places``. The *notes* are the decompressed record.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from learner_client.data.record import flag_skipped_data
 
 _MAX_UNPACKED_BYTES: Final = 1 << 26
 _TOO_LARGE: Final = ("too large",)
-"""Replaces a record that is too large. It cannot be decoded, so a restart knows of the loss."""
+"""Replaces a record that is too large. It is no valid position, so a restart notices the loss."""
 
 
 class NoteSender:
@@ -54,8 +55,9 @@ def notes_from(record: pb.LoaderRecord) -> LoaderNotes | None:
     """Returns the notes in a join's response, or None if it has none that can be read."""
     try:
         places = _unpack(record.places)
-        # The run has gone back to a snapshot, but skips the data that was trained since.
         if record.restored_places:
+            # The loaders stay at their newest places, while a trainer goes back to the snapshot's
+            # step count. The flag carries that count, which is the same on all ranks.
             rank_0_at_snapshot, *_ = _unpack(record.restored_places)
             places = tuple(flag_skipped_data(x, rank_0_at_snapshot) for x in places)
         return LoaderNotes(record.local_step, _unpack(record.starts), places)
