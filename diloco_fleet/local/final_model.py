@@ -9,7 +9,6 @@ from decoupled_diloco.telemetry.records import Round
 from diloco_fleet.run_files import RunFiles
 from learner_client.services.saved_model import (
     EXPORT_ADVICE,
-    MARK_FILE,
     RECORD_SUFFIX,
     Finality,
     SavedModel,
@@ -34,7 +33,9 @@ def name_final_model(files: RunFiles, last: Round) -> list[str]:
             if model.finality is Finality.FINAL:
                 final.append(_shortened(path))
             else:
-                others.append(f"{_shortened(path)} ({_shortfall(model)}; see its {MARK_FILE})")
+                others.append(
+                    f"{_shortened(path)} ({_shortfall(model)}; see {model.name_mark(path)})"
+                )
     for model in (x for x in models if not x.folders):
         if model.finality is Finality.FINAL:
             final.append(f"that of {model.learner_id}")

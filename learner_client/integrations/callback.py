@@ -710,7 +710,7 @@ class LearnerCallback:
             self._trainer_record.finish_rounds()
         self.learner.adopt_published()
 
-    def saved_to(self, folder: str | os.PathLike[str]) -> None:
+    def saved_to(self, folder: str | os.PathLike[str], *, holds_checkpoints: bool = False) -> None:
         """Declares a folder in which the trainer saves its last weights. Call it after leaving.
 
         The folder gets a file ``NOT_FINAL.txt`` unless they are the run's final model, and ``diloco
@@ -718,9 +718,11 @@ class LearnerCallback:
 
         Args:
             folder: an existing folder on this machine.
+            holds_checkpoints: whether a script may take any file in it for a checkpoint. The mark
+                then lies beside the folder, as ``NOT_FINAL.<folder>.txt``.
         """
         if self._learner is not None:
-            self._trainer_record.ending.claim(folder)
+            self._trainer_record.ending.claim(folder, holds_checkpoints=holds_checkpoints)
 
     def _advance_schedules(self) -> None:
         """Advances the schedules by one local step, but never past the next global step."""

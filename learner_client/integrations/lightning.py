@@ -224,13 +224,14 @@ class DilocoCallback(LearnerCallback, Callback):
         return importlib.import_module(f"{self._package}.{name}")
 
     def _mark_weight_folders(self, trainer: Trainer) -> None:
-        """Declares the folders with weights, which get ``NOT_FINAL.txt`` unless those are final."""
+        """Marks the folders with weights unless those are final. No mark lies among checkpoints."""
         paths = (getattr(x, "dirpath", None) for x in trainer.checkpoint_callbacks)
-        folders = [path for path in paths if path and os.path.isdir(path)]
-        for folder in folders:
-            self.saved_to(folder)
+        folders = {Path(x).resolve() for x in paths if x and os.path.isdir(x)}
+        for folder in sorted(folders):
+            if folders.isdisjoint(folder.parents):
+                self.saved_to(folder, holds_checkpoints=True)
         root = Path(trainer.default_root_dir).resolve()
-        is_covered = any(root.is_relative_to(Path(x).resolve()) for x in folders)
+        is_covered = any(map(root.is_relative_to, folders))
         # Lightning's default is the working directory, which is no folder of one learner.
         if not (is_covered or root == Path.cwd() or "://" in trainer.default_root_dir):
             # A script that has named the folder may be about to save its first file there.
@@ -383,6 +384,5 @@ def _is_at_limit(trainer: Trainer) -> bool:
 
 def _stop(trainer: Trainer) -> None:
     """Stops even before ``min_steps`` or ``min_epochs``, because an epoch may be endless."""
-    trainer.fit_loop.min_epochs = None
-    trainer.fit_loop.epoch_loop.min_steps = None
+    trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None
     trainer.should_stop = True

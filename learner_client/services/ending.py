@@ -13,7 +13,7 @@ from typing import Final
 
 from decoupled_diloco.values.versions import Version
 from learner_client.options import LearnerOptions
-from learner_client.services.saved_model import MARK_FILE, RECORD_SUFFIX, Finality, SavedModel
+from learner_client.services.saved_model import RECORD_SUFFIX, Finality, SavedModel
 from learner_client.session import Session
 from learner_client.state.view import count_not_final
 
@@ -64,13 +64,20 @@ class Ending:
         else:
             _LOG.info(saved.describe())
 
-    def claim(self, folder: str | os.PathLike[str], *, may_create: bool = False) -> None:
+    def claim(
+        self,
+        folder: str | os.PathLike[str],
+        *,
+        holds_checkpoints: bool = False,
+        may_create: bool = False,
+    ) -> None:
         """Declares that a folder holds the last weights, and marks it unless they are final.
 
         It does nothing before the learner has left, or if the folder is not on this machine.
 
         Args:
             folder: its path.
+            holds_checkpoints: whether its mark must lie beside it.
             may_create: whether to create it, because the script has yet to save.
         """
         if self._saved is None:
@@ -83,11 +90,15 @@ class Ending:
         path = Path(os.path.abspath(folder))
         is_new = str(path) not in self._saved.folders
         saved = replace(self._saved, folders=self._saved.folders | {str(path): time.time()})
+        if holds_checkpoints:
+            saved = replace(saved, marked_beside=sorted({*saved.marked_beside, str(path)}))
         self._saved = saved
         saved.mark(path)
         self._record(saved)
         if is_new and saved.finality is not Finality.FINAL:
-            _LOG.warning("%s may not hold the run's final model; see its %s", path, MARK_FILE)
+            _LOG.warning(
+                "%s may not hold the run's final model; see %s", path, saved.name_mark(path)
+            )
 
     def _judge(self, session: Session) -> Finality:
         if self._adopted is None:

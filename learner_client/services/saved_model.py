@@ -9,7 +9,6 @@ import contextlib
 import json
 import logging
 import os
-import time
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -23,9 +22,6 @@ _LOG: Final = logging.getLogger("learner_client")
 MARK_FILE: Final = "NOT_FINAL.txt"
 RECORD_SUFFIX: Final = ".model.json"
 EXPORT_ADVICE: Final = "`diloco export` writes the run's model"
-
-_CLOCK_TICK_S: Final = 0.02
-"""Linux gives files the same time if they change within one tick, which takes at most 10 ms."""
 
 
 class Finality(StrEnum):
@@ -52,6 +48,7 @@ class SavedModel:
         global_step: likewise.
         folders: the absolute paths in which its trainer saves, each with the unix time at which
             it last did. Learners may share one.
+        marked_beside: those of them in which any file may be taken for a checkpoint.
     """
 
     learner_id: str
@@ -59,6 +56,7 @@ class SavedModel:
     term: int
     global_step: int
     folders: dict[str, float] = field(default_factory=dict)
+    marked_beside: list[str] = field(default_factory=list)
 
     @classmethod
     def read(cls, path: Path) -> Self | None:
@@ -71,6 +69,7 @@ class SavedModel:
                 term=int(values["term"]),
                 global_step=int(values["global_step"]),
                 folders={name: float(x) for name, x in values["folders"].items()},
+                marked_beside=list(values.get("marked_beside", ())),
             )
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             _LOG.warning("%s cannot be read: %r", path, error)
@@ -96,30 +95,37 @@ class SavedModel:
             f"run's final model; {EXPORT_ADVICE}",
         }[self.finality]
 
+    def name_mark(self, folder: Path) -> str:
+        """Returns the words for a folder's mark, in a sentence about that folder."""
+        mark = self._locate_mark(folder)
+        return f"its {mark.name}" if mark.parent == folder else f"{mark.name} beside it"
+
     def mark(self, folder: Path) -> None:
         """Adds a folder's mark, or removes it if this model is final. A failure is logged."""
-        mark = folder / MARK_FILE
+        mark = self._locate_mark(folder)
+        is_final = self.finality is Finality.FINAL
         try:
-            if self.finality is not Finality.FINAL:
+            # An earlier process or release may have used the other location.
+            for path in (folder / MARK_FILE, _mark_beside(folder)):
+                if (is_final or path != mark) and os.path.exists(path):
+                    with storage_errors(path, "removing"):
+                        path.unlink(missing_ok=True)
+            if not is_final:
                 write_file(mark, f"{self.describe()}.\n")
                 _backdate(mark)
-            elif os.path.exists(mark):
-                with storage_errors(mark, "removing"):
-                    mark.unlink(missing_ok=True)
         except DilocoError as error:
             _LOG.warning("%s; %s", error.message, self.describe())
 
+    def _locate_mark(self, folder: Path) -> Path:
+        return _mark_beside(folder) if str(folder) in self.marked_beside else folder / MARK_FILE
+
+
+def _mark_beside(folder: Path) -> Path:
+    return folder.parent / f"NOT_FINAL.{folder.name}.txt"
+
 
 def _backdate(mark: Path) -> None:
-    """Keeps a mark from being the newest file of its folder, because scripts resume from that."""
+    """Makes a mark the oldest entry of its folder, because scripts resume from the newest."""
     with contextlib.suppress(OSError):  # Some file systems cannot set a time.
-        others = {path: path.lstat() for path in mark.parent.iterdir() if path != mark}
-        if not others:
-            return
-        oldest = min(stat.st_mtime for stat in others.values())
-        os.utime(mark, (mark.stat().st_atime, oldest - 1))
-        # Scripts also go by `getctime`, which cannot be set back. Setting the newest file's times
-        # to what they are makes it the newest again.
-        newest, stat = max(others.items(), key=lambda item: item[1].st_ctime_ns)
-        time.sleep(_CLOCK_TICK_S)
-        os.utime(newest, ns=(stat.st_atime_ns, stat.st_mtime_ns), follow_symlinks=False)
+        before = min(x.lstat().st_mtime for x in mark.parent.iterdir()) - 1
+        os.utime(mark, (mark.stat().st_atime, before))

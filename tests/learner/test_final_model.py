@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -125,17 +126,17 @@ def test_a_mark_is_never_the_newest_entry_of_its_folder(judge, tmp_path):
     (checkpoint := tmp_path / "out/checkpoint-5").mkdir(parents=True)
     judge(a=(Finality.BEHIND, 8, {"out": 1}))
     assert os.path.getmtime(tmp_path / "out" / MARK_FILE) < os.path.getmtime(checkpoint)
-    assert os.path.getctime(tmp_path / "out" / MARK_FILE) < os.path.getctime(checkpoint)
 
 
-def test_a_mark_of_0_6_0_stays_in_its_folder_until_the_model_is_final(judge, tmp_path):
-    (checkpoint := tmp_path / "out/checkpoint-5").mkdir(parents=True)
-    saved_at = checkpoint.stat().st_mtime_ns
-    (mark := tmp_path / "out/NOT_FINAL.txt").write_text("a has ended\n")
-    judge(a=(Finality.OPEN, 8, {"out": 1}))
-    assert list(tmp_path.rglob("NOT_FINAL*")) == [mark]
-    assert mark.stat().st_mtime_ns < checkpoint.stat().st_mtime_ns == saved_at
-    assert judge(a=(Finality.OPEN, 9, {"out": 1})) == ["final model (global step 9): out"]
+def test_the_launcher_keeps_a_mark_beside_a_folder_of_checkpoints(judge, tmp_path):
+    judge(a=(Finality.OPEN, 8, {"out": 1}))  # As in release 0.6.0, this mark lies inside.
+    [record] = tmp_path.rglob(f"*{RECORD_SUFFIX}")
+    model = replace(SavedModel.read(record), marked_beside=[str(tmp_path / "out")])
+    model.write(record)
+    assert judge()[1] == "not final: out (global step 8; see NOT_FINAL.out.txt beside it)"
+    assert list(tmp_path.rglob("NOT_FINAL*")) == [tmp_path / "NOT_FINAL.out.txt"]
+    replace(model, global_step=9).write(record)
+    assert judge() == ["final model (global step 9): out"]
     assert not list(tmp_path.rglob("NOT_FINAL*"))
 
 
