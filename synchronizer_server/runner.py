@@ -20,6 +20,13 @@ class Runner(Protocol):
     def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Queues a job; the future belongs to the running loop."""
 
+    def submit_brief(self, job: Callable[[], T]) -> asyncio.Future[T]:
+        """Like `submit`, for a job that never blocks and costs less than waking a thread.
+
+        A runner that has no other job may run it at once, on the event loop.
+        """
+        return self.submit(job)
+
     def close(self) -> None:
         """Waits for submitted jobs and accepts no new ones."""
 
@@ -27,8 +34,8 @@ class Runner(Protocol):
 class ThreadRunner:
     """Runs jobs in a dedicated thread, so that reports and streams never wait for a merge.
 
-    A round submits about ten jobs, and ``run_in_executor`` would spend several times as long on
-    each, for its second future and its locks. A job whose future is cancelled does not start.
+    ``run_in_executor`` would spend several times as long on each job, for its second future and its
+    locks. A job whose future is cancelled does not start.
 
     Args:
         name: name of the thread.
@@ -36,7 +43,10 @@ class ThreadRunner:
 
     def __init__(self, name: str) -> None:
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
-        self._thread = threading.Thread(target=_work, args=[self._jobs], name=name, daemon=True)
+        self._unfinished: set[asyncio.Future[Any]] = set()
+        self._thread = threading.Thread(
+            target=_work, args=[self._jobs, self._unfinished], name=name, daemon=True
+        )
         self._stop = weakref.finalize(self, self._jobs.put, None)
         self._thread.start()
 
@@ -45,8 +55,15 @@ class ThreadRunner:
         if not self._stop.alive:
             raise RuntimeError(f"the runner {self._thread.name!r} is closed")
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._unfinished.add(future)
         self._jobs.put((job, future))
         return future
+
+    def submit_brief(self, job: Callable[[], T]) -> asyncio.Future[T]:
+        """See `Runner`."""
+        if self._unfinished or not self._stop.alive:
+            return self.submit(job)
+        return run_at_once(job)
 
     def close(self, timeout_s: float | None = None) -> None:
         """Waits for submitted jobs, for at most ``timeout_s``, and accepts no new ones."""
@@ -54,9 +71,10 @@ class ThreadRunner:
         self._thread.join(timeout_s)
 
 
-def _work(jobs: SimpleQueue[_Job | None]) -> None:
+def _work(jobs: SimpleQueue[_Job | None], unfinished: set[asyncio.Future[Any]]) -> None:
     while (job := jobs.get()) is not None:
         _run(*job)
+        unfinished.remove(job[1])
         del job  # or its tensors would stay in memory until the next one
 
 
@@ -73,6 +91,20 @@ def _run(job: Callable[[], T], future: asyncio.Future[T]) -> None:
 def _settle(future: asyncio.Future[Any], setter: Callable[[T], object], outcome: T) -> None:
     with contextlib.suppress(RuntimeError):  # the loop is closed
         future.get_loop().call_soon_threadsafe(lambda: future.cancelled() or setter(outcome))
+
+
+def run_at_once(job: Callable[[], T]) -> asyncio.Future[T]:
+    """Runs a job in the caller, and returns a future that has its result or its exception."""
+    try:
+        return completed(job())
+    except Exception as error:
+        return _failed(error)
+
+
+def _failed(error: Exception) -> asyncio.Future[Any]:
+    future = asyncio.get_running_loop().create_future()
+    future.set_exception(error)
+    return future
 
 
 def completed(result: T) -> asyncio.Future[T]:

@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.simulation.environment import Environment
 from diloco_fleet.simulation.loop import Process, ProcessLoop, complete
+from synchronizer_server.runner import Runner
 
 T = TypeVar("T")
 
@@ -69,7 +70,7 @@ class Machine(Process):
         self.access_disk(name, access)
 
 
-class SimulatedRunner:
+class SimulatedRunner(Runner):
     """Replaces a worker thread: runs jobs in order, each after a drawn duration.
 
     As in a thread pool, a job that is cancelled while it is queued never runs, and a job that has

@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Final
 
 from decoupled_diloco.codecs import MAX_PARTS, Stager, codec_in_force, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
@@ -20,6 +20,7 @@ from synchronizer_server.core.events import PushKey, SeedProgressed
 from synchronizer_server.fragments.pending_pushes import PendingPush, PendingPushes
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_PER_PEER, StreamLimits
+from synchronizer_server.tasks import interrupted_by
 
 _KINDS: Final = (
     pb.PUSH_KIND_SEED,
@@ -176,11 +177,12 @@ async def receive(
     """
     transfer.streams += 1
     stream = transfer.streams
-
-    async def stage() -> None:
+    if transfer.answer.done():
+        return True
+    async with interrupted_by(transfer.answer):
         async for request in requests:
             if transfer.answer.done() or transfer.streams != stream:
-                return
+                break
             stager = transfer.stager
             chunk = chunk_of(request)
             assert stager is not None, "the stager exists until the push is answered"
@@ -189,16 +191,6 @@ async def receive(
                 reach(FaultPoint.MID_PUSH)
             (stager.insert if in_any_order else stager.add)(chunk.offset_bytes, data)
             progressed(stager.num_received)
-
-    if not transfer.answer.done():
-        staging = asyncio.ensure_future(stage())
-        waiting: list[asyncio.Future[Any]] = [staging, transfer.answer]
-        try:
-            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            if staging.done():
-                staging.result()
-        finally:
-            staging.cancel()
     return transfer.streams == stream
 
 

@@ -7,7 +7,7 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import Final, NoReturn
+from typing import Final, NoReturn, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats
@@ -39,10 +39,15 @@ from synchronizer_server.store.logs import Cut
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 _NO_SHARDS: Final = "a range was sent to a synchronizer without shards"
 
 _MIN_AHEAD_BYTES: Final = 1 << 20
 """A smaller gradient is written in less time than the extra sync of a write ahead takes."""
+
+_MAX_BRIEF_ELEMENTS: Final = 1 << 16
+"""A push of this size is validated or added in about the time that waking a thread takes."""
 
 
 class LocalFragments:
@@ -118,13 +123,19 @@ class LocalFragments:
         key = transfer.key
         codec = transfer.encoding.codec
         decode = partial(self._committer.merger.decode, codec, payload, key.fragment)
-        vector, norm = await self._deps.tensors_runner.submit(decode)
+        vector, norm = await self._work_on(transfer, decode)
         # If the push was answered during decoding, its key may already belong to a later push.
         if not transfer.answer.done():
             transfer.vector = vector
             transfer.norms = vector.norms
             transfer.sample = vector.sample
             transfer.report(ev.PushStaged(key=key, norm=norm))
+
+    def _work_on(self, transfer: PendingPush, job: Callable[[], T]) -> asyncio.Future[T]:
+        """Submits a job that only computes on one push."""
+        runner = self._deps.tensors_runner
+        is_brief = self._committer.num_elements(transfer.key.fragment) <= _MAX_BRIEF_ELEMENTS
+        return runner.submit_brief(job) if is_brief else runner.submit(job)
 
     def forget(self, transfer: PendingPush) -> None:
         """Does nothing, because a push frees its payload when it is settled."""
@@ -161,7 +172,13 @@ class LocalFragments:
             await added
             transfer.settle(answer)
 
-        self._spawn(settle(self._deps.tensors_runner.submit(add)))
+        reads_store = base is not None and update is None
+        runner = self._deps.tensors_runner
+        added = runner.submit(add) if reads_store else self._work_on(transfer, add)
+        if added.done() and added.exception() is None:
+            transfer.settle(answer)
+        else:
+            self._spawn(settle(added))
 
     def is_kept(self, global_step: int) -> asyncio.Future[bool]:
         """Completes at once, because a sum is lost only with the term."""

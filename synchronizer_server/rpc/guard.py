@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import re
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
@@ -29,6 +30,7 @@ from synchronizer_server.rpc.access import DENY_ALL, OPERATORS, PUBLIC, RULES, R
 from synchronizer_server.rpc.answers import Context, refuse
 from synchronizer_server.rpc.limits import HELLO_S, PeerLimits, Throttle
 from synchronizer_server.rpc.refusals import Refusals
+from synchronizer_server.tasks import interrupted_by
 
 logger = logging.getLogger(__name__)
 
@@ -62,6 +64,7 @@ class _Call:
         lasts: whether the call is long-lived, and so must end when its certificate expires. A call
             with a single response ends soon anyway, and an interrupted push would be resent.
         is_refused: whether a refusal was recorded. The reader and the sender may both detect one.
+        writing_since: the loop's time at the start of the write in flight; infinite without one.
     """
 
     method: str
@@ -71,6 +74,7 @@ class _Call:
     throttle: Throttle
     lasts: bool
     is_refused: bool = False
+    writing_since: float = math.inf
 
     def check_role(self, *, may_be_stripe: bool) -> None:
         """Refuses a caller whose role may not use this method.
@@ -326,20 +330,26 @@ class Guard(grpc.aio.ServerInterceptor):
         the end or has disconnected.
         """
         error = None
+        stall = asyncio.create_task(self._wait_for_stall(call))
         try:
             async with (
                 contextlib.aclosing(messages),
                 asyncio.timeout(self._left_s(call)) as deadline,
+                interrupted_by(stall),
             ):
                 async for message in messages:
                     error = await self._try_send(call, context, message)
                     if error is not None:
                         break
-                message = None
+            message = None
+            if stall.done():
+                error = stall.result()
         except TimeoutError:
             if call.peer is None or not deadline.expired():
                 raise
             error = call.peer.expired()
+        finally:
+            stall.cancel()
         if error is not None:
             self._refused(call, error)
             with contextlib.suppress(grpc.aio.InternalError):  # the peer has disconnected
@@ -347,22 +357,31 @@ class Guard(grpc.aio.ServerInterceptor):
 
     async def _try_send(self, call: _Call, context: Context, message: object) -> DilocoError | None:
         """Sends a message. Returns the error that ends the stream, or None."""
-        limit_s = self._limits.bounds.stream_timeout_s
+        call.writing_since = asyncio.get_running_loop().time()
         try:
             self._check_still(call)
-            async with asyncio.timeout(limit_s):
-                await context.write(message)
+            await context.write(message)
         except DilocoError as error:
             return error
-        except TimeoutError:
-            return DilocoError(
-                Reason.NO_PROGRESS,
-                f"a message was not read within {limit_s:g} s (stream_timeout_s); open the stream "
-                "again",
-            )
         except grpc.aio.InternalError as error:
             raise asyncio.CancelledError("the peer disconnected during a write") from error
+        finally:
+            call.writing_since = math.inf
         return None
+
+    async def _wait_for_stall(self, call: _Call) -> DilocoError:
+        """Returns an error once a write has taken too long. That saves a timer for each write."""
+        limit_s = self._limits.bounds.stream_timeout_s
+        loop = asyncio.get_running_loop()
+        since = math.inf
+        while since == math.inf or since != call.writing_since:
+            since = call.writing_since
+            await asyncio.sleep(min(since + limit_s - loop.time(), limit_s))
+        return DilocoError(
+            Reason.NO_PROGRESS,
+            f"a message was not read within {limit_s:g} s (stream_timeout_s); open the stream "
+            "again",
+        )
 
 
 def identify_by(tokens: TokenRegistry | None) -> Identify:

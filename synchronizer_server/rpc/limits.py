@@ -8,7 +8,7 @@ from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
@@ -18,6 +18,7 @@ from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.identity import Role
 from synchronizer_server.rpc.refusals import Refusals
+from synchronizer_server.tasks import expire
 
 T = TypeVar("T")
 K = TypeVar("K")
@@ -113,7 +114,7 @@ class StreamLimits:
 
     def __init__(self, refusals: Refusals) -> None:
         self._refusals = refusals
-        self._silent: OrderedDict[int, asyncio.Future[None]] = OrderedDict()
+        self._silent: OrderedDict[int, asyncio.Timeout] = OrderedDict()
         self._serial = 0
         self._open: Counter[tuple[str, str]] = Counter()
         self.num_learners: Callable[[], int] = lambda: 0
@@ -134,20 +135,17 @@ class StreamLimits:
         """
         self._serial += 1
         key = self._serial
-        given_up: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._silent[key] = given_up
-        if self._are_too_many():
-            self._silent.popitem(last=False)[1].set_result(None)
-        reading = asyncio.ensure_future(_next(requests))
         try:
-            waiting: list[asyncio.Future[Any]] = [reading, given_up]
-            await asyncio.wait(waiting, timeout=HELLO_S, return_when=asyncio.FIRST_COMPLETED)
-            if reading.done():
-                return reading.result()
+            async with asyncio.timeout(HELLO_S) as limit:
+                self._silent[key] = limit
+                if self._are_too_many():
+                    expire(self._silent.popitem(last=False)[1])
+                return await anext(aiter(requests), None)
+        except TimeoutError:
+            was_oldest = key not in self._silent
         finally:
-            reading.cancel()
             self._silent.pop(key, None)
-        if given_up.done():
+        if was_oldest:
             error = DilocoError(
                 Reason.TOO_MANY_STREAMS,
                 f"{len(self._silent)} open streams have sent no message, and this one is the "
@@ -196,10 +194,6 @@ class StreamLimits:
             raise error
         with counted(self._open, key):
             yield
-
-
-async def _next(requests: AsyncIterator[T]) -> T | None:
-    return await anext(aiter(requests), None)
 
 
 class Throttle:

@@ -6,20 +6,17 @@ import asyncio
 from collections.abc import Callable
 from typing import TypeVar
 
+from synchronizer_server.runner import Runner, run_at_once
+
 T = TypeVar("T")
 
 
-class InlineRunner:
+class InlineRunner(Runner):
     """Runs every job immediately in the caller, which makes tests deterministic."""
 
     def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Runs the job and returns a completed future."""
-        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        try:
-            future.set_result(job())
-        except Exception as error:
-            future.set_exception(error)
-        return future
+        return run_at_once(job)
 
     def close(self) -> None:
         """Does nothing, because no job is ever pending."""

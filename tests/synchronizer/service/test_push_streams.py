@@ -288,7 +288,7 @@ async def test_decoding_a_dropped_push_does_not_affect_its_successor(
 
             return asyncio.ensure_future(late())
 
-        monkeypatch.setattr(fleet.engine.deps.tensors_runner, "submit", held)
+        monkeypatch.setattr(fleet.engine.deps.tensors_runner, "submit_brief", held)
         size = len(a.encode(vector_for(1, a.num_elements(1), 1)))
         first = asyncio.ensure_future(a.push(pull))
         await until(
