@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import statistics
+import subprocess
+import sys
+import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Final
 
 import click
 
 from benchmarks.harness.output import publish
+from benchmarks.harness.released import extract
 from benchmarks.speed.measuring import bars
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -38,6 +44,8 @@ LENGTH: Final = 2 * 10**9
 NUM_SOURCES: Final = (0, 10, 1000)
 WARM_UP_SYNCS: Final = 10
 MOST_RATIO: Final = 1.05
+BASELINE: Final = "59420918"
+"""A commit that encodes every lease of one data set in each round, as release 0.6.0 does."""
 SETTINGS: Final = RunSettings.from_recipe(data_mode="leases")
 FIRST: Final = Incarnation(1, 1)
 
@@ -153,13 +161,25 @@ def _make_data() -> LeasedData:
     return data
 
 
+def _measure_baseline(learners: int, syncs: int) -> dict[str, float]:
+    """Returns the row of one data set from this benchmark at `BASELINE`."""
+    script = "from benchmarks.speed import sources; sources.NUM_SOURCES = [0]; sources.main()"
+    command = [sys.executable, "-c", script, f"--learners={learners}", f"--syncs={syncs}"]
+    with tempfile.TemporaryDirectory() as folder:
+        extract(Path(folder), BASELINE, also=["benchmarks"])
+        subprocess.run(command, cwd=folder, stdout=subprocess.DEVNULL, check=True)
+        results = Path(folder, "benchmarks/speed/results/sources.json").read_text()
+    return dict(json.loads(results)["one data set"])
+
+
 @click.command(help=__doc__)
 @click.option("--learners", type=click.IntRange(1), default=4, help="Number of learners.")
 @click.option("--syncs", type=click.IntRange(1), default=40, help="Syncs of each measurement.")
 def main(learners: int, syncs: int) -> None:
     """Measures and publishes."""
     num_early = WARM_UP_SYNCS * SETTINGS.num_fragments
-    means = {}
+    baseline = f"one data set at {BASELINE}"
+    means = {baseline: _measure_baseline(learners, syncs)}
     for num_sources in NUM_SOURCES:
         fleet = LeasingFleet(num_sources, learners)
         costs = [fleet.run_round() for _ in range(num_early + syncs * SETTINGS.num_fragments)]
@@ -179,8 +199,8 @@ def main(learners: int, syncs: int) -> None:
     both = {name: own["leader, ms"] + own["standby, ms"] for name, own in means.items()}
     figure = bars("CPU ms per round, leader and standby", {k: [x] for k, x in both.items()})
     publish("sources", means, markdown, figure, kind="bench")
-    if max(both.values()) > MOST_RATIO * both["one data set"]:
-        raise click.ClickException(f"sources take more than {MOST_RATIO} of one data set's time")
+    if max(both.values()) > MOST_RATIO * both[baseline]:
+        raise click.ClickException(f"a row takes more than {MOST_RATIO} times {baseline}")
 
 
 if __name__ == "__main__":
