@@ -86,6 +86,8 @@ def num_threads() -> int:
 
 def run_ranges(num_elements: int, work: Callable[[int, int], T]) -> list[T]:
     """Calls ``work(start, stop)`` for ranges of slabs that cover a vector; returns the results."""
+    if 0 < num_elements <= SLAB:
+        return [work(0, num_elements)]
     # Threads share the slabs, and NumPy needs them to keep its temporaries small.
     step = SLAB if _pools or IMPLEMENTATION != "C" else max(num_elements, 1)
     return run_each(work, [(x, min(x + step, num_elements)) for x in range(0, num_elements, step)])

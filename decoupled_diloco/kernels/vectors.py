@@ -30,6 +30,7 @@ if sys.byteorder != "little":
 Doubles = NDArray[np.float64]
 
 _NO_BYTES: Final = memoryview(bytearray())
+_ONE: Final = np.ones(1, np.float32)
 
 
 def bytes_of(array: NDArray[np.generic]) -> memoryview:
@@ -109,7 +110,7 @@ class Units:
         """Converts one factor, or one per unit, to what the kernels take."""
         if isinstance(factors, np.ndarray):
             return factors.astype(np.float32)[self._own_units]
-        return np.array([factors], dtype=np.float32)
+        return _ONE if factors == 1 else np.array([factors], dtype=np.float32)
 
     def norms(self, squares: Doubles) -> Doubles:
         """Returns the L2 norm of each unit, from the `Sum.squares` of the whole vector."""

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Role, Strategy, TensorSpec, build_layout
-from decoupled_diloco.values.canonical import Encoded, canonical_json, canonical_object
+from decoupled_diloco.values.canonical import canonical_object
 
 STORE_FORMAT: Final = 1
 """Format of the run's description, buffers, data positions, manifests, and records without logs."""
@@ -77,9 +77,20 @@ def entry_name(fragment: int, global_step: int) -> str:
 
 def seal(content: Mapping[str, object]) -> bytes:
     """Returns one line of canonical JSON: the content, and its SHA-256 under ``checksum``."""
-    members = {key: Encoded(canonical_json(x)) for key, x in content.items() if key != _CHECKSUM}
-    checksum = hashlib.sha256(canonical_object(members).encode()).hexdigest()
-    return canonical_object({**members, _CHECKSUM: checksum}).encode() + b"\n"
+    # The keys are sorted, so the checksum goes between two halves that are encoded only once.
+    before = _members({key: value for key, value in content.items() if key < _CHECKSUM})
+    after = _members({key: value for key, value in content.items() if key > _CHECKSUM})
+    checksum = hashlib.sha256(_object_of(before, after)).hexdigest()
+    return _object_of(before, _members({_CHECKSUM: checksum}), after) + b"\n"
+
+
+def _members(content: Mapping[str, object]) -> bytes:
+    """Returns a JSON object without its braces."""
+    return canonical_object(content)[1:-1].encode()
+
+
+def _object_of(*members: bytes) -> bytes:
+    return b"{" + b",".join(filter(None, members)) + b"}"
 
 
 def unseal(data: bytes, formats: tuple[int, ...] = (STORE_FORMAT,)) -> dict[str, Any]:

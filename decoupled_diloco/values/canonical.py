@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Final
 
 _ENCODER: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), allow_nan=False)
@@ -24,5 +25,10 @@ def canonical_json(value: object) -> str:
 
 def canonical_object(members: Mapping[str, object]) -> str:
     """Like `canonical_json`, for an object of which some members are `Encoded`."""
-    texts = (f"{canonical_json(key)}:{canonical_json(members[key])}" for key in sorted(members))
-    return f"{{{','.join(texts)}}}"
+    texts = []
+    for is_encoded, keys in groupby(sorted(members), lambda x: isinstance(members[x], Encoded)):
+        if is_encoded:
+            texts += [f"{canonical_json(key)}:{canonical_json(members[key])}" for key in keys]
+        else:
+            texts.append(canonical_json({key: members[key] for key in keys})[1:-1])
+    return "{" + ",".join(texts) + "}"

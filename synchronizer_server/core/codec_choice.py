@@ -42,6 +42,7 @@ class CodecChoice:
         self._recent: dict[str, deque[tuple[int, float]]] = defaultdict(
             lambda: deque(maxlen=RECENT_PUSHES)
         )
+        self._recent_bytes: dict[str, int] = {}
         self._byte_s: dict[str, float] = {}
         self._knows_all: dict[str, bool] = {}
 
@@ -56,7 +57,9 @@ class CodecChoice:
         """
         recent = self._recent[learner_id]
         recent.append((num_bytes, seconds))
-        self._byte_s[learner_id] = sum(s for _, s in recent) / max(sum(n for n, _ in recent), 1)
+        sizes, times_s = zip(*recent, strict=True)
+        self._recent_bytes[learner_id] = sum(sizes)
+        self._byte_s[learner_id] = sum(times_s) / max(sum(sizes), 1)
 
     def byte_s(self, learner_ids: Iterable[str]) -> float | None:
         """Returns the seconds per byte of the slowest measured link among these learners."""
@@ -67,8 +70,7 @@ class CodecChoice:
 
         Fewer bytes show nothing, because they may all have arrived together with their headers.
         """
-        recent = self._recent.get(learner_id, ())
-        is_measured = sum(n for n, _ in recent) >= num_bytes
+        is_measured = self._recent_bytes.get(learner_id, 0) >= num_bytes
         return is_measured and num_bytes * self._byte_s[learner_id] <= within_s
 
     def choose(self, learner_ids: Collection[str], num_elements: int, interval_s: float) -> str:

@@ -10,6 +10,7 @@ import math
 import statistics
 from collections import deque
 from collections.abc import Collection
+from operator import itemgetter
 from typing import Final
 
 _WINDOW: Final = 64
@@ -55,6 +56,14 @@ class NormScale:
             return None
         scale = statistics.median_high([statistics.median(x) for x in by_learner.values()])
         return self._factor * scale * math.sqrt(num_steps)
+
+    def find_exceeded(self, fragment: int, norm: float, num_steps: int) -> float | None:
+        """Returns the `bound` if a norm is above it. A usual norm needs no medians for that."""
+        least = min(map(itemgetter(1), self._accepted.get(fragment, ())), default=0.0)
+        if norm <= self._factor * least * math.sqrt(num_steps):
+            return None
+        bound = self.bound(fragment, num_steps)
+        return bound if bound is not None and norm > bound else None
 
     def observe(self, fragment: int, learner_id: str, norm: float, num_steps: int) -> None:
         """Records the norm of an accepted push. Zero vectors do not affect the scale."""

@@ -154,8 +154,8 @@ class PushHandler:
         scale = self.state.scale
         num_steps = pending.header.num_steps
         scale.note_latest(key.fragment, key.learner_id, event.norm, num_steps)
-        bound = scale.bound(key.fragment, num_steps)
-        if bound is not None and event.norm > bound and not self._is_shared(round_, key.learner_id):
+        bound = scale.find_exceeded(key.fragment, event.norm, num_steps)
+        if bound is not None and not self._is_shared(round_, key.learner_id):
             message = (
                 f"norm {event.norm:.6g} of the outer gradient is above {bound:.6g}, "
                 f"{self.state.settings.norm_bound_factor:g} times the usual norm for fragment "

@@ -133,7 +133,7 @@ class Merger:
         self._warms_up = warms_up
         self._lookup_tables = lookup_tables(layout)
         self._outer = OuterSettings.of(settings)
-        self._units: dict[tuple[int, Granularity], Units] = {}
+        self._units: dict[int, tuple[Units, MergeMethod]] = {}
         self._optimizers: dict[int, OuterOptimizer] = {}
         self._sums: dict[int, tuple[OuterOptimizer, Accumulator]] = {}
         self._pushes: dict[int, list[tuple[float, int]]] = {}
@@ -405,17 +405,15 @@ class Merger:
         return [slice(*ends[i : i + 2]) for i in indices if i + 1 < len(ends)]
 
     def _units_and_method(self, fragment: int) -> tuple[Units, MergeMethod]:
-        is_embedding = self._layout.fragments[fragment].role is Role.EMBEDDING
-        if is_embedding or self._settings.merge == MergeMethod.AVERAGE:
-            return self._units_of(fragment, Granularity.FRAGMENT), MergeMethod.AVERAGE
-        return self._units_of(fragment, Granularity(self._settings.granularity)), MergeMethod.RDA
-
-    def _units_of(self, fragment: int, granularity: Granularity) -> Units:
-        if (fragment, granularity) not in self._units:
-            pieces = self._layout.fragments[fragment].pieces
-            units = units_of(pieces, granularity)
-            self._units[fragment, granularity] = units.within(*self._bounds(fragment))
-        return self._units[fragment, granularity]
+        if fragment not in self._units:
+            whole = self._layout.fragments[fragment]
+            is_embedding = whole.role is Role.EMBEDDING
+            method = MergeMethod.AVERAGE if is_embedding else MergeMethod(self._settings.merge)
+            is_rda = method is MergeMethod.RDA
+            granularity = self._settings.granularity if is_rda else Granularity.FRAGMENT
+            units = units_of(whole.pieces, Granularity(granularity))
+            self._units[fragment] = units.within(*self._bounds(fragment)), method
+        return self._units[fragment]
 
     def _optimizer(self, fragment: int) -> OuterOptimizer:
         if fragment not in self._optimizers:

@@ -115,7 +115,7 @@ class UpdateHistory:
 
     def versions(self) -> tuple[Version, ...]:
         """Returns the published version of every fragment."""
-        return tuple(history.version for history in self._histories)
+        return tuple([history.version for history in self._histories])
 
     def state(self, fragment: int) -> FragmentState:
         """Returns the state of the published version."""
@@ -186,9 +186,9 @@ class UpdateHistory:
     def resolve(self, fragment: int, version: Version) -> Version:
         """Undoes `translate`. Any other version is returned as it is."""
         if fragment < self.num_fragments:
-            kind = DigestKind.of(version.digest)
-            for known, digests in self._histories[fragment].digests:
-                if known.may_equal(version) and digests.get(kind) == version.digest:
+            for known, digests in reversed(self._histories[fragment].digests):
+                is_same = (known.term, known.global_step) == (version.term, version.global_step)
+                if is_same and version.digest in digests.values():
                     return known
         return version
 

@@ -137,5 +137,5 @@ class Accumulator:
 
 def ratio(above: float | Doubles, below: Doubles, where: np.typing.NDArray[np.bool_]) -> Doubles:
     """Returns ``above / below`` where a condition holds, and 0 elsewhere."""
-    ratios: Doubles = np.divide(above, below, out=np.zeros_like(below), where=where)
+    ratios: Doubles = np.divide(above, below, out=np.zeros(below.shape), where=where)
     return ratios

@@ -38,7 +38,7 @@ def sample_of(vector: Coded, start: int, num_elements: int) -> bytes:
     """
     kind, block, scales, codes = vector.buffers
     _, of_scales, of_codes = _slices(Format(kind, block), start, len(vector), num_elements)
-    return b"".join([*(scales[x] for x in of_scales), *(codes[x] for x in of_codes)])
+    return b"".join([scales[x] for x in of_scales] + [codes[x] for x in of_codes])
 
 
 def decode_sample(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from typing import Final
+from typing import Any, Final
 
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
@@ -38,6 +38,18 @@ CERTIFICATES_S: Final = 30.0
 """Seconds between checks for expiring certificates."""
 OPEN_FILES_S: Final = 10.0
 """Seconds between counts of the open files."""
+
+
+def _accept_from_one_queue(server: grpc.aio.Server) -> None:
+    """Makes a server take as generic handlers the methods that generated code registers.
+
+    gRPC keeps a task for each registered method, and waits anew for all of them after every call.
+    """
+
+    def register(service: str, handlers: dict[str, grpc.RpcMethodHandler[Any, Any]]) -> None:
+        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(service, handlers)])
+
+    server.add_registered_method_handlers = register  # type: ignore[method-assign, assignment]
 
 
 class Ports:
@@ -77,6 +89,7 @@ class Ports:
         self._max_connections = open_files.max_connections(self._file_limit)
         options.append(("grpc.max_allowed_incoming_connections", self._max_connections))
         self.server = grpc.aio.server(options=options, interceptors=(guard,))
+        _accept_from_one_queue(self.server)
         probes = ProbeService(identify_by(tokens), refusals, is_shard=is_shard)
         add_ProbeServiceServicer_to_server(probes, self.server)
         self.port = add_port(self.server, settings.address, security, by_token=tokens is not None)

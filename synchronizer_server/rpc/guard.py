@@ -30,7 +30,7 @@ from synchronizer_server.rpc.access import DENY_ALL, OPERATORS, PUBLIC, RULES, R
 from synchronizer_server.rpc.answers import Context, refuse
 from synchronizer_server.rpc.limits import HELLO_S, PeerLimits, Throttle
 from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.tasks import interrupted_by
+from synchronizer_server.tasks import interrupted_by, shielded
 
 logger = logging.getLogger(__name__)
 
@@ -152,6 +152,7 @@ class Guard(grpc.aio.ServerInterceptor):
         self._denied = denied
         self._now = now
         self._addresses: OrderedDict[str, str] = OrderedDict()
+        self._handlers: dict[str, _Handler] = {}
 
     async def intercept_service(
         self,
@@ -159,10 +160,16 @@ class Guard(grpc.aio.ServerInterceptor):
         handler_call_details: grpc.HandlerCallDetails,
     ) -> _Handler:
         """See `grpc.aio.ServerInterceptor`."""
-        handler = await continuation(handler_call_details)
         method = handler_call_details.method
-        if handler is None or method.startswith(PUBLIC):
-            return handler
+        if method not in self._handlers:
+            handler = await continuation(handler_call_details)
+            if handler is None or method.startswith(PUBLIC):
+                return handler
+            self._handlers[method] = self._wrap(method, handler)
+        return self._handlers[method]
+
+    def _wrap(self, method: str, handler: _Handler) -> _Handler:
+        """Returns a handler that checks each call, and then passes it to the given one."""
         rule = self._rules.get(method, DENY_ALL)
         name = method.rpartition("/")[2]
         serve = (
@@ -290,7 +297,7 @@ class Guard(grpc.aio.ServerInterceptor):
         stream = aiter(requests)
         # gRPC never frees the message that comes for a read that was cancelled. The shield lets
         # each read finish, at the latest when the call ends.
-        while (data := await asyncio.shield(_next_bytes(stream))) is not None:
+        while (data := await shielded(_next_bytes(stream))) is not None:
             num_bytes = len(data)
             weight = max(1.0, num_bytes / _BYTES_PER_MESSAGE)
             waits_as_bytes = weight > 1.0 and rule.is_paced and not rule.is_bulk

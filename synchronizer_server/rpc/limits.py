@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
@@ -171,8 +171,7 @@ class StreamLimits:
             return False
         return num_silent > MAX_SILENT + SILENT_PER_LEARNER * self.num_learners()
 
-    @contextmanager
-    def hold(self, kind: str, peer: str, most: int = MAX_PER_PEER) -> Iterator[None]:
+    def hold(self, kind: str, peer: str, most: int = MAX_PER_PEER) -> AbstractContextManager[None]:
         """Counts a stream while it is open.
 
         Args:
@@ -192,8 +191,7 @@ class StreamLimits:
             )
             self._refusals.refused(kind.capitalize(), error, peer or "observers")
             raise error
-        with counted(self._open, key):
-            yield
+        return counted(self._open, key)
 
 
 class Throttle:
@@ -314,4 +312,4 @@ class Outflow:
                 yield
         finally:
             self._freed.set()
-            self._freed = asyncio.Event()
+            self._freed.clear()

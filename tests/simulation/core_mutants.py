@@ -145,8 +145,8 @@ MUTANTS = (
     Mutant("the_longest_outer_gradient_sets_the_scale", "norm_bound",
            "statistics.median_high([statistics.median(x)", "max([statistics.median(x)"),
     Mutant("a_refused_norm_moves_the_scale", "pushes",
-           "        bound = scale.bound(key.fragment, num_steps)\n",
-           "        bound = scale.bound(key.fragment, num_steps)\n"
+           "        bound = scale.find_exceeded(key.fragment, event.norm, num_steps)\n",
+           "        bound = scale.find_exceeded(key.fragment, event.norm, num_steps)\n"
            "        scale.observe(key.fragment, key.learner_id, event.norm, 1)\n"),
     Mutant("half_of_the_fleet_moves_the_bound", "norm_bound",
            "statistics.median_low(", "statistics.median_high("),

@@ -10,6 +10,7 @@ from functools import partial
 import numpy as np
 import pytest
 
+from benchmarks.harness.polling import until
 from synchronizer_server.runner import ThreadRunner
 
 pytestmark = pytest.mark.asyncio
@@ -63,3 +64,19 @@ async def test_the_thread_of_an_abandoned_runner_ends():
     thread = await ThreadRunner("abandoned").submit(threading.current_thread)
     thread.join(10)
     assert not thread.is_alive()
+
+
+async def test_an_idle_runner_does_a_brief_job_at_once(runner):
+    assert runner.submit_brief(threading.current_thread).result() is threading.current_thread()
+    assert isinstance(runner.submit_brief(partial(int, "x")).exception(), ValueError)
+
+
+async def test_a_brief_job_waits_for_a_running_one_even_if_that_is_cancelled(runner):
+    barrier = threading.Barrier(2)
+    running = runner.submit(lambda: (barrier.wait(), barrier.wait()))
+    barrier.wait()
+    running.cancel()
+    brief = runner.submit_brief(threading.current_thread)
+    barrier.wait()
+    assert (await brief).name == "test"
+    await until(lambda: runner.submit_brief(int).done())

@@ -148,7 +148,10 @@ class LeaseRecord:
     @classmethod
     def read_json(cls, value: object, where: str) -> LeaseRecord:
         """Reads what `write_json` returned. Raises ``STORE_CORRUPT``, naming ``where``."""
-        spelling = repr(value)  # Unlike equality, it tells 1 from 1.0 and from true.
+        try:
+            spelling = repr(value)  # Unlike equality, it tells 1 from 1.0 and from true.
+        except RecursionError:
+            raise corrupt(where, "it is nested too deeply") from None
         if (lease := _IN_USE.get(spelling)) is None:
             lease = _IN_USE[spelling] = form_of_fields(cls).read(value, where)
         return lease

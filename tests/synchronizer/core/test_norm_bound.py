@@ -275,3 +275,10 @@ def test_rule_of_old_tapes_refuses_a_jump_and_quarantines_at_once():
     seen = train(s, dict.fromkeys("ab", 1e3), 2 * s.P)
     assert seen == ["a refused NORM_BOUND", "b refused NORM_BOUND"] * 5
     assert quarantined(s) == {"a", "b"}
+
+
+@given(a=honest, b=honest, norm=st.floats(0, 5 * FACTOR), num_steps=st.integers(1, 4))
+def test_exactly_the_norms_above_the_bound_exceed_it(a, b, norm, num_steps) -> None:
+    scale = filled({"a": [a] * 4, "b": [b] * 4})
+    bound = scale.bound(0, num_steps)
+    assert scale.find_exceeded(0, norm, num_steps) == (bound if norm > bound else None)

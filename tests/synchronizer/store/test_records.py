@@ -25,6 +25,7 @@ from synchronizer_server.core.records import (
 )
 from synchronizer_server.store.record_json import (
     record_from_json,
+    record_to_dict,
     record_to_json,
 )
 
@@ -185,6 +186,7 @@ EXAMPLE = RoundRecord(
 @given(records())
 def test_a_record_survives_json_exactly(record: RoundRecord) -> None:
     text = record_to_json(record)
+    assert text == json.dumps(record_to_dict(record), sort_keys=True, separators=(",", ":"))
     assert record_from_json(text) == record
     assert record_from_json(text.encode()) == record
     assert record_to_json(record_from_json(text)) == text
@@ -200,6 +202,13 @@ def refused(text: str | bytes, match: str) -> None:
     with pytest.raises(DilocoError, match=match) as caught:
         record_from_json(text)
     assert caught.value.reason is Reason.STORE_CORRUPT
+
+
+@pytest.mark.parametrize("epoch", [1.0, True])
+def test_a_checked_lease_is_reused_only_for_the_same_types(epoch: object) -> None:
+    [lease] = record_from_json(record_to_json(EXAMPLE)).leases
+    assert record_from_json(record_to_json(replace(EXAMPLE, quorum=2))).leases[0] is lease
+    refused(changed(("leases", 0, "epoch"), partial(put, epoch)), "expected an integer")
 
 
 def places(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]:
