@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Coroutine
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Coroutine, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar, cast
 
@@ -22,32 +22,31 @@ async def first_of(*works: Awaitable[object]) -> None:
         task.result()
 
 
-@asynccontextmanager
-async def interrupted_by(signal: asyncio.Future[Any]) -> AsyncIterator[None]:
-    """Leaves the block quietly, wherever it waits, once a future is done. It needs no task."""
-    limit = asyncio.timeout(None)
+@contextmanager
+def interrupted_by(signal: asyncio.Future[Any]) -> Iterator[None]:
+    """Leaves the block quietly, wherever it waits, once a future is done. It starts no task."""
+    task = asyncio.current_task()
+    assert task is not None, "only a task can wait"
+    num_requests = task.cancelling()
     is_inside = True
+    is_interrupted = False
 
     def interrupt(_: object) -> None:
+        nonlocal is_interrupted
         if is_inside:  # A callback that is already scheduled cannot be removed.
-            expire(limit)
+            is_interrupted = task.cancel()
 
     signal.add_done_callback(interrupt)
     try:
-        async with limit:
-            yield
-    except TimeoutError:
-        if not limit.expired():
+        yield
+    except asyncio.CancelledError:
+        if not is_interrupted or task.cancelling() > num_requests + 1:
             raise
     finally:
         is_inside = False
         signal.remove_done_callback(interrupt)
-
-
-def expire(limit: asyncio.Timeout) -> None:
-    """Lets a timeout whose block is running end now."""
-    if not limit.expired():
-        limit.reschedule(asyncio.get_running_loop().time())
+        if is_interrupted:
+            task.uncancel()
 
 
 async def shielded(work: Coroutine[Any, Any, T]) -> T:

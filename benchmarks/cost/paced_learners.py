@@ -1,6 +1,6 @@
 """Learners of a small model that step at a fixed pace. They also run on a release's source.
 
-python -m benchmarks.cost.paced_learners ADDRESS NUM_LEARNERS STEP_S
+python -m benchmarks.cost.paced_learners ADDRESS NUM_LEARNERS STEP_S PHASE
 
 Each is a process of its own. They are forked, because importing torch takes seconds.
 """
@@ -48,12 +48,12 @@ def train(model: torch.nn.Module, address: str, index: int, step_s: float, phase
             learner.step(num_tokens=BATCH * MODEL.sequence_length, loss=1.0)
 
 
-def main(address: str, num_learners: int, step_s: float) -> None:
-    """Runs until a learner ends. The learners' steps end at evenly spread times."""
+def main(address: str, num_learners: int, step_s: float, phase: float) -> None:
+    """Runs until a learner ends. Steps end at the fraction ``phase`` of each ``step_s``."""
     model = build_model(MODEL, seed=0)
     sentinels = []
     for index in range(num_learners):
-        arguments = (model, address, index, step_s, index / num_learners)
+        arguments = (model, address, index, step_s, phase)
         learner = multiprocessing.get_context("fork").Process(
             target=train, args=arguments, daemon=True
         )
@@ -63,4 +63,4 @@ def main(address: str, num_learners: int, step_s: float) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]))
+    main(sys.argv[1], int(sys.argv[2]), *map(float, sys.argv[3:]))

@@ -40,13 +40,20 @@ class Usage(NamedTuple):
     num_pushes: int
 
 
+class Workload(NamedTuple):
+    """The settings that both fleets share."""
+
+    data_mode: str
+    num_learners: int
+    step_s: float
+
+
 class PacedFleet(ProcessSet):
     """A leader with default settings and its learners, all from one source tree."""
 
-    def __init__(
-        self, stack: ExitStack, source: Path, data_mode: str, num_learners: int, step_s: float
-    ) -> None:
+    def __init__(self, stack: ExitStack, source: Path, workload: Workload, phase: float) -> None:
         super().__init__(stack, variables=import_variables(source) | {"OMP_NUM_THREADS": "1"})
+        data_mode, num_learners, step_s = workload
         address, page = (f"127.0.0.1:{port}" for port in free_ports(0, 0))
         self._journal = self.folder / "journal"
         command = [
@@ -56,7 +63,7 @@ class PacedFleet(ProcessSet):
         ]
         self.leader = self.start("leader", command)
         learners = [sys.executable, "-m", "benchmarks.cost.paced_learners"]
-        self.start("learners", [*learners, address, num_learners, step_s])
+        self.start("learners", [*learners, address, num_learners, step_s, phase])
 
     def read_usage(self) -> Usage:
         """Waits for the next round, so that no round counts in part, and returns the totals."""
@@ -97,7 +104,7 @@ def compare(today: Sequence[Usage], released: Sequence[Usage]) -> dict[str, list
 
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--learners", type=click.IntRange(1), default=8, help="Learners of each fleet.")
-@click.option("--step-s", type=click.FloatRange(0.01), default=0.2, help="Time of an inner step.")
+@click.option("--step-s", type=click.FloatRange(0.01), default=0.25, help="Time of an inner step.")
 @click.option(
     "--windows", type=click.IntRange(1), default=5, help=f"Repeats of {STEPS_PER_WINDOW} steps."
 )
@@ -106,9 +113,13 @@ def main(learners: int, step_s: float, windows: int) -> None:
     results = {}
     with built(LATEST) as released:
         for mode, name in DATA_MODES.items():
-            # The fleets run side by side, because the speed of a shared machine drifts.
+            workload = Workload(mode, learners, step_s)
+            # The fleets step in turns, because the speed of a shared machine drifts.
             with ExitStack() as stack:
-                fleets = [PacedFleet(stack, x, mode, learners, step_s) for x in (ROOT, released)]
+                fleets = [
+                    PacedFleet(stack, ROOT, workload, phase=0.0),
+                    PacedFleet(stack, released, workload, phase=0.5),
+                ]
                 results[name] = compare(*observe(fleets, step_s, windows))
     rows = [[name, *map(summary, own.values())] for name, own in results.items()]
     markdown = (

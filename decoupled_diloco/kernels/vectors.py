@@ -114,7 +114,7 @@ class Units:
 
     def norms(self, squares: Doubles) -> Doubles:
         """Returns the L2 norm of each unit, from the `Sum.squares` of the whole vector."""
-        return np.sqrt(np.bincount(self._unit_of, weights=squares).astype(np.float64))
+        return np.sqrt(np.bincount(self._unit_of, weights=squares), dtype=np.float64)
 
 
 @lru_cache(maxsize=1024)

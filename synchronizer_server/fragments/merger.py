@@ -28,12 +28,18 @@ from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
 from decoupled_diloco.values.versions import DIGEST_BYTES, Version
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
-from synchronizer_server.merge.samples import decode_sample, sample_of
+from synchronizer_server.merge.samples import decoded_sample_of, sample_of
 from synchronizer_server.merge.sums import Summands, sum_of
 from synchronizer_server.merge.units import Granularity, units_of
 from synchronizer_server.merge.validate import check_norm
 
 logger = logging.getLogger(__name__)
+
+SMALL_ELEMENTS: Final = 1 << 16
+"""On a fragment up to this size, a push costs less in the kernels than in the interpreter."""
+
+_PUSHES_PER_BATCH: Final = 8
+"""Small pushes are added together, because that code leaves the caches between two arrivals."""
 
 _DIVERGED: Final = (
     "round %d changes nothing: the outer step would publish NaN or infinity; the run has diverged: "
@@ -137,6 +143,7 @@ class Merger:
         self._optimizers: dict[int, OuterOptimizer] = {}
         self._sums: dict[int, tuple[OuterOptimizer, Accumulator]] = {}
         self._pushes: dict[int, list[tuple[float, int]]] = {}
+        self._batches: dict[int, list[Measuring[None]]] = {}
 
     @property
     def layout(self) -> Layout:
@@ -156,9 +163,7 @@ class Merger:
         """
         vector, squares = self.measure(codec, payload, fragment)
         norms = self.norms(fragment, squares)
-        layout = get_codec(codec).format
-        size = len(vector)
-        sample = decode_sample(self.sample(vector, fragment), layout, 0, size, size)
+        sample = decoded_sample_of(vector)
         return ValidatedGradient(vector, norms, sample), self.check(norms)
 
     def measure(self, codec: str, payload: Payload, fragment: int) -> tuple[Coded, Doubles]:
@@ -233,11 +238,18 @@ class Merger:
             momentum: the fragment's momentum, fp32 [n], for `OuterOptimizer.push`; zero by default.
             age: see `age_of`.
         """
-        locally(
+        batch = self._batches.setdefault(global_step, [])
+        batch.append(
             self.add_collectively(
                 global_step, fragment, staged, weight, shift=shift, momentum=momentum, age=age
             )
         )
+        if len(staged.vector) > SMALL_ELEMENTS or len(batch) == _PUSHES_PER_BATCH:
+            self._add_batch(global_step)
+
+    def _add_batch(self, global_step: int) -> None:
+        for addition in self._batches.pop(global_step, ()):
+            locally(addition)
 
     def add_collectively(
         self,
@@ -283,6 +295,7 @@ class Merger:
         self, global_step: int, fragment: int, vector: Vector, summands: Summands
     ) -> None:
         """Like `add`, for a `site_sum` that has been rounded to a codec."""
+        self._add_batch(global_step)
         weights = summands.weights
         self._pushes.setdefault(global_step, []).extend((weight, 0) for weight in weights)
         total = self._accumulator(global_step, fragment)
@@ -322,6 +335,7 @@ class Merger:
         self, global_step: int, damping: float
     ) -> Measuring[tuple[Sum, MatrixWork | None]]:
         """Computes `take_sum`, but leaves any work on whole matrices to the caller."""
+        self._add_batch(global_step)
         optimizer, total = self._sums.pop(global_step)
         gradient = yield from total.summing(damping)
         gradient = yield from measured(optimizer.merged(gradient))

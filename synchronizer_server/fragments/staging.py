@@ -179,7 +179,7 @@ async def receive(
     stream = transfer.streams
     if transfer.answer.done():
         return True
-    async with interrupted_by(transfer.answer):
+    with interrupted_by(transfer.answer):
         async for request in requests:
             if transfer.answer.done() or transfer.streams != stream:
                 break

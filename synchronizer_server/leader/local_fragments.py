@@ -26,7 +26,7 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments import fetches
 from synchronizer_server.fragments.arrivals import Arrivals
 from synchronizer_server.fragments.kept import FragmentVersion, KeptCopies
-from synchronizer_server.fragments.merger import Merged
+from synchronizer_server.fragments.merger import SMALL_ELEMENTS, Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.rebasing import shift_to, update_from
 from synchronizer_server.fragments.updates import Update
@@ -45,9 +45,6 @@ _NO_SHARDS: Final = "a range was sent to a synchronizer without shards"
 
 _MIN_AHEAD_BYTES: Final = 1 << 20
 """A smaller gradient is written in less time than the extra sync of a write ahead takes."""
-
-_MAX_BRIEF_ELEMENTS: Final = 1 << 16
-"""A push of this size is validated or added in about the time that waking a thread takes."""
 
 
 class LocalFragments:
@@ -134,7 +131,7 @@ class LocalFragments:
     def _work_on(self, transfer: PendingPush, job: Callable[[], T]) -> asyncio.Future[T]:
         """Submits a job that only computes on one push."""
         runner = self._deps.tensors_runner
-        is_brief = self._committer.num_elements(transfer.key.fragment) <= _MAX_BRIEF_ELEMENTS
+        is_brief = self._committer.num_elements(transfer.key.fragment) <= SMALL_ELEMENTS
         return runner.submit_brief(job) if is_brief else runner.submit(job)
 
     def forget(self, transfer: PendingPush) -> None:

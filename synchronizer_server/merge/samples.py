@@ -17,6 +17,8 @@ _RUN: Final = max(BLOCK_SIZES)
 """Consecutive elements that are sampled together. They are whole blocks of every codec."""
 
 _MAX_RUNS: Final = 8
+_MAX_DECODED_WHOLE: Final = 4 * _MAX_RUNS * _RUN
+"""Decoding this many elements takes less time than gathering the codes of a sample."""
 
 
 @functools.lru_cache(maxsize=4096)
@@ -39,6 +41,16 @@ def sample_of(vector: Coded, start: int, num_elements: int) -> bytes:
     kind, block, scales, codes = vector.buffers
     _, of_scales, of_codes = _slices(Format(kind, block), start, len(vector), num_elements)
     return b"".join([scales[x] for x in of_scales] + [codes[x] for x in of_codes])
+
+
+def decoded_sample_of(fragment: Coded) -> Floats | None:
+    """Returns `decode_sample` of a whole fragment's sample."""
+    size = len(fragment)
+    if size <= _MAX_DECODED_WHOLE:
+        values = Sum(fragment).dense()
+        return np.concatenate([values[start : start + _RUN] for start in _starts(size)])
+    layout = Format(fragment.buffers.kind, fragment.buffers.block)
+    return decode_sample(sample_of(fragment, 0, size), layout, 0, size, size)
 
 
 def decode_sample(

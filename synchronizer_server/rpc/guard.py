@@ -342,12 +342,12 @@ class Guard(grpc.aio.ServerInterceptor):
             async with (
                 contextlib.aclosing(messages),
                 asyncio.timeout(self._left_s(call)) as deadline,
-                interrupted_by(stall),
             ):
-                async for message in messages:
-                    error = await self._try_send(call, context, message)
-                    if error is not None:
-                        break
+                with interrupted_by(stall):
+                    async for message in messages:
+                        error = await self._try_send(call, context, message)
+                        if error is not None:
+                            break
             message = None
             if stall.done():
                 error = stall.result()

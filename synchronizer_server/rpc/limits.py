@@ -18,7 +18,6 @@ from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.identity import Role
 from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.tasks import expire
 
 T = TypeVar("T")
 K = TypeVar("K")
@@ -139,7 +138,7 @@ class StreamLimits:
             async with asyncio.timeout(HELLO_S) as limit:
                 self._silent[key] = limit
                 if self._are_too_many():
-                    expire(self._silent.popitem(last=False)[1])
+                    self._close_oldest()
                 return await anext(aiter(requests), None)
         except TimeoutError:
             was_oldest = key not in self._silent
@@ -164,6 +163,11 @@ class StreamLimits:
         if first is None or first.WhichOneof("kind") != "hello":
             raise malformed(f"{name} does not begin with a hello")
         return first
+
+    def _close_oldest(self) -> None:
+        _, limit = self._silent.popitem(last=False)
+        if not limit.expired():
+            limit.reschedule(asyncio.get_running_loop().time())
 
     def _are_too_many(self) -> bool:
         num_silent = len(self._silent)

@@ -55,11 +55,11 @@ class StorePaths:
 
     def record(self, term: int, global_step: int) -> Path:
         """File of a round record."""
-        return _path_in(self.directory, term, names.record_name(global_step))
+        return _record_in(self.directory, term, global_step)
 
     def file(self, file: FileId) -> Path:
         """Path of a checkpoint or a log entry."""
-        return _path_in(self.directory, file.term, file.name)
+        return _file_in(self.directory, file)
 
     def terms(self) -> list[tuple[int, Path]]:
         """Terms that have a directory, ascending."""
@@ -107,8 +107,13 @@ class StorePaths:
 
 
 @lru_cache(maxsize=4096)  # Every commit asks for the same paths, and building one is slow.
-def _path_in(directory: Path, term: int, name: str) -> Path:
-    return directory / names.term_name(term) / name
+def _file_in(directory: Path, file: FileId) -> Path:
+    return directory.joinpath(names.term_name(file.term), file.name)
+
+
+@lru_cache(maxsize=256)
+def _record_in(directory: Path, term: int, global_step: int) -> Path:
+    return directory.joinpath(names.term_name(term), names.record_name(global_step))
 
 
 def listing(directory: Path) -> list[Path]:

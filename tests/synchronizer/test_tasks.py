@@ -18,7 +18,7 @@ async def let_others_run():
 
 async def test_a_signal_ends_only_its_block():
     signal = asyncio.Future()
-    async with interrupted_by(signal):
+    with interrupted_by(signal):
         signal.set_result(None)
         await asyncio.Future()
     assert not asyncio.current_task().cancelling()
@@ -26,15 +26,15 @@ async def test_a_signal_ends_only_its_block():
 
 async def test_a_signal_at_the_end_of_its_block_interrupts_nothing_later(caplog):
     signal = asyncio.Future()
-    async with interrupted_by(signal):
+    with interrupted_by(signal):
         signal.set_result(None)
     await let_others_run()
     assert not caplog.records
 
 
 async def test_a_block_passes_on_its_own_timeout():
-    with pytest.raises(TimeoutError):
-        async with interrupted_by(asyncio.Future()), asyncio.timeout(0):
+    with pytest.raises(TimeoutError), interrupted_by(asyncio.Future()):
+        async with asyncio.timeout(0):
             await asyncio.Future()
 
 
@@ -42,7 +42,7 @@ async def test_a_signal_does_not_swallow_a_cancellation():
     signal = asyncio.Future()
 
     async def wait():
-        async with interrupted_by(signal):
+        with interrupted_by(signal):
             await asyncio.Future()
 
     task = asyncio.create_task(wait())

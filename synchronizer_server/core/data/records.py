@@ -153,7 +153,7 @@ class LeaseRecord:
         except RecursionError:
             raise corrupt(where, "it is nested too deeply") from None
         if (lease := _IN_USE.get(spelling)) is None:
-            lease = _IN_USE[spelling] = form_of_fields(cls).read(value, where)
+            lease = _IN_USE[spelling] = form_of_fields(LeaseRecord).read(value, where)
         return lease
 
 
