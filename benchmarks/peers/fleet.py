@@ -26,7 +26,7 @@ from benchmarks.peers.job import (
     Job,
 )
 from benchmarks.peers.network import HUB, Network, TwoSites, address_of, refusal
-from decoupled_diloco.recipes import CLASSIC, FAST
+from decoupled_diloco.recipes import CLASSIC, FAST, RECIPES
 from diloco_fleet.replay.stats import stats_of
 from synchronizer_server.tape.reader import Tape
 
@@ -96,6 +96,9 @@ def run_flags(job: Job) -> list[str]:
         "sync-interval": 1,
         "push-floor-s": 60,
     }
+    if job.has_site_shards:
+        # Each round has a fixed cost in nine processes, which share one machine here.
+        settings["num-fragments"] = RECIPES[FAST]["num_fragments"]
     flags = [f"--{name}={value}" for name, value in settings.items()]
     if job.recipe != CLASSIC:
         return [f"--recipe={job.recipe}", *flags]
