@@ -1,8 +1,8 @@
 """Unit costs of holding and merging a model, per parameter.
 
 The capacity check, ``diloco doctor`` and ``diloco plan`` all use them. Sizes follow from the data
-formats. `PROCESS_BYTES`, `SPARE_BYTES` and `CPU_NS` come from `make bench-cost`, and each outer
-optimizer states its own. A test compares everything with their recorded results.
+formats. `PROCESS_BYTES`, `SPARE_BYTES` and `CPU_NS` come from `make bench-cost` under the recipe
+classic, and each outer optimizer states its own. A test compares all with their recorded results.
 """
 
 from __future__ import annotations
