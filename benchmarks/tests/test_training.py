@@ -146,6 +146,7 @@ def test_the_defaults_set_only_the_fleet_and_its_timeouts(tmp_path):
     assert all(x.endswith("-s") for x in names - fleet)
 
 
+@pytest.mark.release
 def test_the_planned_row_has_the_settings_of_diloco_plan(tmp_path):
     row = Row(plan.PLANNED, plan.RECOMMENDED, plan.CRASHING, budget=plan.BUDGETS[plan.CRASHING])
     command = (

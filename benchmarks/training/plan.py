@@ -59,7 +59,7 @@ BUDGET: Final = 1000
 BUDGETS: Final = dict.fromkeys(SITUATIONS, BUDGET) | {CRASHING: 600}
 """The length of a rival's run."""
 STEP_S: Final = dict.fromkeys(SITUATIONS, 0.05) | {CRASHING: 0.16, HUB_LOST: 0.07}
-"""With these, two cores keep this project's H."""
+"""Two cores must keep this project's H at these paces. The report shows the measured H."""
 RECOMMENDED: Final = {"sync_interval": 4, "codec": "int4", "relay": True, "recover": "checkpoint"}
 """The settings of `PLANNED`, which `diloco plan` gives for eight learners at the guide's scale."""
 

@@ -32,7 +32,7 @@ _STYLES: Final[dict[str, dict[str, Any]]] = {
     plan.FREE_DDP: {"color": "#009e73", "marker": "D", "markerfacecolor": "none"},
 }
 _OUR_COLORS: Final = {plan.DEFAULTS: "#0059b3", plan.PLANNED: "#56b4e9"}
-_HEADING: Final[dict[str, Any]] = {"ha": "center", "size": 12, "bbox": {"alpha": 0, "pad": 6}}
+_HEADING: Final[dict[str, Any]] = {"ha": "center", "size": 12, "textcoords": "offset points"}
 _FIGURES: Final = {
     "loss": "Final loss",
     "goodput": "Goodput",
@@ -61,9 +61,11 @@ def _ratio_cell(ratios: Collection[Ratio]) -> str:
 
 
 def _mean(ratios: Collection[Ratio]) -> str:
-    if any(x.bound for x in ratios):
+    """Bounds in one direction also bound the mean."""
+    bound = "".join({x.bound for x in ratios})
+    if len(bound) > 1:
         return _ratio_cell(ratios)
-    return f"{statistics.fmean(x.value for x in ratios):.2f}"
+    return str(Ratio(statistics.fmean(x.value for x in ratios), bound))
 
 
 def _commit(line: Mapping[str, Any]) -> str:
@@ -229,7 +231,7 @@ class Report:
                 loss = statistics.fmean(losses)
                 axes.plot(1, loss, linestyle="", markersize=7, label=SYSTEMS[system], **style)
         if ratios := self.ratios(plan.DEFAULTS, situation, [plan.TORCHFT]):
-            loss = statistics.fmean(self.by_seed(plan.TORCHFT, situation).values())
+            loss = statistics.fmean(self.best_of(plan.ALTERNATIVES, situation).values())
             ratio = ratio_at(loss, defaults)
             arrow = {"arrowstyle": "->", "linestyle": "--", "shrinkA": 5}
             axes.annotate("", (ratio.value, loss), (1, loss), arrowprops=arrow)
@@ -240,7 +242,9 @@ class Report:
             if planned := self.ratios(plan.PLANNED, situation, plan.ALTERNATIVES):
                 summary += f",\nor {_mean(planned)} as planned"
             axes.set_title(summary, fontsize=10, color=_OUR_COLORS[plan.DEFAULTS])
-        axes.annotate(SITUATIONS[situation], (0.5, 1.24), xycoords="axes fraction", **_HEADING)
+        axes.annotate(
+            SITUATIONS[situation], (0.5, 1), (0, 48), xycoords="axes fraction", **_HEADING
+        )
         axes.set(xlim=(0.45, max([1, *defaults]) + 0.06), xticks=(0.5, 0.75, 1))
         axes.spines[["top", "right"]].set_visible(False)
 
@@ -271,7 +275,7 @@ class Report:
             f"{MAX_DELAY:.0f} steps late. Of the others, a row's last counts, if it has its "
             "cell's newest pace. Bits are per parameter and step, of which this project's link "
             f"carries {plan.LINK_BITS:g}. The load is the machine's load average. "
-            "`training.jsonl` also has the trials.",
+            "`training.jsonl` also has the trials. The commit below this table only wrote it.",
             self._every_run(),
         )
         data = {
