@@ -53,7 +53,7 @@ SURFACE = {
     "simulate": f"""{MODEL} --mode --baselines --tape --num-learners --quorum --sync-interval
         --codec-up --codec-down --total-global-steps""",
     "plan": f"{MODEL} -M -K -H --codec --all --png --shards --standby --shard-link --shard-memory "
-    "--width "
+    "--width --hub-link "
     "--outer-optimizer --ranks --rank-memory --rank-link --rank-cores --rank-routes --sites "
     "--values --gpus-per-node --ranks-per-replica --total-tokens",
     "tape show": "--kind --learner --since --until --json",
