@@ -25,7 +25,7 @@ def experts(count):
 @pytest.mark.asyncio
 async def test_packed_lists_reach_leader_shards_and_export(tmp_path, monkeypatch):
     monkeypatch.setattr(tensor_lists, "MAX_PLAIN_TENSORS", 10)
-    monkeypatch.setattr(tensor_lists, "_ENTRIES_PER_FRAME", 7)
+    monkeypatch.setattr(tensor_lists, "_ITEMS_PER_FRAME", 7)
     monkeypatch.setattr(description, "_DESCRIPTION_CHARS", 1000)
     model, other = experts(50), experts(50)
     for parameter in list(model.parameters())[20:]:
