@@ -79,7 +79,7 @@ def test_a_wrapped_model_continues_a_run_and_a_checkpoint_that_have_its_prefix(t
     optimizers = [torch.optim.AdamW(x.parameters()) for x in (old, new)]
     options = {"learner_id": "a", "tokens_per_step": 16, "checkpoints": tmp_path}
     options["embedding_names"] = ["module.0.weight"]
-    with synchronizer() as fleet:
+    with synchronizer(quorum=2) as fleet:  # A round would change the weights in between.
         prefixed = nn.Sequential(OrderedDict(module=old))
         with Learner(prefixed, optimizers[0], address=fleet.address, **options):
             descend(old, optimizers[0])
