@@ -70,6 +70,8 @@ class SideStream:
         self._uploaded: list[Tensor] = []
         """The buffers of this boundary's last update, which its copies may overwrite."""
         self._uploads: deque[StreamEvent] = deque()
+        self._first_upload: StreamEvent | None = None
+        """The end of a boundary's first upload. Unlike later ones, it does not wait for a step."""
         self._boundary: StreamEvent | None = None
         self._num_copies = 0
         self._max_uploads = 1  # Before the first step, the host has no work to run ahead of.
@@ -103,6 +105,11 @@ class SideStream:
         for portion in cut_portions(tensors, MAX_FLAT_ELEMENTS):
             arrival = self._download(portion, unfilled)
         return HostCopy(buffers, arrival)
+
+    def wait_for_upload(self) -> None:
+        """Waits until a running upload has freed its buffers. For background threads."""
+        if self._first_upload is not None:
+            self._first_upload.sleep()
 
     def pin(self, parts: Sequence[Tensor]) -> list[Tensor]:
         """Copies the consecutive parts of a vector into buffers. Any thread may call it."""
@@ -146,12 +153,15 @@ class SideStream:
         ``sources`` holds the rest of the update, and then that of the pushed copy if there is one.
         """
         keeps_steps = len(sources) > 1
+        is_first = not self._loans
         _end_loans(self._loans, keep=1)  # One portion is written while the next arrives.
         flats = self._allocate(3 if keeps_steps else 1, portion)
         with using(self._inward):
             for flat, rest in zip(flats, sources, strict=False):
                 _copy_parts([flat], _take_front(rest, len(flat)))
         upload = StreamEvent(self._inward)
+        if is_first:
+            self._first_upload = upload
         training = self._training
         upload.precede(training)
         values = flats[0]

@@ -131,7 +131,9 @@ class Transfers:
         side = self._pinning
         if side is None:
             return Staged(vector)
-        # Pinned memory is never freed, so copies that no round has pulled give theirs up first.
+        # Pinned memory is never freed, so the last update and the copies that no round has pulled
+        # give theirs up first.
+        side.wait_for_upload()
         with self._lock:
             arrivals = list(self._arrivals)
         for complete in filter(_Arrival.is_ready, arrivals):
