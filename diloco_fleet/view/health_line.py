@@ -26,6 +26,8 @@ def render_health(status: admin_pb2.GetStatusResponse, *, has_standby: bool) -> 
     waits = {x.reason for x in status.waits if x.seconds > patience_s}
     faults += [f"merging waits for {x}" for x in _BLOCKING_WAITS if x in waits]
     is_running = status.state == "running"
+    if is_running:
+        faults += [f"shard {i} is down" for i, x in enumerate(status.shards) if not x.connected]
     if is_running and has_standby and not any(x.in_sync for x in status.replication.replicas):
         faults.append("no standby in sync")
     if reasons := sorted({x.reason for x in status.warnings if not x.resolved}):

@@ -304,6 +304,8 @@ def test_the_third_line_says_whether_the_run_is_healthy() -> None:
     seen.pace.step_seconds = 20.0  # The wait of 12 s is then normal.
     assert drawn(scene(status=seen)).splitlines()[2].startswith("healthy: 3 of 3 ")
     assert "healthy" not in drawn(scene(status=seen, away_s=5.0))
+    seen.shards.add(connected=False)
+    assert "shard 0 is down" in drawn(scene(status=seen)).splitlines()[2]
 
 
 def test_many_curves_and_sources_hide_neither_learners_nor_warnings() -> None:
