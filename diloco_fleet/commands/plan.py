@@ -142,7 +142,7 @@ class _Plan(NamedTuple):
 )
 @click.option(
     "--codec", "codecs", type=click.Choice(list(CODEC_BITS)), multiple=True,
-    help="codec [default: int4, and int2 on a slow link; under classic also bf16 and int8]",
+    help="codec [default: int4; under fast int2 on a slow link; under classic bf16 and int8 too]",
 )  # fmt: skip
 @click.option("--sites", type=_POSITIVE, help="datacenters that share the learners; sizes relays")
 @click.option("--all", "show_all", is_flag=True, help="show all combinations, not the best per M")
@@ -221,7 +221,7 @@ def _document(plan: _Plan) -> dict[str, object]:
     return {
         "recipe": plan.run.recipe,
         "recommended": plan.best and asdict(plan.best),
-        "flags": plan.best and _flags(plan.chosen),
+        "flags": plan.best and _flags(plan),
         "options": [asdict(x) for x in plan.options],
         "sizing": asdict(plan.sizing) | parts,
         "site_shards": plan.site_shards and asdict(plan.site_shards),
@@ -232,11 +232,16 @@ def _document(plan: _Plan) -> dict[str, object]:
     }
 
 
-def _flags(run: RunSettings) -> list[str]:
-    """Returns the flags that give `diloco run` these settings."""
+def _flags(plan: _Plan) -> list[str]:
+    """Returns the flags that give `diloco run` the chosen settings and the sized hub."""
+    run = plan.chosen
     flags = run_flags(run, without=asdict(run).keys() - {"recipe", *chosen_settings(run)})
     for name, value in learner_settings(run).items():
         flags += [f"--{name}", value]
+    if plan.sizing.shard:
+        flags += ["--shards", str(plan.sizing.num_shards)]
+    if plan.hub.standby:
+        flags.append("--standby")
     return flags
 
 
@@ -304,7 +309,7 @@ def _print(plan: _Plan, recipe: str, *, show_all: bool) -> None:
     Console(width=160).print(_table(options if show_all else _best_of_each(options), best))
     click.echo(f"\n{_LEGEND}\n\n{_advice(model, options, best)}")
     if best is not None:
-        click.echo(f"Flags for `diloco run`:\n  {shlex.join(_flags(plan.chosen))}")
+        click.echo(f"Flags for `diloco run`:\n  {shlex.join(_flags(plan))}")
     click.echo(f"\n{_shards_text(sizing, run)}\n")
     Console(width=160).print(_sizing_table(sizing))
     click.echo(f"\n{_rank_text(sized.rank, hosts)}\n")
@@ -428,6 +433,11 @@ def _advice(model: FleetModel, options: Sequence[Option], best: Option | None) -
         )
     if best is None and all(x.objection.startswith("hub's link") for x in options):
         return "Nothing is recommended. Try a faster --hub-link, a smaller --codec or a higher -H."
+    if best is None and all(x.num_fragments > x.sync_interval for x in options):
+        return (
+            "Nothing is recommended, and there are more fragments than H has "
+            f"steps.\nTry --num-fragments {options[0].sync_interval}, or a higher -H."
+        )
     if best is None:
         return (
             f"Nothing is recommended at --link {model.link:g} bit/s; the last column gives the "
@@ -556,7 +566,7 @@ def _site_text(site: SiteSizing) -> str:
         f"{size(round(relay.memory_bytes))} of memory, {relay.cores} "
         f"core{'s' if relay.cores > 1 else ''} and {local}. Its link to the hub then carries {up} "
         f"up and {down} down, instead of {direct} each way. The hub is sized for a time without "
-        "relays."
+        "relays, but --hub-link counts on them."
     )
     return textwrap.fill(text, 100)
 

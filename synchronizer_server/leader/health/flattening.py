@@ -74,7 +74,8 @@ class FlatteningMonitor:
                 f"the learners have pushed nearly the same direction for {_JUDGED_SYNCS} syncs "
                 f"(cosine {persistence:.2f}), and flattening shortens the steps along it. If this "
                 "run fine-tunes a model, start or resume it with --recipe finetune. Healthy "
-                "training from scratch can show this too, with large batches or an easy task",
+                "training from scratch can show this too, with large batches, a short H or an "
+                "easy task",
             )
 
 

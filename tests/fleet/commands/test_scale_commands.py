@@ -154,6 +154,17 @@ def test_long_runs_few_learners_and_other_recipes_keep_their_h(diloco, flags) ->
     assert "--sync-interval 12 " in " ".join(plan["flags"])
 
 
+def test_the_plans_flags_start_the_hub_that_it_has_sized(diloco) -> None:
+    plan = json.loads(diloco(f"{SMALL} -M 2 -K 1 --shards 3 --standby --json"))
+    assert plan["flags"][-3:] == ["--shards", "3", "--standby"]
+
+
+def test_a_short_h_is_told_to_take_fewer_fragments(diloco) -> None:
+    command = f"{SMALL} -M 2 -K 1 -H 4 --recipe fast"
+    assert "Try --num-fragments 4" in diloco(command)
+    assert "Nothing is recommended" not in diloco(f"{command} --num-fragments 4")
+
+
 FOUR_SITES = "plan --duration 5min --params 8B --chips 64 -M 4 -K 1 --step 4"
 
 
