@@ -32,13 +32,13 @@ class UnitCost(NamedTuple):
     cpu_ns: float
 
 
-ALONE: Final = UnitCost(memory_bytes=6.0, cpu_ns=7.6)
+ALONE: Final = UnitCost(memory_bytes=6.0, cpu_ns=6.2)
 """A learner of one rank in `make bench-island`, which uses `MEASURED_RUN`.
 
 The memory is rounded up to the published copy, plus a copy and an update for each round in flight.
 """
 
-EXCHANGE: Final = UnitCost(memory_bytes=2.8, cpu_ns=10.1)
+EXCHANGE: Final = UnitCost(memory_bytes=1.6, cpu_ns=7.9)
 """What R ranks together add to `ALONE`: R times the busiest rank's figure, less `ALONE`."""
 
 MEASURED_RUN: Final = RunSettings.from_recipe("fast", num_learners=1)
@@ -223,8 +223,10 @@ def hub_connections(num_learners: int, num_ranks: int) -> int:
 
 def _owner_bytes(run: RunSettings, span: int, *, is_island: bool) -> float:
     """Returns a rank's peak memory per parameter of its own ranges."""
-    in_flight = ALONE.memory_bytes - costs.FP32_BYTES + is_island * EXCHANGE.memory_bytes
-    in_flight *= _share_in_flight(run, span) / _share_in_flight(MEASURED_RUN)
+    scale = _share_in_flight(run, span) / _share_in_flight(MEASURED_RUN)
+    in_flight = (ALONE.memory_bytes - costs.FP32_BYTES) * scale
+    if is_island:
+        in_flight += EXCHANGE.memory_bytes * max(scale, 1.0)  # It takes no less in 24 fragments.
     memory = costs.FP32_BYTES * (1 + run.error_feedback) + in_flight
     return memory + _more_wire_bytes(run) * _share_in_flight(run)
 
