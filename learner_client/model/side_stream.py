@@ -110,6 +110,7 @@ class SideStream:
         """Waits until a running upload has freed its buffers. For background threads."""
         if self._first_upload is not None:
             self._first_upload.sleep()
+        self._uploaded = []  # A long boundary would otherwise hold on to them.
 
     def pin(self, parts: Sequence[Tensor]) -> list[Tensor]:
         """Copies the consecutive parts of a vector into buffers. Any thread may call it."""
