@@ -26,7 +26,7 @@ def test_a_trainer_gets_the_callback_only_while_it_trains_one_model(serve, tmp_p
     run = serve(num_learners=2, quorum=2)
     monkeypatch.setenv("DILOCO_ADDRESS", run.address)
     monkeypatch.setenv("DILOCO_LEARNER_ID", "a")
-    monkeypatch.setattr(attaching, "_trained", [])
+    monkeypatch.setattr(attaching, "_trained_model", [])
     monkeypatch.setattr(transformers, "Trainer", type("Trainer", (transformers.Trainer,), {}))
     attaching.attach_hugging_face(transformers)
     first, second = (
