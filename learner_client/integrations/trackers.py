@@ -45,7 +45,7 @@ class Figures:
         self._first_status = learner.status
 
     def read(self) -> dict[str, float]:
-        """Returns the values listed in docs/integrations.md, without a network call."""
+        """Returns the learner's current figures by name, without a network call."""
         first = self._first_status
         now = self._learner.status
         figures: dict[str, float] = {
