@@ -324,8 +324,8 @@ def restore_stores(
         result, *_ = [_restore(store, manifest, term, skip_data, newest) for store in stores]
     # A restore that begins a new line discards nothing, because the original may still be training.
     if highest_term and line_of(term) == line_of(highest_term):
-        for location in [snapshots] if snapshots else [path / SNAPSHOTS for path in paths]:
-            _mark_discarded(location, manifest.name, line_of(term))
+        for own in [snapshots] if snapshots else [path / SNAPSHOTS for path in paths]:
+            _mark_discarded(own, manifest.name, line_of(term))
     _snapshots_at(location).mark_unused(manifest.name)
     return _add_newer_snapshots(result, complete_snapshots(location))
 

@@ -123,3 +123,16 @@ def test_a_restore_that_cannot_write_marks_holds_and_says_so(run, monkeypatch):
     assert "1.4 remains the latest" in run.restore("1.2").describe()
     run.take_snapshot(keep=2)
     assert list(run.list_marks()) == ["1.2", "2.2"]
+
+
+def test_stores_with_their_own_snapshots_report_those_of_the_most_advanced(tmp_path):
+    stored = StoredRun(tmp_path / "leader", tied_model())
+    with contextlib.closing(stored.store):
+        stored.advance(2).snapshot()
+        shutil.copytree(tmp_path / "leader", tmp_path / "standby")
+        stored.advance(2).snapshot()
+    used = tmp_path / "leader/snapshots/1.2/learner-0.used"
+    used.touch()
+    result = restore.restore_stores([tmp_path / "standby", tmp_path / "leader"], RUN, None, "1.2")
+    assert result.discarded == (SnapshotName(1, 4),)
+    assert not used.exists()
