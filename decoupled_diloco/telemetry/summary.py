@@ -131,9 +131,13 @@ class Summary:
         self.open_waits = waits.open_marks()
         seen: Counter[tuple[str, str]] = Counter()
         kept = []
-        for mark in reversed([*self.marks, *(x for x in marks if x.kind != "wait")]):
+        candidates = [*self.marks, *(x for x in marks if x.kind != "wait")]
+        # Each leader counts its own faults in named sources, so a report needs its last sums.
+        last_sums = {str(x.values.get("term")): x for x in candidates if "named_data" in x.values}
+        for mark in reversed(candidates):
+            has_last_sums = last_sums.get(str(mark.values.get("term"))) is mark
             seen[key := (mark.kind, str(mark.values.get("reason")))] += 1
-            if mark.kind in _ALWAYS_KEPT or seen[key] <= MAX_MARKS:
+            if mark.kind in _ALWAYS_KEPT or has_last_sums or seen[key] <= MAX_MARKS:
                 kept.append(mark)
             else:
                 self.num_omitted[mark.kind] += 1

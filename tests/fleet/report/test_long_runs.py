@@ -194,3 +194,16 @@ def test_a_stored_summary_of_format_1_is_read():
     report = dataclasses.asdict(report_of(folder))
     assert (report["rounds"], report["tokens"], report["problems"]) == (12, 140, ())
     assert (report["evaluation_loss_before"], report["waits"][0]["times"]) == (2.0, 2)
+
+
+def test_a_summary_keeps_an_earlier_terms_faults_of_named_sources(tmp_path):
+    def account(term: int, **named: object) -> Event:
+        return "synchronizer-1", mark("account", 0.0, term=term, learners={}, **named)
+
+    sums = {"issued": 50, "merged": 30, "open": 20, "returned": 0, "twice": 0}
+    first = [account(1, named_data=sums), account(1, named_data=sums | {"twice": 3}), account(1)]
+    events = [*run(3), *first, *[account(3, named_data=sums)] * 200]
+    folder = write_whole(tmp_path / "metrics", iter(events))
+    data = report_of(folder, max_lines=50).data
+    assert (data.twice, data.skipped) == (3, 3)
+    assert read_metrics(folder, 50).summary_of("synchronizer-1").num_omitted["account"] > 100
