@@ -16,18 +16,10 @@ from typing import Final
 
 import torch
 
+from benchmarks.training.plan import MODEL
 from learner_client import Learner
 from learner_client.train.model import build_model
-from learner_client.train.model_config import ModelConfig
 
-MODEL: Final = ModelConfig(
-    vocab_size=256,
-    sequence_length=16,
-    num_layers=2,
-    hidden_size=64,
-    num_heads=4,
-    intermediate_size=128,
-)
 BATCH: Final = 256
 """A step uses up one lease of the default length."""
 
