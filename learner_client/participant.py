@@ -534,8 +534,8 @@ class Participant(ABC):
     def settings(self) -> RunSettings:
         """The run's settings, as received from the synchronizer.
 
-        An older leader sends only some. ``settings.unknown`` names the others, which
-        hold their defaults. Reading one of them logs a warning.
+        An older leader sends only some. ``settings.unknown`` names the others, which hold their
+        defaults. Reading one of them logs a warning.
         """
         return self._view.settings
 

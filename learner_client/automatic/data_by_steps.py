@@ -1,7 +1,5 @@
 """Skips a loader's batches by the local step, if no record says where those steps ended.
 
-
-
 The *local step* counts the optimizer steps of all earlier processes of this learner.
 """
 

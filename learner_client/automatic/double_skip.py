@@ -1,7 +1,5 @@
 """Takes a resumed loader back to its place, if the script seems to skip the trained batches too.
 
-
-
 After a restart, ``learner.batches`` skips the batches that were trained. A script with resume code
 of its own then drops as many again, and that data would never be trained.
 """

@@ -1,7 +1,5 @@
 """Stops an island whose plain tensors of one name behave like shards, and not like replicas.
 
-
-
 An *island* is a group of ranks that trains as one learner. It assumes that a tensor without a
 declared sharding is equal on all ranks. If the script has sharded it by hand, the run's updates
 would overwrite all those shards with the same values.

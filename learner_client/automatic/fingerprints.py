@@ -1,7 +1,5 @@
 """Takes a fingerprint of each inner step's batch, without ever waiting for a GPU.
 
-
-
 The fingerprints of a process's first `OPENING_STEPS` batches are its *opening*. Equal openings show
 that two learners, or a learner before and after a restart, train on the same data.
 """

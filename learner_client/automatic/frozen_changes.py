@@ -1,7 +1,5 @@
 """Warns of frozen parameters that change although the run does not hold them.
 
-
-
 The run merges and exports only the tensors in its *layout*, which usually omits frozen ones.
 Whatever a learner learns in the others is lost.
 """

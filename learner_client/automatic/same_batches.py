@@ -1,7 +1,5 @@
 """Samples the model's inputs, so that the leader can warn of equal or replayed batches.
 
-
-
 An *opening* is a fingerprint of a process's first batches, and ``recurs`` if they came again in a
 later epoch. The leader compares the openings of all learners, and each with that learner's first.
 """

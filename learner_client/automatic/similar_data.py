@@ -1,7 +1,5 @@
 """Continues a loader by the recorded count, although its samples cannot be verified.
 
-
-
 After a restart, a loader normally continues only if its first samples are the recorded ones. This
 guess accepts more, and gives each match a *doubt*, which becomes a warning. A ``share`` is the
 index of a rank's part of the data, and the number of such parts in the run. A candidate

@@ -1,7 +1,5 @@
 """Notices that the script has replaced the weights, and recognizes a stale checkpoint.
 
-
-
 A learner *pushes* the difference between its weights and the run's *published* ones. If the script
 loads an old checkpoint after joining, that difference undoes the training of the whole fleet.
 

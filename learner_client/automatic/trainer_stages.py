@@ -1,7 +1,5 @@
 """Decides which of a script's trainers a record belongs to, where their data does not prove it.
 
-
-
 A script may run several trainers in turn, and each is a *stage*. After a restart it begins with the
 first again, while the run has recorded the step count of the last that trained. A starting
 trainer's *role* is ``SAME`` if it continues that count, ``PASSED`` if it came earlier and takes no

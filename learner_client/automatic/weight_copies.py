@@ -1,7 +1,5 @@
 """Takes optimizer state that is close to the weights for a copy of them, which updates move.
 
-
-
 Some optimizers keep such a copy, and compute the parameters from it. If the fleet's updates reached
 only the parameters, the next step would undo them. A *master* is a copy in higher precision that
 rounds exactly to the weights.

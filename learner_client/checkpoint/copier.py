@@ -170,7 +170,7 @@ class _Watch:
 
 
 class _Transfer:
-    """Copies from one device through one pinned portion. The training thread creates it."""
+    """Copies from one device through one pinned buffer. The training thread creates it."""
 
     def __init__(self, stream: torch.Stream, pairs: list[tuple[Tensor, Tensor]]) -> None:
         self._stream = stream

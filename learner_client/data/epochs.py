@@ -1,7 +1,5 @@
 """Iterates over a script's own loader, epoch after epoch, and returns to a recorded place in it.
 
-
-
 A *place* is an epoch, the samples given in it, and the batches given in all epochs. Whenever an
 epoch begins, its random state (the *draws*) and checksums of its first batch are kept as an
 `EpochStart`. With that, a later process repeats the epoch's order and verifies the data.

@@ -1,7 +1,5 @@
 """A learner's leases of one data source, and the length and number of those that it asks for.
 
-
-
 A *lease* is a range of positions in the source's shuffled order, which the leader lends to one
 learner. Its samples are first *handed out* to the script, then *trained* by an inner step, and at
 last *merged* into the run's model, about one *sync* (``sync_interval`` steps) later. Leases are

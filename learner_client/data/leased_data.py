@@ -13,8 +13,6 @@ Ranges are leased far ahead, so that training outlasts an outage of the synchron
 out, the loop waits here rather than in ``learner.step``. The wait is logged with its reason and
 counted.
 
-
-
 Each data set is a *source* with a `LeaseQueue` of its own. A run has at most one *unnamed* source,
 and a mixture draws from named ones. A source's *reserve* is its leased samples that are not handed
 out yet. A *sync* is ``sync_interval`` (H) inner steps, after which all of the model has been

@@ -1,7 +1,5 @@
 """Matches the data that a script asks for with the sources that the run has recorded.
 
-
-
 A *source* is one data set, of which the leader leases ranges to the learners. The run records its
 length and shuffle seed once, and all learners follow that record. Otherwise the same leased range
 would mean different samples to each of them.

@@ -142,8 +142,6 @@ class DataPosition:
     ) -> Reader[T]:
         """Registers a `Reader`, without starting its loader.
 
-
-
         Args:
             loader: any iterable of batches.
             start: the batches that the script asks to skip; None lets the record decide.

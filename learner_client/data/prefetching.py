@@ -5,8 +5,6 @@ does not tell the sampler so, and the script may never show its loader to the le
 iterator is therefore found on the stack of the call that takes the samples. torchdata's
 ``StatefulDataLoader`` has the same private members as PyTorch's.
 
-
-
 Waiting samples must not be reported as trained, or the leader would never lease them again.
 """
 

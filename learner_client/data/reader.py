@@ -1,7 +1,5 @@
 """One loader that a script or a trainer reads, with the batches that each inner step has taken.
 
-
-
 A trainer may fetch batches before it trains on them. The position that a step records must lie
 before those, or a restart would leave them out. A reader therefore remembers the place before each
 recent batch.

@@ -50,8 +50,6 @@ class LoaderKind:
 class EpochStart:
     """How a loader began an epoch. It serves to recognize the data and to repeat the order.
 
-
-
     Attributes:
         loader: its classes and lengths.
         seeds: the seeds of its generators, and the script's ``shuffle_seed``.

@@ -1,7 +1,5 @@
 """Recognizes data by its first samples, as they are before a ``collate_fn`` pads or cuts them.
 
-
-
 A resuming loader loads its first batch several times, and each load is a *probe*. Values that
 differ between the probes come from random augmentation, so only the others are compared with the
 record. A comparison gives True for the same data, False for other data, and None if it cannot tell.

@@ -138,8 +138,6 @@ class SourceMeter:
     def end_step(self) -> int:
         """Returns the samples that the step has consumed. Call it on the training thread.
 
-
-
         - If other threads or workers draw, their pace says nothing about this step. It counts the
           declared amount, as far as that many samples were drawn.
         - The first step also fills the loader's prefetch queue. It counts the given samples, or

@@ -3,8 +3,6 @@
 The ``attach_`` functions run while the library is still being imported. The modules of the
 callbacks import the library in turn, so they are imported only when training starts.
 
-
-
 All learners run the same script, and would overwrite each other's files. To *separate* a folder is
 to replace it by a subfolder with the learner's id.
 

@@ -1,7 +1,5 @@
 """The adapter between a trainer and a run, on which all trainer integrations are built.
 
-
-
 A trainer, such as Lightning's, counts its own steps and schedules its learning rate by them. In a
 run, learners restart and differ in speed, so the callback takes over both:
 
@@ -700,8 +698,6 @@ class LearnerCallback:
 
     def _adopt_last(self) -> None:
         """Writes the published parameters into the model, after the trainer's last step.
-
-
 
         Unless the learner is told to stop, it may first wait for merges that include its work.
         """

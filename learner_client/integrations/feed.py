@@ -1,7 +1,5 @@
 """Gives a trainer its loader's epochs through the learner, which records the position.
 
-
-
 The trainer's epochs and the data's usually coincide. They are *shifted* if the trainer began to
 count in the middle of the data, as when a second trainer reads on where the first stopped. Each of
 the trainer's epochs is then a window of the usual length, which runs on into the data's next epoch.

@@ -1,7 +1,5 @@
 """Runs a Hugging Face ``Trainer`` as a learner. Needs the extra `huggingface`.
 
-
-
 The Trainer creates its loader and plans its epochs before the callback can join the run, and only
 the join tells which *shard* of the data is this learner's. With ``split_data``, the Trainer
 therefore plans with shard 0, which is as long as any other, and that loader is changed in place

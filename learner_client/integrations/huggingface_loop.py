@@ -1,7 +1,5 @@
 """Follows and moves the counters and the data of a Hugging Face ``Trainer`` while it trains.
 
-
-
 The Trainer keeps its epoch and batch in local variables, which no callback can set. `TrainerLoop`
 therefore counts both itself, and takes each new iterator that the Trainer fetches from for a new
 epoch. A `Count` holds these counters with the step and the step limit.
@@ -114,8 +112,6 @@ class TrainerLoop:
 
     def fetch(self, get_batch_samples: Callable[..., Any], iterator: Any, *args: Any) -> Any:
         """Wraps the Trainer's method that takes the batches of one step.
-
-
 
         It gives no batches to a Trainer that had reached its limit before the restart.
         """

@@ -1,7 +1,5 @@
 """Feeds leased samples to the loader that Accelerate has prepared for a Hugging Face Trainer.
 
-
-
 In a run that leases its data, the leader decides which samples each learner trains on. The loader
 reads ahead, so a batch is reported only once it is trained, and the leader can lease the rest
 again.

@@ -1,7 +1,5 @@
 """Runs a Lightning ``Trainer`` as a learner. Needs the extra `lightning`.
 
-
-
 The run records the trainer's step, epoch and batch (a `Count`) with the position of its data. After
 a restart, that *recorded* count replaces the trainer's *own*, which is 0 or comes from Lightning's
 checkpoint. The loop reads its loader through a `Feed`, by which the learner follows the position.
@@ -314,8 +312,6 @@ class DilocoCallback(LearnerCallback, Callback):
 
     def _feed_loop(self, trainer: Trainer, *, is_anew: bool) -> None:
         """Passes the current loader through the learner, which records its position.
-
-
 
         With ``is_anew``, the loader begins at its first batch instead of a recorded position.
         """

@@ -1,7 +1,5 @@
 """Reads and moves the counters and the data of Lightning's fit loop, which has no public way.
 
-
-
 Lightning starts a loader as soon as it has set it up, which would draw a shuffle and fetch batches
 before the learner has moved the loader to its recorded position. During the set-up, empty stand-ins
 therefore replace the loaders, and the real ones start with their epoch.
@@ -77,8 +75,7 @@ class FitLoop:
         def setup_data(original: Callable[[], None]) -> None:
             before = self._fit_loop._combined_loader
             with contextlib.ExitStack() as stack:
-                # Lightning calls this method after it has built the loader, and before it starts
-                # it.
+                # Lightning calls this method between building the loader and starting it.
                 hold = wrap_method(
                     self._fit_loop, "_load_combined_loader_states", self._hide_batches, stack
                 )
@@ -236,8 +233,6 @@ class _EmptyLoader:
 
 class SeveralLoaders:
     """The batches of several loaders, as Lightning combines them.
-
-
 
     Stored data positions contain the name of this class, so it must stay.
     """

@@ -2,8 +2,6 @@
 
 Neither torchdata nor ``datasets`` is imported. Both find ``state_dict`` by name.
 
-
-
 With *data leases*, the leader assigns ranges of samples as training goes on. With fixed *shards*,
 each of n ranks reads every n-th sample or file. Each object then tells a `SourceMeter` what it
 yields, and the run records how much of that was trained, so that a restart continues there. The

@@ -1,7 +1,5 @@
 """Describes where the parameters and master weights of Megatron-Core lie on a rank.
 
-
-
 Learners may use different parallelisms, so the run knows only the whole model. A `Placement` names
 the whole tensor that a local parameter belongs to, and the blocks of it that the parameter holds.
 It also names the *master* weights that the optimizer steps. An update must reach those too, or the

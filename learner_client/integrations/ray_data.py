@@ -3,8 +3,6 @@
 Ray's own split knows only the workers of one job, and deals out blocks in the order in which they
 become ready. Here each rank runs the pipelines of its own files, so that a count is a position.
 
-
-
 A *site* is one Ray job, which the run sees as one learner. A rank's *share* is every n-th file.
 """
 

@@ -4,8 +4,6 @@ Ray starts the training function on a side thread of processes that it owns. The
 the driver's variables nor its signals, and Ray restarts them after any error. `SiteTrainer` makes
 the driver behave like any other learner's process.
 
-
-
 An *island*, or *site*, is the job's workers, which the run sees as one learner. The driver and the
 workers share a queue of *endings*: exceptions after which the job must not restart. Once it holds
 one, running workers stop after their step, restarted workers return at once, and the driver raises

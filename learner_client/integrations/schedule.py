@@ -1,7 +1,5 @@
 """Drives a trainer's learning-rate scheduler by the fleet's progress instead of its own steps.
 
-
-
 Learners differ in speed and join at different times, but must all train at the same rate.
 *Progress* is how far the whole run has come, counted here in steps of the scheduler.
 """

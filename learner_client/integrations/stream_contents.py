@@ -1,7 +1,5 @@
 """Tells streams of ``datasets`` apart by their files, without reading them.
 
-
-
 The run stores the number of trained samples under this checksum, so its value must never change. A
 *shard* is here what ``datasets`` calls so, usually a file.
 """

@@ -6,8 +6,6 @@
 
 It takes the arguments of ``torchtitan.train``.
 
-
-
 The job's ranks form an *island*, which the run sees as one learner, and to which it assigns one
 *shard* of the data. The run records the island's step, which is usually past torchtitan's last
 checkpoint. After a restart, the trainer continues at that step, and skips the data in between.

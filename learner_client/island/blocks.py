@@ -231,9 +231,8 @@ class Vector:
             # A rank may hold a box under two tied names, and then needs it twice.
             by_machine_and_name = defaultdict[tuple[int, int], list[Shard]](list)
             for replica in sharding.by_box[shard.box]:
-                by_machine_and_name[self._machines[replica.rank], replica.name_index].append(
-                    replica
-                )
+                machine = self._machines[replica.rank]
+                by_machine_and_name[machine, replica.name_index].append(replica)
             for shards in by_machine_and_name.values():
                 group = tuple(x.rank for x in shards)
                 self._groups |= {(sharding, x): group for x in shards}

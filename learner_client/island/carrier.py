@@ -318,7 +318,10 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         upload.record_sent()
 
     def _take_payloads(self, payloads: Handle) -> list[list[Payload]]:
-        """Returns each rank's payloads. It takes the handle, which so outlives a cancelled push."""
+        """Returns each rank's payloads.
+
+        The argument keeps the handle alive, even if the push is cancelled while this job runs.
+        """
         return self._calls.run(self._shares.read_payloads, self._held.number(payloads))
 
     # -- updates ---------------------------------------------------------------------------

@@ -49,8 +49,8 @@ def unpack(vector: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
 def cut_portions(tensors: Sequence[torch.Tensor], limit: int) -> list[Sequence[torch.Tensor]]:
     """Cuts tensors into consecutive portions of at most ``limit`` elements, between their rows.
 
-    A row or a tensor subclass stays whole, whatever its size. If tensors are tied through their
-    memory, all form one portion, because each must be read before the other is written.
+    A row or a tensor subclass stays whole, whatever its size. If two tensors begin at the same
+    address, all form one portion, because each must be read before the other is written.
     """
     if sum(map(torch.Tensor.numel, tensors)) <= limit or _share_memory(tensors):
         return [tensors]

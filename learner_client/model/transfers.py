@@ -127,7 +127,7 @@ class Transfers:
         return arrival
 
     def pin(self, vector: Tensor) -> Staged:
-        """Does the host's work for `write` ahead of time."""
+        """Does the host's work for `write` ahead of time. It may wait for a running upload."""
         side = self._pinning
         if side is None:
             return Staged(vector)

@@ -50,7 +50,7 @@ _FLUSH_S: Final = 1.5
 """How long a leaving learner waits for its last offer to be delivered."""
 
 _FINAL_MERGE_WAIT_S: Final = 5.0
-"""How long the leader's last average waits for slower learners: half of ``adopt_published``'s."""
+"""How long the last average waits for slower learners. ``adopt_published`` waits twice as long."""
 
 _MERGE_WAIT_SHARE: Final = 0.25
 """The share of a full sync for which earlier averages wait. They overwrite that time's changes."""

@@ -373,7 +373,7 @@ class Routes:
         request: pb.WatchRequest,
         patience_s: float | None,
     ) -> RangeUpdate:
-        """Collects one range. With ``patience_s`` of None, neither it nor any chunk times out."""
+        """Collects one range. If ``patience_s`` is None, no timeout applies."""
         update = RangeUpdate(part)
         loop = asyncio.get_running_loop()
         try:

@@ -4,8 +4,6 @@ The synchronizer takes a tensor of two axes for a matrix, and one of three for a
 JAX models order and split their axes freely, so the run holds each leaf as PyTorch would: a layer
 as ``[stack, out, in]``, a table as ``[stack, lookup, out]``, and anything else as a vector.
 
-
-
 A *piece* is a range of the run's tensor along one axis, and a *box* is a (start, stop) for each
 axis of a leaf.
 """

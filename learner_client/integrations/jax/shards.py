@@ -3,8 +3,6 @@
 No device needs another's data, so any sharding works and nothing is gathered. No call waits for a
 device. On the host, a box has its axes in the run's order, and the devices transpose it.
 
-
-
 A *box* is a (start, stop) for each axis. An ``order`` lists the array's axes as the run holds them.
 """
 

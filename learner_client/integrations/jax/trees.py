@@ -1,7 +1,5 @@
 """Holds a script's pytree by the names of its leaves, and moves whole leaves to and from torch.
 
-
-
 The script and the learner pass the tree back and forth. After the learner has replaced a leaf, the
 script must `Tree.take` the tree before its next step, or that step would undo the fleet's update.
 """
