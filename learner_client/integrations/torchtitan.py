@@ -69,34 +69,35 @@ def as_learner(config: Any) -> Any:
 class FleetTrainer(Trainer):
     """Makes each step of a torchtitan trainer an inner step of an island."""
 
-    _callback: _TitanCallback
+    # This class is mixed into a script's own trainer, so its attribute avoids everyday names.
+    _island: _TitanCallback
 
     def train(self) -> None:
         """Trains until the run is complete or the island is drained."""
-        with _TitanCallback(self) as self._callback:
+        with _TitanCallback(self) as self._island:
             # The stock method begins by loading a checkpoint, which must precede the join.
             load = self.checkpointer.load
-            self.checkpointer.load = functools.partial(self._callback.begin, load)
+            self.checkpointer.load = functools.partial(self._island.begin, load)
             super().train()
             self.checkpointer.maybe_wait_for_saving()
         if (checkpoint := self.config.checkpoint).enable:
             # This saves nothing. It adds NOT_FINAL.txt unless the folder has the run's final model.
-            self._callback.saved_to(os.path.join(self.config.dump_folder, checkpoint.folder))
+            self._island.saved_to(os.path.join(self.config.dump_folder, checkpoint.folder))
 
     def should_continue_training(self) -> bool:
         """Whether the island is to take another step."""
-        return not self._callback.is_over and super().should_continue_training()
+        return not self._island.is_over and super().should_continue_training()
 
     def batch_generator(self, data_iterable: Iterable[Any]) -> Iterator[Any]:
         """Counts the tokens of each batch."""
         for inputs, labels in super().batch_generator(data_iterable):
-            self._callback.num_tokens += int((labels != IGNORE_INDEX).sum())
+            self._island.num_tokens += int((labels != IGNORE_INDEX).sum())
             yield inputs, labels
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
         """Takes torchtitan's step, and then ends the inner step."""
         super().train_step(data_iterator)
-        self._callback.after_step()
+        self._island.after_step()
 
 
 class _TitanCallback(LearnerCallback):
