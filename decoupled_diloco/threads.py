@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
@@ -35,6 +36,19 @@ class Thread(threading.Thread):
 def thread_pool(size: int | None, name: str) -> ThreadPoolExecutor:
     """Returns a pool whose threads have the state of this one. None is Python's default size."""
     return ThreadPoolExecutor(size, name, functools.partial(_restore, _capture()))
+
+
+@contextlib.contextmanager
+def run_beside(work: Callable[[threading.Event], None], name: str) -> Iterator[None]:
+    """Runs ``work`` in a thread. The end of the block sets its event, and joins the thread."""
+    done = threading.Event()
+    thread = Thread(target=work, args=(done,), name=name, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
 
 
 def _capture() -> list[Restore]:

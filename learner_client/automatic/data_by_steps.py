@@ -31,7 +31,7 @@ class DataBySteps(Guess):
         joined = position.joined
         # Without checkpoints, or in a branch, the steps may well have had other data.
         is_lost = position.is_record_lost and joined.has_checkpoints and not joined.is_branch
-        if not (reader.batches_per_step or (is_lost and reader.is_restartable)):
+        if not (reader.is_read_by_trainer or (is_lost and reader.is_restartable)):
             return
         position.skip(reader, joined.local_step * (reader.batches_per_step or 1))
         reader.match = Continuation(reader.epochs.place, "no record of its position is left")

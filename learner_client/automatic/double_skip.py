@@ -58,7 +58,7 @@ class DoubleSkip(Guess):
 
     def _take(self, reader: Reader[Any], *, within_epoch: bool) -> Any:  # noqa: ANN401 - a batch
         """Returns a reader's next batch, after a rewind if the script has repeated the skip."""
-        if reader.match is None or reader.batches_per_step:
+        if reader.match is None or reader.is_read_by_trainer:
             return reader.take(within_epoch=within_epoch)
         use = self._uses.setdefault(reader, _BatchUse())
         use.has_dropped |= use.num_nodes is not None and use.num_nodes == self._count_nodes()

@@ -83,7 +83,7 @@ class Batches(Generator[T, None, None]):
     def is_latest(self) -> bool:
         """Whether it continues data that fed the last recorded step, and not an earlier stage."""
         position = self._reader.resumed_from
-        return position is not None and position.fewest_per_step is not None
+        return position is not None and not position.is_idle
 
     @property
     def num_ahead(self) -> int:

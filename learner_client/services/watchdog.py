@@ -17,7 +17,7 @@ from typing import Final, Protocol
 import torch
 
 from decoupled_diloco.errors import EXIT_RETRY, Reason
-from decoupled_diloco.threads import Thread
+from decoupled_diloco.threads import run_beside
 from learner_client.private_names import Warn, log_warning, private_name
 
 _LOG = logging.getLogger(__name__)
@@ -149,14 +149,8 @@ class Watchdog:
             "'with learner.paused():'",
             warn=self._warn,
         )
-        done = threading.Event()
-        thread = Thread(target=self._run, args=(done,), name="diloco-watchdog", daemon=True)
-        thread.start()
-        try:
+        with run_beside(self._run, "diloco-watchdog"):
             yield
-        finally:
-            done.set()
-            thread.join()
 
     def _run(self, done: threading.Event) -> None:
         # Ticks are counted instead of time, so that a process that was suspended is not blamed.

@@ -24,7 +24,7 @@ import xxhash
 
 from decoupled_diloco import open_files
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.threads import Thread
+from decoupled_diloco.threads import run_beside
 from learner_client.core.rank_table import RankTable, V, split_row
 from learner_client.island.rpc.commands import Commands, Request
 from learner_client.island.rpc.frames import (
@@ -276,22 +276,13 @@ class Ranks:
                 if error.reason is Reason.UNAVAILABLE:
                     raise
 
-    @contextlib.contextmanager
-    def _sending_keep_alives(self) -> Iterator[None]:
-        done = threading.Event()
-
-        def send_keep_alives() -> None:
+    def _sending_keep_alives(self) -> contextlib.AbstractContextManager[None]:
+        def send_keep_alives(done: threading.Event) -> None:
             with contextlib.suppress(DilocoError):  # The next command raises it again.
                 while not done.wait(self.timeout_s / 8):
                     self.run(_keep_waiting)
 
-        thread = Thread(target=send_keep_alives, name="island-wait", daemon=True)
-        thread.start()
-        try:
-            yield
-        finally:
-            done.set()
-            thread.join()
+        return run_beside(send_keep_alives, "island-wait")
 
     def _all_reduce(self, data: bytearray) -> None:
         """Fills in the other ranks' parts. Each byte is zero on all ranks but one."""
