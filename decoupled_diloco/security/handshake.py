@@ -25,7 +25,8 @@ _READ_BYTES: Final = 1 << 16
 _FAILED: Final = "failed to connect"
 _NO_TCP: Final = "tcp handshaker"
 _BROKEN: Final = ("andshake", "erification")
-_SIGNS: Final = (*_BROKEN, "Socket closed", "reset by peer")
+_CLOSED: Final = ("Socket closed", "reset by peer", "Broken pipe")
+_SIGNS: Final = (*_BROKEN, *_CLOSED)
 _NO_TLS: Final = frozenset({"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNEXPECTED_MESSAGE"})
 
 
@@ -71,6 +72,12 @@ class Examiner:
         if not any(sign in error.message for sign in _BROKEN):
             return error
         where = f"{self._host}:{self._port}"
+        if any(sign in error.message for sign in _CLOSED):
+            message = (
+                f"{where} closed the connection without an answer, as a proxy does while the "
+                "server behind it is starting or down"
+            )
+            return DilocoError(Reason.UNAVAILABLE, message, **error.details)
         return _failed(f"no TLS with the synchronizer at {where}: {error.message}", where)
 
     def _examine(self) -> DilocoError | None:
@@ -93,10 +100,11 @@ class Examiner:
 
 
 def _is_suspect(error: DilocoError) -> bool:
-    """Whether the error, which must come from gRPC itself, suggests a failed handshake."""
+    """Whether the error suggests a failed handshake. A peer's own error may only quote one."""
     text = error.message
     return (
         error.reason is Reason.UNAVAILABLE
+        and "status" in error.details
         and _FAILED in text
         and _NO_TCP not in text
         and any(sign in text for sign in _SIGNS)
