@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from decoupled_diloco.layout import Layout, TensorSpec, layout_in
 from decoupled_diloco.settings import RunSettings
@@ -14,12 +15,27 @@ RoomCheck = Callable[[Layout, RunSettings], bool]
 """Says whether the hub has the memory for a layout. It may block."""
 
 
+class FirstLayout(NamedTuple):
+    """A layout and its settings. ``note`` describes the choice of H, if there was one."""
+
+    layout: Layout
+    settings: RunSettings
+    note: str = ""
+    level: int = logging.INFO
+
+    def log(self) -> None:
+        """Logs the choice. Call it once the run has taken it, since a refused join is repeated."""
+        if self.note:
+            text = "the run has %d fragments and %s"
+            logger.log(self.level, text, self.layout.num_fragments, self.note)
+
+
 def first_layout(
     settings: RunSettings,
     tensors: Sequence[TensorSpec],
     fingerprint: str,
     has_room: RoomCheck | None,
-) -> tuple[Layout, RunSettings]:
+) -> FirstLayout:
     """Returns the layout and the settings that go with it. Raises as `layout_in`.
 
     H and P only change together, because scripts convert a run's length by their ratio, from
@@ -33,7 +49,7 @@ def first_layout(
     """
     layout = layout_in(settings, tensors, fingerprint)
     if has_room is None:
-        return layout, settings
+        return FirstLayout(layout, settings)
     longer = settings.with_long_interval()
     finer = layout_in(longer, tensors, fingerprint)
     level = logging.INFO
@@ -50,9 +66,6 @@ def first_layout(
         why = "the hub has too little memory for the larger fragments"
         level = logging.WARNING
     else:
-        text = "the run has %d fragments and takes H = %d"
-        logger.info(text, layout.num_fragments, settings.sync_interval)
-        return layout, settings
-    text = "the run has %d fragments and takes H = %d instead of %d, because %s"
-    logger.log(level, text, finer.num_fragments, longer.sync_interval, settings.sync_interval, why)
-    return finer, longer
+        return FirstLayout(layout, settings, f"takes H = {settings.sync_interval}")
+    note = f"takes H = {longer.sync_interval} instead of {settings.sync_interval}, because {why}"
+    return FirstLayout(finer, longer, note, level)

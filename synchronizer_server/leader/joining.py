@@ -323,11 +323,12 @@ class JoinHandler:
             if replicas is not None and not replicas.leader.allows_auto_strategy:
                 # A standby computes the layout from its settings, which the handshake has compared.
                 settings = settings.resolved()
-            layout, settled = await runner.submit(
+            first = await runner.submit(
                 lambda: first_layout(settings, tensors, request.layout_fingerprint, self._has_room)
             )
-            self._check_fingerprint(request, layout)
-            await self._fix_layout(layout, settled, frozen, request)
+            self._check_fingerprint(request, first.layout)
+            await self._fix_layout(first.layout, first.settings, frozen, request)
+            first.log()
             return shared
         if self._frozen is None:
             description = await runner.submit(self._store.read_run)

@@ -136,10 +136,17 @@ def test_a_new_standby_takes_the_recipe_of_a_classic_leader(is_listed, sends_all
 def test_a_global_step_is_as_many_inner_steps_under_both_recipes(num_tensors):
     tensors = [TensorSpec(name=f"w{i}", shape=(4, 4), dtype="float32") for i in range(num_tensors)]
     run = dataclasses.replace(FAST, total_global_steps=100)
-    layout, settled = first_layout(run, tensors, "", lambda *_: True)
+    layout, settled, *_ = first_layout(run, tensors, "", lambda *_: True)
     assert settled.sync_interval / layout.num_fragments == 24 / min(num_tensors, 24)
     assert settled.sync_interval == settled.num_fragments == (12 if num_tensors >= 24 else 24)
-    assert first_layout(FAST, tensors, "", lambda *_: True)[1] == FAST
+    assert first_layout(FAST, tensors, "", lambda *_: True).settings == FAST
+
+
+def test_a_layout_is_not_logged_before_the_run_takes_it(caplog):
+    """Every join computes one, while the leader waits for its shards."""
+    caplog.set_level("INFO")
+    first_layout(FAST, [TensorSpec(name="w", shape=(4, 4), dtype="float32")], "", lambda *_: True)
+    assert "takes H" not in caplog.text
 
 
 @contextlib.asynccontextmanager
@@ -175,6 +182,7 @@ async def test_the_interval_of_the_first_join_lasts(why, tmp_path, monkeypatch, 
         await asyncio.to_thread(learner.__exit__, None, None, None)
     assert (run.recipe, run.sync_interval, run.num_fragments) == ("fast", interval, interval)
     assert why in caplog.text
+    assert caplog.text.count("takes H") == 1
     assert Tape(store / "tape").settings == run
 
     # A standby that started before the join agrees with one that starts afterwards.
