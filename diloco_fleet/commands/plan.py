@@ -38,10 +38,11 @@ from diloco_fleet.planning.matrices import MatrixLoad
 from diloco_fleet.planning.model import CODEC_BITS, COUNT, RATE, FleetModel
 from diloco_fleet.planning.options import fleet_options, load_fleet
 from diloco_fleet.planning.planner import (
-    GOODPUT_GIVEN_UP,
     Option,
+    best_of_each,
     chosen_settings,
     learner_settings,
+    passed_over,
     recommend,
     survey,
     tokens_per_second,
@@ -54,6 +55,7 @@ from diloco_fleet.planning.ranks import (
     RankLoad,
     hub_connections,
 )
+from diloco_fleet.planning.reasons import explain_choice
 from diloco_fleet.planning.relays import SiteSizing, size_site
 from diloco_fleet.planning.site_shards import SiteShards, offer_site_shards
 from diloco_fleet.planning.sizing import Hub, Sizing, size_hub
@@ -119,10 +121,12 @@ class _Plan(NamedTuple):
     @property
     def chosen(self) -> RunSettings:
         """The settings of the sized option, with the run's length."""
+        return self.with_length(self.sized.applied_to(self.run))
+
+    def with_length(self, run: RunSettings) -> RunSettings:
+        """Returns an option's settings with the run's length, which the survey leaves out."""
         return replace(
-            self.sized.applied_to(self.run),
-            total_global_steps=self.run.total_global_steps,
-            total_tokens=self.run.total_tokens,
+            run, total_global_steps=self.run.total_global_steps, total_tokens=self.run.total_tokens
         )
 
 
@@ -195,13 +199,10 @@ def command(
         )
     options = [x for x in options if x.num_learners >= (sites or 1)] or options
     best = recommend(options)
-    sized = best or _best_of_each(options)[0]
+    sized = best or best_of_each(options)[0]
     sizing = size_hub(model, sized.applied_to(run), usable)
     site = size_site(sized.applied_to(run), sizing, usable, sites) if sites else None
-    # The options of one M come in the order of preference.
-    wanted = [
-        x for x in options[: options.index(sized) + 1] if x.num_learners == sized.num_learners
-    ]
+    wanted = [x for x in (*passed_over(options, sized), sized) if not x.rank.shortages(hosts)]
     offers = (offer_site_shards(model, x.applied_to(run), usable, sites) for x in wanted)
     offer = next(filter(None, offers), None)
     plan = _Plan(model, run, hub, hosts, options, best, sized, sizing, site, offer)
@@ -222,9 +223,10 @@ def _document(plan: _Plan) -> dict[str, object]:
         "recipe": plan.run.recipe,
         "recommended": plan.best and asdict(plan.best),
         "flags": plan.best and _flags(plan),
+        "reasons": plan.best and explain_choice(plan.options, plan.best, plan.run),
         "options": [asdict(x) for x in plan.options],
         "sizing": asdict(plan.sizing) | parts,
-        "site_shards": plan.site_shards and asdict(plan.site_shards),
+        "site_shards": plan.site_shards and _site_shards_document(plan, plan.site_shards),
         "unused_chips": _unused_chips(plan),
         "open_files": open_files.limit_for(_connections(plan)),
         "measured": _MEASURED,
@@ -232,12 +234,26 @@ def _document(plan: _Plan) -> dict[str, object]:
     }
 
 
+def _site_shards_document(plan: _Plan, layout: SiteShards) -> dict[str, object]:
+    return {
+        "sync_interval": layout.run.sync_interval,
+        "codec": layout.run.codec_up,
+        "flags": _synchronizer_flags(plan.with_length(layout.run)),
+        **{name: value for name, value in asdict(layout).items() if name != "run"},
+    }
+
+
+def _synchronizer_flags(run: RunSettings) -> list[str]:
+    return run_flags(run, without=asdict(run).keys() - {"recipe", *chosen_settings(run)})
+
+
+def _learner_flags(run: RunSettings) -> list[str]:
+    return [x for name, value in learner_settings(run).items() for x in (f"--{name}", value)]
+
+
 def _flags(plan: _Plan) -> list[str]:
     """Returns the flags that give `diloco run` the chosen settings and the sized hub."""
-    run = plan.chosen
-    flags = run_flags(run, without=asdict(run).keys() - {"recipe", *chosen_settings(run)})
-    for name, value in learner_settings(run).items():
-        flags += [f"--{name}", value]
+    flags = _synchronizer_flags(plan.chosen) + _learner_flags(plan.chosen)
     if plan.sizing.shard:
         flags += ["--shards", str(plan.sizing.num_shards)]
     if plan.hub.standby:
@@ -306,9 +322,11 @@ def _print(plan: _Plan, recipe: str, *, show_all: bool) -> None:
     model, run, hub, hosts, options, best, sized, sizing, site, site_shards = plan
     # A fixed width keeps a narrow terminal from truncating numbers.
     click.echo(f"{_assumptions(model, run, hub, hosts)}\nThis is for the {recipe}.\n")
-    Console(width=160).print(_table(options if show_all else _best_of_each(options), best))
+    Console(width=160).print(_table(options if show_all else best_of_each(options), best))
     click.echo(f"\n{_LEGEND}\n\n{_advice(model, options, best)}")
     if best is not None:
+        for reason in explain_choice(options, best, run):
+            click.echo(textwrap.fill(f"- {reason}", 100, subsequent_indent="  "))
         click.echo(f"Flags for `diloco run`:\n  {shlex.join(_flags(plan))}")
     click.echo(f"\n{_shards_text(sizing, run)}\n")
     Console(width=160).print(_sizing_table(sizing))
@@ -318,10 +336,26 @@ def _print(plan: _Plan, recipe: str, *, show_all: bool) -> None:
     if site is not None:
         click.echo(f"{_site_text(site)}\n")
     if site_shards is not None:
-        click.echo(f"{_site_shards_text(site_shards)}\n")
+        _print_site_shards(plan, site_shards)
     if run.total_tokens:
         click.echo(f"{_length_text(plan)}\n")
     click.echo(_sources_text(sizing))
+
+
+def _print_site_shards(plan: _Plan, layout: SiteShards) -> None:
+    sizing = layout.sizing
+    click.echo(f"{_site_shards_text(layout)}\n")
+    Console(width=160).print(_sizing_table(sizing))
+    flags = shlex.join(_synchronizer_flags(plan.with_length(layout.run)))
+    click.echo(
+        f"\nFlags for `diloco-synchronizer serve`, beside its {sizing.num_shards} "
+        f"--shard-addresses:\n  {flags}"
+    )
+    if threads := sizing.matrices.threads:
+        click.echo(f"Flags for each `diloco-synchronizer shard`:\n  --threads {threads}")
+    if of_learners := _learner_flags(layout.run):
+        click.echo(f"Flags for each learner:\n  {shlex.join(of_learners)}")
+    click.echo()
 
 
 def _check_values_file(path: Path, model: FleetModel, flags: Mapping[str, object]) -> None:
@@ -395,13 +429,6 @@ def _assumptions(model: FleetModel, run: RunSettings, hub: Hub, hosts: Hosts) ->
     return f"Assuming {given} {'--standby' if hub.standby else '--no-standby'}"
 
 
-def _best_of_each(options: Sequence[Option]) -> list[Option]:
-    groups: dict[int, list[Option]] = {}
-    for option in options:
-        groups.setdefault(option.num_learners, []).append(option)
-    return [recommend(x) or max(x, key=lambda x: x.sync_interval) for x in groups.values()]
-
-
 def _table(options: Sequence[Option], best: Option | None) -> Table:
     table = Table(*(Column(x, justify="right") for x in _COLUMNS), "", box=None, pad_edge=False)
     for x in options:
@@ -448,9 +475,7 @@ def _advice(model: FleetModel, options: Sequence[Option], best: Option | None) -
         return "These settings fit the link and the ranks."
     return (
         f"Recommended: num_learners = {best.num_learners}, quorum = {best.quorum}, sync_interval = "
-        f"{best.sync_interval}, codec {best.codec}:\nthe fewest learners within "
-        f"{100 * GOODPUT_GIVEN_UP:g} points of the best goodput, merging as often as links and "
-        "ranks allow."
+        f"{best.sync_interval}, codec {best.codec}."
     )
 
 
@@ -575,9 +600,10 @@ def _site_shards_text(layout: SiteShards) -> str:
     def rate(bits_per_s: float) -> str:
         return f"{with_unit(bits_per_s, RATE)}/s"
 
+    run = layout.run
     count = layout.shards_per_site
     text = (
-        f"The hub's link is its limit: H = {layout.sync_interval} in {layout.codec} needs "
+        f"The hub's link is its limit: H = {run.sync_interval} in {run.codec_up} needs "
         f"{rate(layout.hub_bits_per_s)}. With {f'{count} shards' if count > 1 else 'a shard'} at "
         f"each of the {layout.num_sites} sites instead, a site's link carries "
         f"{rate(layout.site_bits_per_s)} each way."
@@ -587,7 +613,7 @@ def _site_shards_text(layout: SiteShards) -> str:
     if not layout.can_flatten:
         text += (
             " That comes in bursts which --link cannot carry in time, so this layout needs "
-            "--outer-optimizer nesterov, which learns less per token."
+            f"--outer-optimizer {run.outer_optimizer}, which learns less per token."
         )
     text += (
         " The loss of any site then stops merging, unless a standby runs elsewhere and receives "
@@ -626,7 +652,7 @@ def _draw(model: FleetModel, options: Sequence[Option], best: Option | None) -> 
     chips, params = (with_unit(count, COUNT) for count in (model.chips, model.params))
     figure.suptitle(f"{chips} chips, {params} parameters")
     time, link, memory = figure.subplots(1, 3)
-    rows = _best_of_each(options)
+    rows = best_of_each(options)
     counts = [x.num_learners for x in rows]
     time.plot(counts, [100 * x.goodput for x in rows], "o-", label="goodput")
     time.plot(counts, [100 * x.uptime for x in rows], "s-", label="uptime")

@@ -41,6 +41,9 @@ SMALL_CODEC: Final = "int2"
 GOODPUT_GIVEN_UP: Final = 0.02
 """Goodput that the planner gives up for fewer learners, which train better on equal tokens."""
 
+NOT_SIMULATED: Final = "not simulated"
+"""The objection to an option whose goodput a preferred one already reaches."""
+
 _LEAST_PARTICIPATION: Final = 0.7  # a recommended option must meet this and _H_TOLERANCE
 _H_TOLERANCE: Final = 0.2
 _SHORT_SHARE_OF_LINK: Final = 0.5  # on a fuller link, slow recoveries cost what a short H gains
@@ -205,7 +208,7 @@ def survey(
             if option.objection:
                 yield option
             elif not exhaustive and option.goodput <= found:
-                yield replace(option, objection="not simulated")
+                yield replace(option, objection=NOT_SIMULATED)
             else:
                 option = _play(limits.model_for(candidate), candidate, option)
                 found = found if option.objection else option.goodput
@@ -277,6 +280,20 @@ def recommend(options: Sequence[Option]) -> Option | None:
     return _preferred(of_each) if of_each else None
 
 
+def best_of_each(options: Sequence[Option]) -> list[Option]:
+    """Returns for each M the recommended option, or else the one with the highest H."""
+    groups: dict[int, list[Option]] = {}
+    for option in options:
+        groups.setdefault(option.num_learners, []).append(option)
+    return [recommend(x) or max(x, key=lambda x: x.sync_interval) for x in groups.values()]
+
+
+def passed_over(options: Sequence[Option], chosen: Option) -> list[Option]:
+    """Returns the options with the chosen M that would have been preferred, the best first."""
+    ranked = sorted((x for x in options if x.num_learners == chosen.num_learners), key=_preference)
+    return ranked[: ranked.index(chosen)]
+
+
 def chosen_settings(run: RunSettings) -> dict[str, Any]:
     """Returns by name what the planner chooses, and each other setting that a run must be given."""
     settings = asdict(run)
@@ -297,10 +314,11 @@ def learner_settings(run: RunSettings) -> dict[str, str]:
 
 def _preferred(sound: Sequence[Option]) -> Option:
     best = max(x.goodput for x in sound)
-    return min(
-        (x for x in sound if x.goodput >= best - GOODPUT_GIVEN_UP),
-        key=lambda x: (x.num_learners, x.sync_interval, x.quorum, -CODEC_BITS[x.codec]),
-    )
+    return min((x for x in sound if x.goodput >= best - GOODPUT_GIVEN_UP), key=_preference)
+
+
+def _preference(option: Option) -> tuple[float, ...]:
+    return option.num_learners, option.sync_interval, option.quorum, -CODEC_BITS[option.codec]
 
 
 def _rate(model: FleetModel, codec: str, interval: int) -> float:

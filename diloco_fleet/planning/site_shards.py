@@ -7,13 +7,15 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from decoupled_diloco.layout import MAX_SHARDS
+from decoupled_diloco.outer import OuterOptimizer
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import MOST_OF_LINK, FleetModel
-from diloco_fleet.planning.sizing import Hub, size_hub
+from diloco_fleet.planning.sizing import Hub, Sizing, size_hub, with_scavenged
 from synchronizer_server.capacity import costs
 
 _FEWEST_SITES: Final = 3
 """With two, a hub in either site has the same traffic."""
+_PLAIN_OPTIMIZER: Final = "nesterov"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,19 +23,19 @@ class SiteShards:
     """A fleet whose sites divide the leader's shards evenly. Rates are for the busier direction.
 
     Attributes:
-        sync_interval: the H that this layout sustains.
-        codec: likewise, the codec.
+        run: the settings that this layout sustains.
+        sizing: its processes.
         num_sites: the sites. One with several learners has relays.
-        shards_per_site: the fewest that have enough memory and CPU.
+        shards_per_site: the fewest that have enough memory, CPU and bandwidth.
         hub_bits_per_s: what the link of a single hub would carry instead.
         site_bits_per_s: what a site's link carries without flattening.
         flattening_bits_per_s: what flattening adds to that.
-        can_flatten: whether the link has room for it.
+        can_flatten: whether the link has room for it. If not, ``run`` does not flatten.
         standby_bits_per_s: what a standby outside the sites receives while it follows.
     """
 
-    sync_interval: int
-    codec: str
+    run: RunSettings
+    sizing: Sizing
     num_sites: int
     shards_per_site: int
     hub_bits_per_s: float
@@ -45,8 +47,9 @@ class SiteShards:
 
 def hub_traffic(model: FleetModel, run: RunSettings, num_sites: int | None) -> float:
     """Returns the bit/s between a hub and all sites. By default, each learner is a site."""
-    wire = max(map(costs.wire_bytes, (run.codec_up, run.codec_down)))
-    return _count_sites(run, num_sites) * _rate(model, run, wire)
+    run = with_scavenged(model, run)
+    count = _count_sites(run, num_sites)
+    return count * _rate(model, run, max(_site_bytes(run, count)))
 
 
 def offer_site_shards(
@@ -55,26 +58,29 @@ def offer_site_shards(
     """Returns the layout if a link is the hub's limit, and the sites' links can take its place."""
     count = _count_sites(run, num_sites)
     needed = size_hub(model, run, hub).shards_needed
-    num_shards = max(needed["memory"], needed["cpu"])
+    needs_link = needed["link"] > max(needed["memory"], needed["cpu"])
     central = hub_traffic(model, run, num_sites)
-    is_limit = central > MOST_OF_LINK * hub.hub_link or needed["link"] > num_shards
-    per_site = math.ceil(num_shards / count)
+    is_limit = central > MOST_OF_LINK * hub.hub_link or needs_link
+    per_site = math.ceil(max(needed.values()) / count)
     if not is_limit or count < _FEWEST_SITES or count * per_site > MAX_SHARDS:
         return None
 
     # A site sends its push to the other sites' shards, and its shards send them their updates.
-    exchanged = costs.wire_bytes(run.codec_up) + costs.wire_bytes(run.codec_down)
+    exchanged = sum(_site_bytes(run, count))
     log = _rate(model, run, costs.entry_bytes(run))
     plain = _rate(model, run, exchanged) * (count - 1) / count + hub.standby * log / count
     if model.transfer_s(plain) > MOST_OF_LINK:
         return None
     # A site's shards are neighbors, so they exchange bands with other sites as a single one does.
-    matrices = size_hub(
-        model, run, replace(hub, shards=count, shard_link=max(model.link - plain, 1e3))
-    ).matrices
+    spare = replace(hub, shard_link=max(model.link - plain, 1e3))
+    matrices = size_hub(model, run, replace(spare, shards=count)).matrices
+    if not matrices.keeps_up:
+        run = replace(run, outer_optimizer=_PLAIN_OPTIMIZER)
+    machines = min(hub, spare, key=lambda x: x.shard_link)
+    sizing = size_hub(model, run, replace(machines, shards=count * per_site))
     return SiteShards(
-        sync_interval=run.sync_interval,
-        codec=run.codec_up,
+        run=run,
+        sizing=replace(sizing, shards_needed=needed),
         num_sites=count,
         shards_per_site=per_site,
         hub_bits_per_s=central,
@@ -87,6 +93,13 @@ def offer_site_shards(
 
 def _count_sites(run: RunSettings, num_sites: int | None) -> int:
     return min(num_sites or run.num_learners, run.num_learners)
+
+
+def _site_bytes(run: RunSettings, num_sites: int) -> tuple[float, float]:
+    """Returns what an average site sends and receives, per parameter and sync."""
+    is_summed = OuterOptimizer.named(run.outer_optimizer).push is OuterOptimizer.push
+    num_pushes = 1 if is_summed else run.num_learners / num_sites
+    return num_pushes * costs.wire_bytes(run.codec_up), costs.wire_bytes(run.codec_down)
 
 
 def _rate(model: FleetModel, run: RunSettings, bytes_per_parameter: float) -> float:

@@ -182,6 +182,41 @@ def test_the_offer_says_when_flattening_does_not_fit_between_the_sites(diloco) -
     text = " ".join(diloco(f"{FOUR_SITES} --params 100M --link 20Mbit --hub-link 20Mbit").split())
     for words in ("a shard at each of the 4 sites", "--outer-optimizer nesterov", "stops merging"):
         assert words in text
+    assert "each shard 4 1 " in text, "without flattening, a shard needs one core"
+    assert "--outer-optimizer nesterov" in text.partition("`diloco-synchronizer serve`")[2]
+
+
+def test_the_offer_has_its_own_sizes_and_flags(diloco) -> None:
+    command = f"{FOUR_SITES} --shard-link 300Mbit --total-tokens 1B --recipe finetune --json"
+    offer = json.loads(diloco(command))["site_shards"]
+    assert offer["sizing"]["num_shards"] == 4 * offer["shards_per_site"]
+    assert offer["sizing"]["shard"]["out_bits_per_s"] < 300e6
+    assert "--total-tokens 1000000000" in " ".join(offer["flags"])
+
+
+def test_no_offer_has_an_h_that_the_ranks_cannot_sustain(diloco) -> None:
+    plan = json.loads(diloco(f"{FOUR_SITES} --hub-link 2Gbit --rank-cores 0.1 --json"))
+    assert plan["recommended"]["sync_interval"] == 24
+    assert plan["site_shards"] is None
+
+
+@pytest.mark.parametrize("flags", ["--scavenged 4", "-M 8 --sites 4 --outer-optimizer heloco"])
+def test_the_hubs_link_carries_every_push_that_no_relay_sums(diloco, flags) -> None:
+    command = f"{FOUR_SITES} --recipe fast -H 12 --codec int4 --hub-link 4Gbit {flags} --json"
+    assert json.loads(diloco(command))["options"][-1]["objection"] == "hub's link too slow"
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [
+        (FOUR_SITES, "H = 12 in int4 fits"),
+        (f"{FOUR_SITES} --hub-link 2Gbit", "H = 12 in int4 is ruled out (hub's link too slow)"),
+        (f"{SMALL} -M 8 -K 1 --total-tokens 1M", "H = P = 4 lowers the loss"),
+        ("plan --duration 1h -M 1 -M 8 -K 1", "M = 1 has a goodput of only"),
+    ],
+)
+def test_the_plan_says_why_it_recommends_an_option(diloco, command, reason) -> None:
+    assert reason in " ".join(diloco(command).split())
 
 
 def test_the_printed_assumptions_are_flags_that_give_the_same_plan(diloco) -> None:
