@@ -2,7 +2,8 @@
 
 Flattening shortens the strongest directions of a merged gradient. If the model still has far to go
 along them, the learners push the same directions again in every sync. The monitor measures that
-*persistence*: the cosine between a fragment's pushes in two consecutive merges.
+*persistence*: the cosine between a fragment's pushes in two consecutive *windows*. A window is
+one sync, or as many short ones as reach the recipe's H.
 
 It only warns, because the first syncs of pre-training look the same, and flattening gains most
 there. See docs/outer-optimizers.md.
@@ -29,8 +30,10 @@ from synchronizer_server.stats.run_warnings import RunWarnings
 _HIGH: Final = 0.75
 _LOW: Final = 0.6
 """The median persistence above which the warning is raised, and below which it is resolved."""
-_IGNORED_SYNCS: Final = 5
-_JUDGED_SYNCS: Final = 5
+_WINDOW_STEPS: Final = RunSettings.from_recipe(FAST).sync_interval
+"""Over fewer inner steps, the inner optimizer's momentum makes the pushes of any run persist."""
+_IGNORED_WINDOWS: Final = 5
+_JUDGED_WINDOWS: Final = 5
 _MIN_SIDE: Final = 64
 """A narrower matrix has so few directions that flattening takes little from the strongest."""
 _SUBJECT: Final = "recipe"
@@ -41,17 +44,23 @@ class FlatteningMonitor:
 
     def __init__(self, layout: Layout, run: RunSettings, warnings: RunWarnings) -> None:
         self._warnings = warnings
-        self._first_step = _IGNORED_SYNCS * layout.num_fragments
+        self._window_syncs = math.ceil(_WINDOW_STEPS / run.sync_interval)
+        self._first_step = _IGNORED_WINDOWS * self._window_syncs * layout.num_fragments
         self._fragments = _find_wide_fragments(layout, run)
+        self._windows: dict[int, list[Doubles]] = {}
         self._directions: dict[int, Doubles] = {}
-        self._cosines: deque[float] = deque(maxlen=_JUDGED_SYNCS * len(self._fragments))
+        self._cosines: deque[float] = deque(maxlen=_JUDGED_WINDOWS * len(self._fragments))
         self._is_raised = False
 
     def on_published(self, global_step: int, fragment: int, samples: Collection[Floats]) -> None:
         """Takes the samples of a round's pushes, each a finite fp32 [n]."""
         if fragment not in self._fragments or not samples:
             return
-        total: Doubles = np.array(list(samples), dtype=np.float64).sum(axis=0)
+        window = self._windows.setdefault(fragment, [])
+        window.append(np.array(list(samples), dtype=np.float64).sum(axis=0))
+        if len(window) < self._window_syncs:
+            return
+        total: Doubles = np.sum(self._windows.pop(fragment), axis=0)
         norm = math.sqrt(total @ total)
         if not norm:
             return
@@ -68,14 +77,14 @@ class FlatteningMonitor:
             self._warnings.resolve(Reason.FLATTENING_SLOWS, _SUBJECT)
         elif persistence > _HIGH and not self._is_raised:
             self._is_raised = True
+            num_syncs = _JUDGED_WINDOWS * self._window_syncs
             self._warnings.warn(
                 Reason.FLATTENING_SLOWS,
                 _SUBJECT,
-                f"the learners have pushed nearly the same direction for {_JUDGED_SYNCS} syncs "
+                f"the learners have pushed nearly the same direction for {num_syncs} syncs "
                 f"(cosine {persistence:.2f}), and flattening shortens the steps along it. If this "
                 "run fine-tunes a model, start or resume it with --recipe finetune. Healthy "
-                "training from scratch can show this too, with large batches, a short H or an "
-                "easy task",
+                "training from scratch can show this too, with large batches or an easy task",
             )
 
 

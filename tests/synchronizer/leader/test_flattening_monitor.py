@@ -1,10 +1,15 @@
 """The leader recommends the recipe finetune while flattening holds a run back."""
 
+from unittest.mock import Mock
+
+import numpy as np
 import pytest
 import torch
 
-from decoupled_diloco.layout import TensorSpec
+from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.recipes import RECIPES
+from decoupled_diloco.settings import RunSettings
+from synchronizer_server.leader.health.flattening import FlatteningMonitor
 from tests.support.synchronizer import fake_learner
 from tests.support.synchronizer.fake_learner import make_settings, serving
 
@@ -17,6 +22,7 @@ def serve(monkeypatch, recipe="fast", width=64):
     tensors = [TensorSpec(name=name, shape=(width, 64), dtype="float32") for name in "ab"]
     monkeypatch.setattr(fake_learner, "TENSORS", tensors)
     monkeypatch.setattr("synchronizer_server.capacity.flattening._FREE_S", 1e3)
+    monkeypatch.setattr("synchronizer_server.leader.health.flattening._WINDOW_STEPS", 1)
     settings = make_settings(
         num_learners=1,
         num_fragments=NUM_FRAGMENTS,
@@ -60,3 +66,19 @@ async def test_other_runs_get_no_advice(monkeypatch, recipe, width, draw):
     async with serve(monkeypatch, recipe, width) as fleet:
         [learner] = await fleet.seeded("a")
         assert not await warnings_after(fleet, learner, 11, draw)
+
+
+@pytest.mark.parametrize("interval", [2, 4, 6, 12])
+@pytest.mark.parametrize("drift", [0, 1])
+async def test_inner_momentum_alone_is_no_lasting_direction_at_any_h(interval, drift):
+    run = RunSettings.from_recipe("fast", sync_interval=interval, num_fragments=2, overlap=1)
+    layout = layout_in(run, [TensorSpec(name=x, shape=(64, 64), dtype="float32") for x in "ab"])
+    warnings = Mock()
+    monitor = FlatteningMonitor(layout, run, warnings)
+    steps = np.random.default_rng(0).normal(drift, size=(144, 1024))
+    for index in range(1, len(steps)):
+        steps[index] += 0.9 * steps[index - 1]
+    for sync, push in enumerate(steps.reshape(-1, interval, 1024).sum(axis=1)):
+        for fragment in range(2):
+            monitor.on_published(2 * sync + fragment + 1, fragment, [push])
+    assert warnings.warn.call_count == drift
