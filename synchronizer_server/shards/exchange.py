@@ -22,6 +22,7 @@ from decoupled_diloco.kernels import Floats, bytes_of
 from decoupled_diloco.layout import Range
 from decoupled_diloco.outer.bands import Band
 from decoupled_diloco.outer.matrices import MatrixWork
+from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import CONNECT_TIMEOUT_S
 from decoupled_diloco.rpc.raw_chunks import raw_message
 from decoupled_diloco.rpc.wire import malformed
@@ -202,7 +203,9 @@ class MatrixExchange:
             self._changed.clear()
             await self._changed.wait()
         payload = bytes_of(self._offers.pop(key, np.empty(0, np.float32)))
-        digest = await self._workers.reads.submit(partial(payload_digest, payload))
+        digest = await self._workers.reads.submit(
+            partial(payload_digest, payload, PROTOCOL_VERSION)
+        )
         yield pb.ReadResponse(file=pb.RangeFile(num_bytes=len(payload), digest=digest))
         offset = 0
         for data in iter_chunks(payload):
