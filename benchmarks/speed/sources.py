@@ -34,10 +34,7 @@ from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.rpc.convert import places_from
 from synchronizer_server.stats.totals import make_record
 from synchronizer_server.store.envelope import Envelope, encode_record
-from synchronizer_server.store.record_json import (
-    record_from_json,
-    record_to_json,
-)
+from synchronizer_server.store.record_json import record_from_json, record_to_json
 
 BATCH: Final = 512
 LENGTH: Final = 2 * 10**9

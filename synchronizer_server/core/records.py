@@ -15,9 +15,7 @@ from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.data.records import DataRecord, LeaseRecord, MarkRecord, check_data
 from synchronizer_server.core.extensions import Extensions
-from synchronizer_server.core.strict_json import (
-    corrupt,
-)
+from synchronizer_server.core.strict_json import corrupt
 
 
 @frequent

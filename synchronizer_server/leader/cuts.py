@@ -13,9 +13,7 @@ from decoupled_diloco.rpc.wire import held_from, held_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import Clock
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.compat.watch import (
-    CutLoan,
-)
+from synchronizer_server.compat.watch import CutLoan
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments, Spawn

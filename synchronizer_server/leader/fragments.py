@@ -10,9 +10,7 @@ from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.capacity.flattening import Hub
-from synchronizer_server.compat.watch import (
-    RangeFetch,
-)
+from synchronizer_server.compat.watch import RangeFetch
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.arrivals import Arrivals

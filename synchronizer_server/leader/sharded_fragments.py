@@ -34,9 +34,7 @@ from decoupled_diloco.v1.synchronizer_pb2 import (
 from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.capacity.flattening import NO_KERNELS, Hub
 from synchronizer_server.compat.peers import knows_flattening
-from synchronizer_server.compat.watch import (
-    RangeFetch,
-)
+from synchronizer_server.compat.watch import RangeFetch
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
@@ -51,10 +49,7 @@ from synchronizer_server.leader.fragments import Handle, Spawn
 from synchronizer_server.leader.shard_pushes import ShardPushes, relay_range
 from synchronizer_server.leader.shard_updates import relay_fetch, whole_update
 from synchronizer_server.merge.flattening import may_skip_flattening
-from synchronizer_server.rpc.stripes import (
-    StripedPushes,
-    WatchStripes,
-)
+from synchronizer_server.rpc.stripes import StripedPushes, WatchStripes
 from synchronizer_server.runner import completed
 from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
 from synchronizer_server.shards.snapshots import SnapshotTransfer

@@ -30,10 +30,7 @@ from synchronizer_server.leader.yielding import Yielder
 from synchronizer_server.replication.progress import SLOWEST_DISK_BYTES_PER_S
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER, MAX_STRIPES
-from synchronizer_server.rpc.stripes import (
-    OFFER,
-    WatchStripes,
-)
+from synchronizer_server.rpc.stripes import OFFER, WatchStripes
 
 
 async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.WatchResponse]:

@@ -11,9 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from decoupled_diloco.codecs import (
-    Payload,
-)
+from decoupled_diloco.codecs import Payload
 from decoupled_diloco.codecs.chunks import payload_digest
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.kernels import Floats, bytes_of
@@ -31,9 +29,7 @@ from synchronizer_server.compat.peers import comparable_settings, settings_as_te
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.strict_json import strict_json
 from synchronizer_server.store.base import RunDescription
-from synchronizer_server.store.record_json import (
-    record_to_json,
-)
+from synchronizer_server.store.record_json import record_to_json
 from synchronizer_server.store.remembering import remembering_last
 from synchronizer_server.store.run_layout import settings_for
 

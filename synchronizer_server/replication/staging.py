@@ -25,9 +25,7 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.replication.messages import GRADIENT, TENSOR_NAMES
 from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.store.base import Entries
-from synchronizer_server.store.record_json import (
-    record_from_json,
-)
+from synchronizer_server.store.record_json import record_from_json
 
 LOSSLESS: Final = ("fp32", "fp32+zstd")
 

@@ -27,11 +27,7 @@ from decoupled_diloco.rpc.stripes import (
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.shard_pb2 import ReadRequest
-from synchronizer_server.compat.watch import (
-    RangeFetch,
-    Stripe,
-    Subscription,
-)
+from synchronizer_server.compat.watch import RangeFetch, Stripe, Subscription
 from synchronizer_server.rpc.limits import HELLO_S
 from synchronizer_server.tasks import first_of
 

@@ -8,20 +8,13 @@ from functools import partial
 from typing import NoReturn, Protocol
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.stripes import (
-    STANDBY,
-)
+from decoupled_diloco.rpc.stripes import STANDBY
 from decoupled_diloco.rpc.wire import malformed, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
-from synchronizer_server.compat.watch import (
-    RangeFetch,
-    Stripe,
-    StripeQuery,
-    decode_watch,
-)
+from synchronizer_server.compat.watch import RangeFetch, Stripe, StripeQuery, decode_watch
 from synchronizer_server.fragments.fetches import messages_of
 from synchronizer_server.fragments.staging import most_pushes, read_header, stream_kind
 from synchronizer_server.fragments.updates import Update
@@ -30,11 +23,7 @@ from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.lanes import Lanes
 from synchronizer_server.rpc.limits import MAX_STRIPES, StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.rpc.stripes import (
-    OFFER,
-    StripedWatches,
-    WatchStripes,
-)
+from synchronizer_server.rpc.stripes import OFFER, StripedWatches, WatchStripes
 from synchronizer_server.shards.inbox import Inbox
 from synchronizer_server.shards.ranges import Ranges
 from synchronizer_server.shards.session import Shard, not_connected

@@ -19,9 +19,7 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.logs import Cut, Logs
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.positions import Positions
-from synchronizer_server.store.record_json import (
-    record_to_json,
-)
+from synchronizer_server.store.record_json import record_to_json
 
 RunDescription = dict[str, object]
 """A run's uid, tensor specifications and settings, as JSON values."""

@@ -18,13 +18,7 @@ from synchronizer_server.compat.records import (
     write_format_3,
 )
 from synchronizer_server.core.records import RoundRecord, check_consistent
-from synchronizer_server.core.strict_json import (
-    check_format,
-    expect,
-    form_of,
-    strict_json,
-    take,
-)
+from synchronizer_server.core.strict_json import check_format, expect, form_of, strict_json, take
 
 RECORD_FORMAT: Final = 4
 """The newest version of the form."""

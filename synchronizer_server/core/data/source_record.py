@@ -16,12 +16,7 @@ from decoupled_diloco.values.canonical import canonical_json
 from decoupled_diloco.values.data_sources import SOURCE_NAME, SOURCE_SEED, DataSource
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.records import DataRange, DataRecord, LeaseRecord, check_data
-from synchronizer_server.core.strict_json import (
-    corrupt,
-    expect,
-    form_of,
-    strict_json,
-)
+from synchronizer_server.core.strict_json import corrupt, expect, form_of, strict_json
 
 Rows = tuple[tuple[int, ...], ...]
 

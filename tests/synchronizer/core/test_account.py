@@ -14,11 +14,7 @@ from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRange, DataRecord, WentBack
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.stats.totals import make_record, restored_from
-from synchronizer_server.store.record_json import (
-    record_from_json,
-    record_to_dict,
-    record_to_json,
-)
+from synchronizer_server.store.record_json import record_from_json, record_to_dict, record_to_json
 from synchronizer_server.tape.inputs import from_json, to_json
 from tests.support.core.leases_kit import ONE, TWO, grant
 from tests.support.core.script import TOKENS, Script, settings

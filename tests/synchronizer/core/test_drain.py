@@ -8,10 +8,7 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.state import Restored
 from synchronizer_server.membership.base import Member, MembershipState
 from synchronizer_server.stats.totals import make_record, restored_from
-from synchronizer_server.store.record_json import (
-    record_from_json,
-    record_to_json,
-)
+from synchronizer_server.store.record_json import record_from_json, record_to_json
 from tests.support.core.script import Script, only
 
 

@@ -32,10 +32,7 @@ from synchronizer_server.store.envelope import (
     encode_record,
     encode_run,
 )
-from synchronizer_server.store.record_json import (
-    RECORD_FORMAT,
-    record_from_json,
-)
+from synchronizer_server.store.record_json import RECORD_FORMAT, record_from_json
 from tests.support.messages import mentions
 from tests.support.synchronizer.fake_learner import FakeLearner, make_settings, refusal, serving
 from tests.support.synchronizer.replication_kit import (

@@ -9,9 +9,7 @@ import pytest
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.leader.joining import MAX_LEARNERS
-from synchronizer_server.store.record_json import (
-    record_to_json,
-)
+from synchronizer_server.store.record_json import record_to_json
 from tests.support.synchronizer.replication_kit import Lineage, Standby, leading
 
 

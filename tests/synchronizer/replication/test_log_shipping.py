@@ -23,9 +23,7 @@ from synchronizer_server.replication.progress import ProgressReporter
 from synchronizer_server.replication.shipping import Shipper
 from synchronizer_server.replication.staging import RecordStager
 from synchronizer_server.store.memory import MemoryFiles, MemoryStore
-from synchronizer_server.store.record_json import (
-    record_from_json,
-)
+from synchronizer_server.store.record_json import record_from_json
 from tests.support.synchronizer.inline_runner import InlineRunner
 from tests.support.synchronizer.replication_kit import (
     LAYOUT,

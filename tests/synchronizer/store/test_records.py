@@ -23,11 +23,7 @@ from synchronizer_server.core.records import (
     DropRecord,
     RoundRecord,
 )
-from synchronizer_server.store.record_json import (
-    record_from_json,
-    record_to_dict,
-    record_to_json,
-)
+from synchronizer_server.store.record_json import record_from_json, record_to_dict, record_to_json
 
 naturals = st.integers(0, 2**63 - 1)
 names = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)
