@@ -23,6 +23,7 @@ from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 
 from decoupled_diloco.errors import DOMAIN, DilocoError, Reason, UsageError
+from decoupled_diloco.rpc.failed_writes import keeping_statuses
 from decoupled_diloco.rpc.transport_errors import explain_transport_error
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 
@@ -269,8 +270,8 @@ def open_channel(
     options = channel_options(target, purpose, receive_bytes=receive_bytes)
     credentials = security.channel_credentials()
     if credentials is None:
-        return grpc.aio.insecure_channel(str(target), options=options)
-    return grpc.aio.secure_channel(str(target), credentials, options=options)
+        return keeping_statuses(grpc.aio.insecure_channel(str(target), options=options))
+    return keeping_statuses(grpc.aio.secure_channel(str(target), credentials, options=options))
 
 
 ChannelOpener = Callable[..., grpc.aio.Channel]

@@ -124,14 +124,11 @@ async def answer_to(fleet: Fleet, caller: str, name: str) -> DilocoError | None:
     channel = fleet.channel(caller)
     try:
         async with asyncio.timeout(PATIENCE_S):
-            while True:
-                try:
-                    await channel.stream_stream(name)(iter([b""])).read()
-                except grpc.aio.AioRpcError as error:
-                    if error.details() != "Internal error from Core":  # it was over too soon
-                        return error_from_rpc(error)
-                else:
-                    return None
+            await channel.stream_stream(name)(iter([b""])).read()
+    except grpc.aio.AioRpcError as error:
+        return error_from_rpc(error)
+    else:
+        return None
     finally:
         await channel.close()
 

@@ -14,7 +14,7 @@ import pytest
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.channel import add_port, error_from_rpc
+from decoupled_diloco.rpc.channel import add_port, error_from_rpc, open_channel
 from decoupled_diloco.security.identity import Identity, Proof, Role
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.rpc.guard import Guard
@@ -125,7 +125,7 @@ async def test_a_stream_is_refused_once_though_both_of_its_directions_notice() -
     )
     port = add_port(server, "127.0.0.1:0")
     await server.start()
-    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+    async with open_channel(f"127.0.0.1:{port}", "test") as channel:
         call = channel.stream_stream(f"/{service}/{method}")(iter([b"", b""]))
         assert (await ending(call)).reason is Reason.CERTIFICATE_EXPIRED
     await server.stop(0)
