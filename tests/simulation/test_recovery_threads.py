@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Mapping
 
 import pytest
 import torch
 from torch import nn
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.rpc.calls import num_calls
-from decoupled_diloco.settings import RunSettings
 from learner_client import Learner, OptimizerState
-from learner_client.core.progress import note_progress
+from learner_client.core.progress import Watchdog, note_progress
 from tests.support.synchronizer.fake_learner import Fleet, make_settings, serving
 
 pytestmark = pytest.mark.asyncio
@@ -99,35 +98,62 @@ async def test_the_donor_copies_between_two_steps_and_its_training_makes_no_call
     assert num_calls() > 0
 
 
-def impatient() -> RunSettings:
-    """Settings under which every fixed deadline of a recovery passes within 1.5 s."""
-    limits = {"push_floor_s": 0.3, "push_timeout_s": 0.6, "heartbeat_timeout_s": 0.7}
-    return make_settings(
-        num_learners=2, num_fragments=3, sync_interval=3, overlap=1, startup_wait_s=0.1,
-        heartbeat_interval_s=0.05, **limits,
-    )  # fmt: skip
+LIMIT_S = 60.0
+"""Every deadline of a recovery, on a clock that the test advances."""
+
+
+async def pass_time(fleet: Fleet, new: Trainee, *, awaits_notice: bool) -> None:
+    """Skips a third of the limit, and waits for the messages that are due in that time."""
+    core = fleet.engine.core
+    recoveries = core._recoveries._recoveries.values()
+    keep_alives = new.learner._session.exchange.join_progress
+    fleet.skip(LIMIT_S / 3)
+    now, count = fleet.engine.deps.clock(), keep_alives.count
+    await until(lambda: all(x.last_seen_at >= now for x in core.state.roster.live()))
+    await until(lambda: keep_alives.count > count or not recoveries)
+    if awaits_notice:
+        await until(lambda: all(x.due_at >= now + LIMIT_S for x in recoveries))
 
 
 @pytest.mark.parametrize("progresses", [True, False])
-async def test_a_long_copy_is_awaited_only_while_it_progresses(progresses: bool) -> None:
-    async with serving(settings=impatient()) as fleet:
+async def test_a_long_copy_is_awaited_only_while_it_progresses(
+    progresses: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = make_settings(
+        num_learners=2, num_fragments=3, sync_interval=3, overlap=1, startup_wait_s=0.1,
+        heartbeat_interval_s=0.02, heartbeat_timeout_s=LIMIT_S, push_timeout_s=LIMIT_S,
+    )  # fmt: skip
+    async with serving(settings=settings) as fleet:
+        monkeypatch.setattr("learner_client.sync.join_wait._POLLS_PER_TIMEOUT", 100 * LIMIT_S)
+        for module in ("donor", "join_wait"):
+            monkeypatch.setattr(
+                f"learner_client.sync.{module}.Watchdog",
+                lambda meter, limit_s, _: Watchdog(meter, limit_s, fleet.engine.deps.clock),
+            )
         donor = Trainee(fleet, "donor")
-        new = Trainee(fleet, "new", recover="peer", join_timeout_s=1.0)
+        new = Trainee(fleet, "new", recover="peer", join_timeout_s=LIMIT_S)
         capture, is_released = donor.inner.capture, threading.Event()
 
         def capture_slowly() -> dict[str, torch.Tensor]:
-            until = time.monotonic() + 2.0
-            while progresses and time.monotonic() < until and not is_released.wait(0.05):
-                note_progress()
-            if not progresses:
-                is_released.wait()
+            while not is_released.wait(0.005):
+                if progresses:
+                    note_progress()
             return capture()
 
         donor.inner.capture = capture_slowly
         training = asyncio.create_task(asyncio.to_thread(donor.run))
+        recoveries = fleet.engine.core._recoveries._recoveries.values()
         try:
             await fleet.committed_is(3)
-            await asyncio.to_thread(new.run, 1)
+            joining = asyncio.create_task(asyncio.to_thread(new.run, 1))
+            await until(lambda: any(x.is_copying for x in recoveries))
+            ends_at = fleet.engine.deps.clock() + 4 * LIMIT_S
+            while recoveries and fleet.engine.deps.clock() < ends_at:
+                await pass_time(fleet, new, awaits_notice=progresses)
+            assert bool(recoveries) == progresses
+            if progresses:
+                is_released.set()
+            await joining
         finally:
             is_released.set()
             donor.stop.set()

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import math
 
 import numpy as np
 import pytest
@@ -236,13 +237,15 @@ async def test_a_push_survives_the_loss_of_an_extra_connection(how, monkeypatch)
             monkeypatch.setattr(striped_push, "PATIENCE_S", 0.1)
         header, payload = await rig.pulled()
         lost, before = rig.links[2], rig.carried("up")[1]
+        extra = rig.transport.extras._opened[0]
+        extra._rest_s = math.inf  # The usual rest may end before a busy machine has merged.
         lost.limit(200_000, Way.UP)
         pushing = asyncio.create_task(rig.send(header, payload))
         await until(lambda: lost.state().bytes_up > before + 1000)
         lost.cut(how)
         assert (await pushing).outcome == ACCEPTED
         await rig.check_merged(header)
-        assert rig.transport.extras._opened[0].rest_left_s > 0
+        assert extra.rest_left_s > 0
 
 
 @pytest.mark.parametrize("how", CutKind)

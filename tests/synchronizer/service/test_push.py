@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 
 import grpc.aio
@@ -252,17 +253,21 @@ async def test_pushes_of_unknown_learners_are_not_remembered() -> None:
 
 
 async def test_a_stream_whose_partners_never_come_is_answered() -> None:
-    async with serving(settings=make_settings(num_learners=1, strategy="balanced")) as fleet:
+    settings = make_settings(num_learners=1, strategy="balanced", push_timeout_s=30.0)
+    async with serving(settings=settings) as fleet:
         (a,) = await fleet.seeded("a")
-        fleet.shorten(push_floor_s=0.2, push_timeout_s=0.2)
         await a.step()
         pull = await a.expect("pull")
         payload = a.encode(vector_for(pull.fragment, a.num_elements(pull.fragment), 1))
         header = a.header_for(pull, payload)
         header.encoding.parts.append(a.header_for(pull, payload).encoding)
-        answer = await a.send_all([pb.PushRequest(header=header)])
+        pushing = asyncio.create_task(a.send_all([pb.PushRequest(header=header)]))
+        await fleet.has_staged("a", 0)
+        fleet.skip(settings.push_timeout_s)
+        answer = await pushing
         assert (answer.outcome, answer.reason) == (DROPPED, str(Reason.NO_PROGRESS))
 
+        fleet.shorten(push_floor_s=0.2, push_timeout_s=0.2)
         answer = await altered(kind=pb.PUSH_KIND_STRIPE, transfer_id=1)(a, pull, payload)
         assert (answer.outcome, answer.reason) == (DROPPED, str(Reason.NOT_ASKED))
         error = await refusal(altered(kind=pb.PUSH_KIND_PART)(a, pull, payload))

@@ -145,13 +145,14 @@ async def test_a_hostile_donor_is_refused_and_the_next_one_asked(
 
 
 async def test_stalled_donor_is_replaced_and_notified() -> None:
-    async with serving(**recovering(strategy="balanced")) as fleet:
+    async with serving(**recovering(push_timeout_s=30.0)) as fleet:
         a, b = await trained(fleet, "a", "b")
-        fleet.shorten(push_floor_s=0.2, push_timeout_s=0.5)
         x = await fleet.learner("x")
         recipient = Recipient(x)
         asked = await a.expect("donate")
         donor = Donor(a, offer(a, asked), *chunks(STATE)[:2], ends=False)
+        await until(lambda: len(recipient.data) == chunks(STATE)[2].chunk.offset_bytes)
+        fleet.skip(fleet.settings.push_timeout_s)
         await donate(b)
         assert await recipient.end() is None
         assert recipient.data == STATE
@@ -177,7 +178,7 @@ async def test_recipient_that_does_not_read_is_cut_off_without_blocking_others(
         donor = Donor(a, offer(a, asked, payload), *body)
         error = await donor.end()
         assert error is not None
-        assert error.reason in {Reason.NO_PROGRESS, Reason.UNAVAILABLE}
+        assert error.reason is Reason.NO_PROGRESS
         await until(
             lambda: "x did not receive inner state: NO_PROGRESS: x stopped reading" in caplog.text
         )

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from benchmarks.harness.polling import until
+from benchmarks.harness.polling import PATIENCE_S, until
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.rpc.range_updates import range_request
@@ -56,8 +56,10 @@ def range_messages(header, part, offset=0):
 
 
 def announce(fleet, header, ranges):
+    """Sends the header. Its call spans all steps of a test, so it has a longer limit than they."""
     header.ranges.extend(x.encoding for x in ranges.parts)
-    return asyncio.ensure_future(fleet.learners[0].send(header, b""))
+    requests = iter([pb.PushRequest(header=header)])
+    return asyncio.ensure_future(fleet.stub.Push(requests, timeout=PATIENCE_S))
 
 
 async def send(part, messages):
@@ -104,8 +106,8 @@ async def test_range_that_broke_off_resumes_at_its_shard(tmp_path):
         assert (broken.outcome, broken.staged_bytes) == (RESUME, CHUNK_BYTES)
         assert (await send(first, range_messages(header, first, CHUNK_BYTES))).outcome == ACCEPTED
         await send(second, range_messages(header, second))
-        await fleet.push(1, pull)
-        assert (await answer).outcome == ACCEPTED
+        other = await fleet.push(1, pull)
+        assert (await answer).outcome == (await other).outcome == ACCEPTED
 
 
 @pytest.mark.parametrize(
