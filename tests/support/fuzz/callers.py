@@ -132,7 +132,6 @@ def _id_of(identity: Identity) -> str | None:
 def is_owed(answer: Answer, reason: Reason | None) -> bool:
     """Whether a call got its required refusal, or its status was not received.
 
-    A cancelled call gets no status, and gRPC's client drops the status of a call that ends while a
-    message is being written.
+    A call that is cancelled, or whose connection breaks, gets no status from the server.
     """
     return reason is None or answer.code in {str(reason), WENT, str(Reason.UNAVAILABLE)}

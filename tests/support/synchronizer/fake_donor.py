@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest import mock
 
 import grpc.aio
 
@@ -25,15 +26,17 @@ def recovering(**changes: object) -> dict[str, object]:
 async def trained(fleet: Fleet, *names: str) -> list[FakeLearner]:
     """Learners that have trained, with one round merged."""
     learners = await fleet.seeded(*names)
-    for learner in learners:
-        await learner.step(known_global_steps=[0] * 4)
-    pulls = [await learner.expect("pull") for learner in learners]
+    core = fleet.engine.core
+    # On a busy machine, the short grace window could end between two of these steps.
+    with mock.patch.object(core.state, "quorum", len(names)):
+        for learner in learners:
+            await learner.step(known_global_steps=[0] * 4)
+        pulls = [await learner.expect("pull") for learner in learners]
     for learner, pull in zip(learners, pulls, strict=True):
         await learner.push(pull)
     await fleet.committed_is(1)
     for learner in learners:
         await learner.step(known_global_steps=vector(fleet))
-    core = fleet.engine.core
     await until(
         lambda: all(
             core.state.roster.find(n).known_global_steps == tuple(vector(fleet)) for n in names
