@@ -252,13 +252,8 @@ def _passing_ns(run: RunSettings) -> float:
 
 def _slowest_span(model: FleetModel, run: RunSettings, *, is_needed: bool) -> int:
     """Returns the span of the slowest learner, at the pace of the fastest."""
-    step_s = model.step * (1.0 + model.speed_spread)
-    if model.stragglers:
-        step_s *= model.slowdown
-    if model.slowdown_every < math.inf:
-        step_s *= model.slowdown
     pace = Pace(run, run.num_fragments, step_s=model.step)
-    return span_of(step_s, pace, is_needed=is_needed)
+    return span_of(model.slowest_step, pace, is_needed=is_needed)
 
 
 def _share_in_flight(run: RunSettings, span: int = 1) -> float:

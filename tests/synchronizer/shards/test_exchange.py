@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import xxhash
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Range
@@ -104,6 +105,13 @@ async def test_a_damaged_part_fails_the_round():
 
     with pytest.raises(DilocoError, match="cannot read a part of a matrix"):
         await round_on(shards_in("aa", damaged))
+
+
+async def test_parts_are_checked_by_xxh3():
+    """The receiver also accepts SHA-256, which takes twenty times as long."""
+    [shard] = shards_in("a")
+    [header] = [x async for x in shard.serve(pb.GradientPart(group_id="a", is_probe=True))]
+    assert header.file.digest == xxhash.xxh3_128_digest(b"")
 
 
 async def test_a_call_that_waits_for_a_part_ends_with_the_session():
