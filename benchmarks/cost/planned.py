@@ -40,8 +40,9 @@ def planned_costs(run: RunSettings, params: float, width: int, num_shards: int =
     holder = sizing.shard or sizing.synchronizer
     ns_per_core = 1e9 * sizing.sync_s / params
     bits_per_s = holder.in_bits_per_s + holder.out_bits_per_s + 2 * sizing.matrices.bits_per_s
+    added_cores = sizing.matrices.busy_cores + sizing.sharding_cores
     return Planned(
-        hub_ns=sizing.unit_costs.cpu_ns + sizing.matrices.busy_cores * ns_per_core,
+        hub_ns=sizing.unit_costs.cpu_ns + added_cores * ns_per_core,
         learner_ns=size_rank(model, run, Hosts(ranks=1)).busy_cores * ns_per_core,
         peak_bytes=holder.memory_bytes,
         network_bytes=bits_per_s * sizing.sync_s / 8,

@@ -625,6 +625,9 @@ def _site_shards_text(layout: SiteShards) -> str:
 def _sources_text(sizing: Sizing) -> str:
     unit = sizing.unit_costs
     cpu = " and ".join(f"{y:g} ns in {x}" for x, y in costs.CPU_NS.items())
+    sharding = ""
+    if sizing.shard:
+        sharding = f" Dividing the work among shards keeps {sizing.sharding_cores:.1f} cores busy."
     paragraphs = (
         (
             f"Measured with {with_unit(costs.MEASURED_PARAMETERS, _PARAMS)} parameters, "
@@ -635,7 +638,7 @@ def _sources_text(sizing: Sizing) -> str:
             f"Computed for this run: each parameter needs {unit.memory_bytes:.1f} bytes of memory "
             f"and {unit.store_bytes:.0f} of disk. In each sync, it takes {unit.cpu_ns:.1f} ns of "
             f"CPU and writes {unit.written_bytes:.1f} bytes. The table follows from these"
-            f"{', and from the flattening' if sizing.matrices.threads else ''}."
+            f"{', and from the flattening' if sizing.matrices.threads else ''}.{sharding}"
         ),
         (
             f"Per parameter in int4, one rank alone takes {ALONE.memory_bytes:g} bytes and "

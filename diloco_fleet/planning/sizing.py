@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Final
 
 from decoupled_diloco.config.fields import quantity, setting
@@ -124,6 +122,8 @@ class Sizing:
         sync_s: the time of a full sync, H inner steps.
         unit_costs: the costs of one parameter with these settings.
         matrices: the work on whole matrices. The resources include its cores and memory.
+        sharding_cores: cores that the shards' rounds and their exchange of bands keep busy, over
+            all shards of the leader. The resources include them too.
         num_shards: S. With 1, the synchronizer holds the model itself.
         shards_needed: the fewest shards for ``memory``, ``cpu`` and ``link``, each taken alone.
         num_replicas: 2 with a standby, else 1.
@@ -139,6 +139,7 @@ class Sizing:
     sync_s: float
     unit_costs: UnitCosts
     matrices: MatrixLoad
+    sharding_cores: float
     num_shards: int
     shards_needed: dict[str, int]
     num_replicas: int
@@ -178,19 +179,15 @@ def size_hub(model: FleetModel, run: RunSettings, hub: Hub) -> Sizing:
     bits_in = 8 * params * run.num_learners * costs.wire_bytes(run.codec_up) / sync_s
     bits_out = 8 * params * (run.num_learners * costs.wire_bytes(run.codec_down) + to_standby)
     bits_out /= sync_s
-    matrices_on = partial(
-        size_matrices, model, run, hub.width or usual_width(params), hub.shard_link
-    )
-    needed = _shards_needed(
-        hub, params * unit.memory_bytes, busy_cores, max(bits_in, bits_out), matrices_on
-    )
+    bits = max(bits_in, bits_out)
+    needed = _shards_needed(model, run, hub, (params * unit.memory_bytes, busy_cores, bits))
     count = hub.shards or min(max(needed.values()), MAX_SHARDS)
-    matrices = matrices_on(count)
+    matrices, sharding_cores = _added_work(model, run, hub, count)
     snapshots = (run.keep_snapshots + 1) * params  # the oldest goes once the next is complete
     own_snapshots = snapshots * costs.snapshot_bytes(run) if count == 1 else 0.0
     own_memory = costs.PROCESS_BYTES + matrices.memory_bytes
     holder = Resources(
-        cores=_holder_cores(busy_cores / count, matrices.threads),
+        cores=_holder_cores((busy_cores + sharding_cores) / count, matrices.threads),
         memory_bytes=own_memory + params * unit.memory_bytes / count,
         disk_bytes=_DISK_MARGIN * params * unit.store_bytes / count + own_snapshots,
         written_bytes_per_s=params * unit.written_bytes / sync_s / count,
@@ -206,6 +203,7 @@ def size_hub(model: FleetModel, run: RunSettings, hub: Hub) -> Sizing:
         sync_s=sync_s,
         unit_costs=unit,
         matrices=matrices,
+        sharding_cores=sharding_cores,
         num_shards=count,
         shards_needed=needed,
         num_replicas=1 + hub.standby,
@@ -222,20 +220,30 @@ def _holder_cores(busy_cores: float, num_threads: int) -> int:
     return max(cores - 1, 1) + num_threads if num_threads else cores
 
 
+def _added_work(
+    model: FleetModel, run: RunSettings, hub: Hub, num_shards: int
+) -> tuple[MatrixLoad, float]:
+    """Returns ``matrices`` and ``sharding_cores`` of a `Sizing`, which depend on the shards."""
+    width = hub.width or usual_width(model.params)
+    matrices = size_matrices(model, run, width, hub.shard_link, num_shards)
+    if num_shards == 1:
+        return matrices, 0.0
+    period_s = run.sync_interval * model.step / run.num_fragments
+    exchanged_bytes = 2 * matrices.bits_per_s * period_s / 8
+    return matrices, num_shards * costs.shard_round_s(run, exchanged_bytes) / period_s
+
+
 def _shards_needed(
-    hub: Hub,
-    memory_bytes: float,
-    busy_cores: float,
-    bits_per_s: float,
-    matrices_on: Callable[[int], MatrixLoad],
+    model: FleetModel, run: RunSettings, hub: Hub, work: tuple[float, float, float]
 ) -> dict[str, int]:
-    """Returns the fewest shards by resource, where each shard adds its own work on matrices."""
+    """Returns the fewest shards by resource for `_added_work` and ``work``, as in `Hub.loads`."""
+    memory_bytes, busy_cores, bits_per_s = work
 
     def least(resource: str, count: int) -> int:
-        own = matrices_on(count)
+        own, sharding_cores = _added_work(model, run, hub, count)
         memory = memory_bytes + count * own.memory_bytes
         link = bits_per_s + count * own.bits_per_s
-        needed = math.ceil(hub.loads(memory, busy_cores, link)[resource])
+        needed = math.ceil(hub.loads(memory, busy_cores + sharding_cores, link)[resource])
         return least(resource, needed) if count < needed <= MAX_SHARDS else needed
 
     return {resource: least(resource, 1) for resource in ("memory", "cpu", "link")}

@@ -34,6 +34,13 @@ MEASURED_LEARNERS: Final = 2
 CPU_NS: Final = {"bf16": 24.0, "int4": 13.4}
 """CPU time of a full sync without a standby, by the codec of both directions."""
 
+_SHARD_ROUND_S: Final = 0.02
+_SHARD_PUSH_S: Final = 0.005
+"""CPU time for the messages and files of a shard's round, and for each learner's streams in it.
+
+They come from the small models of `make bench-sharding`.
+"""
+
 
 def state_bytes(run: RunSettings) -> int:
     """Returns the size of the published copy, the residual and the outer optimizer's moments."""
@@ -136,6 +143,15 @@ def cpu_ns(run: RunSettings, *, has_standby: bool = False) -> float:
     """
     moved = _moved_bytes(run) + has_standby * entry_bytes(run)
     return _moving_ns(moved) + OuterOptimizer.named(run.outer_optimizer).cpu_ns
+
+
+def shard_round_s(run: RunSettings, exchanged_bytes: float) -> float:
+    """Returns the CPU time that each of several shards adds to a round, beyond `cpu_ns`.
+
+    ``exchanged_bytes`` are those of the bands that it sends and receives in that round.
+    """
+    exchange_ns = _moving_ns(exchanged_bytes) - _moving_ns(0.0)
+    return _SHARD_ROUND_S + run.num_learners * _SHARD_PUSH_S + 1e-9 * exchange_ns
 
 
 def relay_cpu_ns(run: RunSettings, num_learners: int) -> float:

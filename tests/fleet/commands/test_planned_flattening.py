@@ -39,7 +39,7 @@ def test_the_leader_flattens_on_the_planned_hub(name):
 
 
 @pytest.mark.parametrize(
-    ("name", "shards"), [("1B", 4), ("8B", 3), ("8B", 16), ("70B", 34), ("70B", 67)]
+    ("name", "shards"), [("1B", 4), ("8B", 3), ("8B", 16), ("70B", 34), ("70B", 67), ("70B", 106)]
 )
 def test_the_busiest_shard_has_the_planned_work(name, shards):
     layout, sizing = plan(name, shards=shards, shard_link=1e15)
@@ -47,14 +47,23 @@ def test_the_busiest_shard_has_the_planned_work(name, shards):
     assert planned_s == pytest.approx(fmean(busiest_times_s(layout, RUN, shards)), rel=0.15)
 
 
-@pytest.mark.parametrize("name", ["1B", "8B"])
-def test_four_shards_exchange_the_planned_bytes(name):
-    layout, sizing = plan(name, shards=4)
+@pytest.mark.parametrize(("name", "shards"), [("1B", 4), ("8B", 4), ("70B", 106)])
+def test_shards_exchange_the_planned_bytes(name, shards):
+    layout, sizing = plan(name, shards=shards)
     num_lent = 0
     for fragment, matrices in enumerate(flattened_matrices(layout, RUN)):
-        ranges = ranges_of(layout, fragment, 4)
+        ranges = ranges_of(layout, fragment, shards)
         for band in (x for matrix in matrices for x in cut_into_bands(*matrix, MAX_SIDE)):
-            lenders = (x for x in ranges if x.shard != band.worker(ranges))
+            worker = band.worker(ranges)
+            lenders = (x for x in ranges if x.shard != worker)
             num_lent += sum(band.part_in(x).num_elements for x in lenders)
-    planned_bits = 4 * sizing.matrices.bits_per_s * sizing.sync_s
+    planned_bits = shards * sizing.matrices.bits_per_s * sizing.sync_s
     assert planned_bits == pytest.approx(2 * 32 * num_lent, rel=0.2)
+
+
+def test_the_exchange_counts_towards_the_busy_core_of_a_shard():
+    _, sizing = plan("70B")
+    merging_cores = sizing.params * sizing.unit_costs.cpu_ns * 1e-9 / sizing.sync_s
+    assert sizing.sharding_cores > merging_cores / 2, "bands are about half of the traffic"
+    assert sizing.num_shards == math.ceil(merging_cores + sizing.sharding_cores)
+    assert plan("1B", shards=1)[1].sharding_cores == 0
