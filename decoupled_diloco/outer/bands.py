@@ -8,14 +8,17 @@ one piece, row by row. In that order, what a range holds of a band is always one
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, pairwise
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from decoupled_diloco.kernels import Floats
 from decoupled_diloco.layout import Range
+
+_TOLERATED_LOAD: Final = 1.2
+"""Up to this multiple of the mean work, a shard keeps its bands, since moving one costs traffic."""
 
 
 class Band(NamedTuple):
@@ -44,11 +47,8 @@ class Band(NamedTuple):
         """Returns it as a view of fp32 [n], which holds the fragment from ``origin`` on."""
         return self._rectangle(vector, self.start - origin, self.rows, self.columns)
 
-    def worker(self, ranges: Sequence[Range]) -> int:
-        """Returns the shard that changes it: the one whose range has its middle in band order.
-
-        No shard therefore works on more elements than its range and one band have together.
-        """
+    def home(self, ranges: Sequence[Range]) -> int:
+        """Returns the shard whose range has its middle in band order."""
         middle = self.ordered_start + (self.num_elements - 1) // 2
         return next(x.shard for x in ranges if x.start <= middle < x.stop)
 
@@ -105,3 +105,37 @@ def cut_into_bands(start: int, rows: int, columns: int, side: int | None) -> Ite
             yield Band(start + low * columns, high - low, columns, columns, start + low * columns)
         else:
             yield Band(start + low, rows, high - low, columns, start + low * rows)
+
+
+def choose_workers(
+    matrices: Iterable[tuple[int, int, int]], side: int | None, ranges: Sequence[Range]
+) -> dict[Band, int]:
+    """Returns the shard that changes each band, in their order. Every shard gets the same result.
+
+    A band starts at its `Band.home`, to which little of it must travel. If a range is about as
+    large as a band, that gives some shards twice the mean work, and the round waits for them. The
+    busiest shard therefore passes its smallest bands to the idlest.
+
+    Args:
+        matrices: the start, rows and columns of each matrix of a fragment.
+        side: see `cut_into_bands`. Without it, each matrix stays at its home, where the shards of
+            earlier releases expect it.
+        ranges: the fragment's ranges.
+    """
+    bands = (band for matrix in matrices for band in cut_into_bands(*matrix, side))
+    workers = {band: band.home(ranges) for band in bands}
+    loads = {x.shard: 0 for x in ranges}
+    for band, shard in workers.items():
+        loads[shard] += band.num_elements
+    tolerated = _TOLERATED_LOAD * sum(loads.values()) / len(loads)
+    while side and max(loads.values()) > tolerated:
+        busiest = max(loads, key=loads.__getitem__)
+        idlest = min(loads, key=loads.__getitem__)
+        own = (band for band, shard in workers.items() if shard == busiest)
+        smallest = min(own, key=lambda band: band.num_elements)
+        if loads[idlest] + smallest.num_elements >= loads[busiest]:
+            break
+        workers[smallest] = idlest
+        loads[busiest] -= smallest.num_elements
+        loads[idlest] += smallest.num_elements
+    return workers

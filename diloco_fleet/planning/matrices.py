@@ -17,7 +17,9 @@ _LONGER_SIDE: Final = 3.5
 _LONGEST_SIDE: Final = 4
 """Of the parts into which a vocabulary's matrix is cut."""
 _EXCESS_BANDS: Final = 2 / 3
-"""What the busiest of many shards gets beyond its range in an average round; see `Band.worker`."""
+"""What the busiest of many shards gets beyond its range if the shards do not balance their work."""
+_MOVED_SHARE: Final = 0.3
+"""Of the largest matrix: what travels for each cut, with the bands that idler shards take."""
 _REMOTE_SHARE: Final = 3 / 4
 """Of a band that its shard must gather."""
 _MOST_EXCHANGING: Final = 0.6
@@ -68,9 +70,11 @@ def size_matrices(
     largest = min(_LONGER_SIDE * width**2, fragment)
     band = min(_LONGER_SIDE * width * min(width, optimizer.band_side or width), fragment)
     cuts_per_shard = (num_shards - 1) / num_shards
-    busiest = max(own + _EXCESS_BANDS * band * cuts_per_shard, band)
-    # A cut through a matrix sends about a quarter of it to other shards, and back.
-    moved = min(largest / 4, own / 2) * cuts_per_shard
+    if optimizer.band_side:  # See `choose_workers`.
+        busiest = min(math.ceil(own / band) * band, fragment)
+    else:
+        busiest = max(own + _EXCESS_BANDS * band * cuts_per_shard, band)
+    moved = min(_MOVED_SHARE * largest, own / 2) * cuts_per_shard
     element_bits = 2 * 8 * costs.FP32_BYTES
     travel_s = element_bits / (MOST_OF_LINK * link)
     # The busiest shard moves twice the average, but waits only for its first and its last band.

@@ -10,7 +10,7 @@ from decoupled_diloco import machine
 from decoupled_diloco.kernels.backend import num_threads
 from decoupled_diloco.layout import Layout, Piece, ranges_of
 from decoupled_diloco.outer import OuterOptimizer
-from decoupled_diloco.outer.bands import Band, cut_into_bands
+from decoupled_diloco.outer.bands import Band, choose_workers
 from decoupled_diloco.outer.matrices import Matrix, lookup_tables, matrices_in
 from decoupled_diloco.recipes import CLASSIC, WIDE_OPTIMIZERS
 from decoupled_diloco.settings import RunSettings
@@ -61,9 +61,8 @@ def busiest_times_s(layout: Layout, run: RunSettings, num_shards: int) -> list[f
     for fragment, matrices in enumerate(flattened_matrices(layout, run)):
         ranges = ranges_of(layout, fragment, num_shards)
         by_shard = [0.0] * num_shards
-        for matrix in matrices:
-            for band in cut_into_bands(*matrix, optimizer.band_side):
-                by_shard[band.worker(ranges)] += estimate(band)
+        for band, shard in choose_workers(matrices, optimizer.band_side, ranges).items():
+            by_shard[shard] += estimate(band)
         times.append(max(by_shard))
     return times
 

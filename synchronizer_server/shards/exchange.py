@@ -20,7 +20,7 @@ from decoupled_diloco.codecs import Stager, iter_chunks, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, bytes_of
 from decoupled_diloco.layout import Range
-from decoupled_diloco.outer.bands import Band
+from decoupled_diloco.outer.bands import Band, choose_workers
 from decoupled_diloco.outer.matrices import MatrixWork
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import CONNECT_TIMEOUT_S
@@ -89,7 +89,8 @@ class MatrixExchange:
         began = clock()
         own = next(x for x in ranges if x.shard == self._hello.shard)
         share = _Share(global_step, ranges, own, vector)
-        whole, to_gather, to_lend = _sort_bands(work.bands, share)
+        worker_of = choose_workers(work.matrices, work.band_side, ranges)
+        whole, to_gather, to_lend = _sort_bands(worker_of, own)
         for band in to_lend:
             await self._lend(share, band)
         views = [band.view(vector, own.start) for band in whole]
@@ -99,7 +100,7 @@ class MatrixExchange:
                 if views:
                     tasks.create_task(self._change(work, views))
                 for band in to_lend:
-                    tasks.create_task(self._take_back(share, band))
+                    tasks.create_task(self._take_back(share, band, worker_of[band]))
                 for band in to_gather:
                     values = await self._gather(share, band)
                     tasks.create_task(self._change_and_scatter(work, share, band, values))
@@ -157,9 +158,9 @@ class MatrixExchange:
             else:
                 self._offer(share.global_step, part, new)
 
-    async def _take_back(self, share: _Share, band: Band) -> None:
-        """Reads the new values of a part that was lent."""
-        part = band.part_in(share.own)._replace(shard=band.worker(share.ranges))
+    async def _take_back(self, share: _Share, band: Band, worker: int) -> None:
+        """Reads the new values of a part that was lent to the shard ``worker``."""
+        part = band.part_in(share.own)._replace(shard=worker)
         values = await self._fetch(share.global_step, part)
         await self._workers.reads.submit(partial(band.write, share.own, share.vector, values))
 
@@ -213,14 +214,16 @@ class MatrixExchange:
             offset += len(data)
 
 
-def _sort_bands(bands: Sequence[Band], share: _Share) -> tuple[list[Band], list[Band], list[Band]]:
+def _sort_bands(
+    worker_of: dict[Band, int], own: Range
+) -> tuple[list[Band], list[Band], list[Band]]:
     """Returns the bands that a shard changes in place, gathers first, and lends a part of."""
     whole = []
     to_gather = []
     to_lend = []
-    for band in bands:
-        num_held = band.part_in(share.own).num_elements
-        is_worker = band.worker(share.ranges) == share.own.shard
+    for band, worker in worker_of.items():
+        num_held = band.part_in(own).num_elements
+        is_worker = worker == own.shard
         if is_worker and num_held == band.num_elements:
             whole.append(band)
         elif is_worker:

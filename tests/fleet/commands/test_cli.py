@@ -265,7 +265,8 @@ def test_help_of_every_command_works_without_torch() -> None:
 
 def flags_by_section(text: str) -> list[list[str]]:
     sections = text.partition("\nMain options:\n")[2].split("\n\n")
-    return [re.findall(r"^  (--[\w-]+)", section, re.MULTILINE) for section in sections]
+    # Click caches its own --help, which lacks -h if an earlier test ran the command by itself.
+    return [re.findall(r"^  (?!--help )(--[\w-]+)", section, re.MULTILINE) for section in sections]
 
 
 def test_run_help_shows_a_dozen_flags_and_how_to_list_the_rest() -> None:

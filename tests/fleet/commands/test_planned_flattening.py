@@ -7,10 +7,10 @@ import pytest
 
 from benchmarks.sharded.llama import decoder
 from decoupled_diloco.layout import layout_in, ranges_of
-from decoupled_diloco.outer.bands import cut_into_bands
+from decoupled_diloco.outer.bands import choose_workers
 from decoupled_diloco.outer.optimizers.isoloco_wide import MAX_SIDE
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.planning.model import FleetModel
+from diloco_fleet.planning.model import MOST_OF_LINK, FleetModel
 from diloco_fleet.planning.sizing import Hub, size_hub
 from synchronizer_server.capacity import flattening
 from synchronizer_server.merge.flattening import busiest_times_s, flattened_matrices
@@ -53,12 +53,20 @@ def test_shards_exchange_the_planned_bytes(name, shards):
     num_lent = 0
     for fragment, matrices in enumerate(flattened_matrices(layout, RUN)):
         ranges = ranges_of(layout, fragment, shards)
-        for band in (x for matrix in matrices for x in cut_into_bands(*matrix, MAX_SIDE)):
-            worker = band.worker(ranges)
+        for band, worker in choose_workers(matrices, MAX_SIDE, ranges).items():
             lenders = (x for x in ranges if x.shard != worker)
             num_lent += sum(band.part_in(x).num_elements for x in lenders)
     planned_bits = shards * sizing.matrices.bits_per_s * sizing.sync_s
     assert planned_bits == pytest.approx(2 * 32 * num_lent, rel=0.2)
+
+
+def test_a_thousand_cores_flatten_the_real_bands_of_70b_in_time():
+    layout, sizing = plan("70B")
+    assert sizing.total.cores <= 1000
+    working_s = fmean(busiest_times_s(layout, RUN, sizing.num_shards)) / sizing.matrices.threads
+    _, longer_side, _, _ = LLAMAS["70B"]
+    there_and_back_s = 2 * 32 * MAX_SIDE * longer_side / (MOST_OF_LINK * Hub().shard_link)
+    assert working_s + there_and_back_s <= flattening.MOST_LOAD * STEP_S
 
 
 def test_the_exchange_counts_towards_the_busy_core_of_a_shard():

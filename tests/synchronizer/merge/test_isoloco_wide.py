@@ -148,7 +148,7 @@ def test_the_matrices_of_a_tensor(shape, expected):
 def test_the_shard_with_the_middle_of_a_matrix_gets_all_of_it():
     work = MatrixWork([Matrix(5, 5, 5), Matrix(30, 2, 2)], flatten)
     ranges = [Range(i, 10 * i, 10 * i + 10) for i in range(4)]
-    assert [band.worker(ranges) for band in work.bands] == [1, 3]
+    assert [band.home(ranges) for band in work.bands] == [1, 3]
 
 
 @pytest.mark.parametrize("shape", [(23, 70), (70, 23), (23, 23), (5, 70)])
@@ -172,7 +172,7 @@ def test_four_shards_share_the_bands_of_one_large_matrix(shape):
     work = MatrixWork([Matrix(0, *shape)], flatten, band_side=side)
     quarter = shape[0] * shape[1] // 4
     ranges = [Range(i, i * quarter, (i + 1) * quarter) for i in range(4)]
-    assert [band.worker(ranges) for band in work.bands] == [0, 1, 2, 3]
+    assert [band.home(ranges) for band in work.bands] == [0, 1, 2, 3]
 
 
 def test_a_large_vocabulary_is_found_without_any_known_embedding():

@@ -9,6 +9,7 @@ import xxhash
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Range
+from decoupled_diloco.outer.bands import choose_workers
 from decoupled_diloco.outer.matrices import Matrix, MatrixWork
 from decoupled_diloco.v1 import shard_pb2 as pb
 from synchronizer_server.runner import completed
@@ -76,6 +77,20 @@ async def test_each_band_is_changed_once_wherever_the_ranges_cut_it(count, shape
         reverse(band)
     shards = shards_in("a" * count)
     work = MatrixWork([matrix], reverse, band_side=3)
+    assert await round_on(shards, work=work) == expected.tolist()
+    assert not any(x._offers for x in shards)
+
+
+@pytest.mark.parametrize(("side", "workers"), [(2, [1, 2, 0]), (None, [0, 0, 0])])
+async def test_idle_shards_take_bands_but_not_the_matrices_of_released_optimizers(side, workers):
+    matrices = [Matrix(start, 2, 3) for start in (0, 6, 12)]
+    ranges = [Range(shard, 20 * shard, 20 * shard + 20) for shard in range(3)]
+    assert list(choose_workers(matrices, side, ranges).values()) == workers
+
+    work = MatrixWork(matrices, reverse, band_side=side)
+    expected = np.arange(SIZE, dtype=np.float32)
+    work.apply(expected)
+    shards = shards_in("aaa")
     assert await round_on(shards, work=work) == expected.tolist()
     assert not any(x._offers for x in shards)
 
