@@ -28,7 +28,7 @@ from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
 from decoupled_diloco.values.versions import DIGEST_BYTES, Version
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
-from synchronizer_server.merge.samples import decoded_sample_of, sample_of
+from synchronizer_server.merge.samples import coded_sample_of, sample_of
 from synchronizer_server.merge.sums import Summands, sum_of
 from synchronizer_server.merge.units import Granularity, units_of
 from synchronizer_server.merge.validate import check_norm
@@ -58,7 +58,7 @@ class ValidatedGradient(NamedTuple):
 
     vector: Vector
     norms: Doubles | None = None
-    sample: Floats | None = None
+    sample: Vector | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -163,7 +163,7 @@ class Merger:
         """
         vector, squares = self.measure(codec, payload, fragment)
         norms = self.norms(fragment, squares)
-        sample = decoded_sample_of(vector)
+        sample = coded_sample_of(vector)
         return ValidatedGradient(vector, norms, sample), self.check(norms)
 
     def measure(self, codec: str, payload: Payload, fragment: int) -> tuple[Coded, Doubles]:

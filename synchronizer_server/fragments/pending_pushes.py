@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from decoupled_diloco.codecs import Stager
-from decoupled_diloco.kernels import Doubles, Floats
+from decoupled_diloco.kernels import Doubles, Vector
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core.events import Event, PushKey
@@ -44,7 +44,7 @@ class PendingPush:
     stager: Stager | None = None
     vector: ValidatedGradient | None = None
     norms: Doubles | None = None
-    sample: Floats | None = None
+    sample: Vector | None = None
     summands: Summands | None = None
     frozen: frozenset[int] = frozenset()
     room: asyncio.Future[None] | None = None

@@ -17,8 +17,6 @@ _RUN: Final = max(BLOCK_SIZES)
 """Consecutive elements that are sampled together. They are whole blocks of every codec."""
 
 _MAX_RUNS: Final = 8
-_MAX_DECODED_WHOLE: Final = 4 * _MAX_RUNS * _RUN
-"""Decoding this many elements takes less time than gathering the codes of a sample."""
 
 
 @functools.lru_cache(maxsize=4096)
@@ -43,14 +41,12 @@ def sample_of(vector: Coded, start: int, num_elements: int) -> bytes:
     return b"".join([scales[x] for x in of_scales] + [codes[x] for x in of_codes])
 
 
-def decoded_sample_of(fragment: Coded) -> Floats | None:
-    """Returns `decode_sample` of a whole fragment's sample."""
+def coded_sample_of(fragment: Coded) -> Coded:
+    """Returns `sample_of` a whole fragment as a vector, which is still in wire format."""
     size = len(fragment)
-    if size <= _MAX_DECODED_WHOLE:
-        values = Sum(fragment).dense()
-        return np.concatenate([values[start : start + _RUN] for start in _starts(size)])
     layout = Format(fragment.buffers.kind, fragment.buffers.block)
-    return decode_sample(sample_of(fragment, 0, size), layout, 0, size, size)
+    count, _, _ = _slices(layout, 0, size, size)
+    return Coded.of(layout, count, memoryview(sample_of(fragment, 0, size)))
 
 
 def decode_sample(
@@ -85,11 +81,15 @@ def compare(samples: Sequence[Floats]) -> list[Bearing]:
     Args:
         samples: at least two of one length, finite and not zero.
     """
-    # Squares of fp32 values may overflow or vanish.
-    norms = [math.sqrt((wide := x.astype(np.float64)) @ wide) for x in samples]
+    norms = []
     total = np.zeros(len(samples[0]))
-    for sample, norm in zip(samples, norms, strict=True):
-        total += sample.astype(np.float64) * (1 / norm)
+    wide = np.empty_like(total)  # Squares of fp32 values may overflow or vanish.
+    for sample in samples:
+        wide[:] = sample
+        norm = math.sqrt(wide @ wide)
+        norms.append(norm)
+        wide *= 1 / norm
+        total += wide
     own = [float(x @ total) / norm - 1 for x, norm in zip(samples, norms, strict=True)]
     num_peers = len(samples) - 1
     both_ways = sum(own)

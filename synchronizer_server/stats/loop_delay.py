@@ -7,7 +7,8 @@ from typing import Final
 
 from synchronizer_server.stats import metric_table
 
-INTERVAL_S: Final = 0.05
+INTERVAL_S: Final = 0.25
+"""Each sample wakes the process, which costs an idle one as much as a learner's report."""
 
 _BUCKETS_S: Final = (
     *(0.001, 0.002, 0.003, 0.005, 0.0075, 0.01, 0.015, 0.02, 0.03, 0.05, 0.075),
@@ -26,7 +27,7 @@ class LoopDelay:
         self.histogram = metric_table.LOOP_DELAY.histogram(_BUCKETS_S)
 
     async def run(self) -> None:
-        """Samples the delay 20 times a second until cancelled."""
+        """Samples the delay every `INTERVAL_S` until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             due = loop.time() + INTERVAL_S

@@ -57,7 +57,7 @@ class FlatteningMonitor:
         if fragment not in self._fragments or not samples:
             return
         window = self._windows.setdefault(fragment, [])
-        window.append(np.array(list(samples), dtype=np.float64).sum(axis=0))
+        window.append(_sum_of(*samples))
         if len(window) < self._window_syncs:
             return
         total: Doubles = np.sum(self._windows.pop(fragment), axis=0)
@@ -86,6 +86,14 @@ class FlatteningMonitor:
                 "run fine-tunes a model, start or resume it with --recipe finetune. Healthy "
                 "training from scratch can show this too, with large batches or an easy task",
             )
+
+
+def _sum_of(first: Floats, *others: Floats) -> Doubles:
+    """Adds samples in place, because a matrix of them all would not fit the processor's cache."""
+    total = first.astype(np.float64)
+    for sample in others:
+        total += sample
+    return total
 
 
 def _find_wide_fragments(layout: Layout, run: RunSettings) -> set[int]:

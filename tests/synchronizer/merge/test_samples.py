@@ -5,7 +5,7 @@ import pytest
 
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.kernels import Sum
-from synchronizer_server.merge.samples import decode_sample, decoded_sample_of, sample_of
+from synchronizer_server.merge.samples import coded_sample_of, decode_sample, sample_of
 
 
 @pytest.mark.parametrize("codec", ["fp32", "bf16", "int8/16", "int4", "e3m0/1024", "int2"])
@@ -24,6 +24,6 @@ def test_sample_is_a_fixed_part_of_the_decoded_push(codec, size):
     push = coded(codec, np.random.default_rng(0).standard_normal(size, dtype=np.float32))
     expected = Sum(push).dense()[places]
     assert np.array_equal(sampled(codec, push), expected)
-    assert np.array_equal(decoded_sample_of(push), expected)
+    assert np.array_equal(Sum(coded_sample_of(push)).dense(), expected)
     ranges = [sampled(codec, push.within(x, min(x + 4096, size)), x) for x in range(0, size, 4096)]
     assert np.array_equal(np.concatenate(ranges), expected)

@@ -8,6 +8,7 @@ import pytest
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.kernels import Sum
 from decoupled_diloco.layout import Role
 from decoupled_diloco.outer.optimizers.isoloco_dense import IsolocoDense
 from decoupled_diloco.rpc.wire import version_to
@@ -193,7 +194,11 @@ async def test_no_range_is_damped_beside_a_shard_that_cannot_damp(tmp_path, monk
 
 async def test_leader_gets_the_same_samples_of_the_pushes(tmp_path, monkeypatch):
     samples = []
-    monkeypatch.setattr(PeerMonitor, "on_accepted", lambda _, __, x: samples.append(x.tobytes()))
+
+    def on_accepted(monitor, key, sample):
+        samples.append(Sum(sample).dense().tobytes())
+
+    monkeypatch.setattr(PeerMonitor, "on_accepted", on_accepted)
     await results_of(lambda x: x.round(), tmp_path, settings_for(codec_up="int4"))
     assert sorted(samples[:2]) == sorted(samples[2:])
     assert len(samples[0]) == 4 * 8192
