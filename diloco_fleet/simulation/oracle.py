@@ -11,7 +11,7 @@ import numpy as np
 
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.kernels import Floats, Sum
+from decoupled_diloco.kernels import Floats, Sum, backend
 from decoupled_diloco.layout import Layout, Role, ranges_of
 from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep, ShardedState
 from decoupled_diloco.outer.matrices import MatrixWork, lookup_tables, matrices_in, of_vocabulary
@@ -20,7 +20,7 @@ from decoupled_diloco.outer.optimizers.cgad import gate_at
 from decoupled_diloco.outer.optimizers.heloco import correcting
 from decoupled_diloco.outer.optimizers.isoloco import Tiling
 from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
-from decoupled_diloco.recipes import CLASSIC
+from decoupled_diloco.recipes import CLASSIC, WIDE_OPTIMIZERS
 from decoupled_diloco.rpc.wire import incarnation_from, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
@@ -123,6 +123,7 @@ class Oracle:
         self._ever_accepted: set[tuple[int, int, str]] = set()
         self._accepted: dict[Key, list[_Accepted]] = {}
         self._dampings: dict[Key, float] = {}
+        self._is_plain: dict[Key, bool] = {}
         self._granted: dict[tuple[int, str], Incarnation] = {}
         self._highest_granted: dict[str, Incarnation] = {}
         self._proposed: dict[str, dict[object, Incarnation]] = {}
@@ -323,8 +324,13 @@ class Oracle:
         version = cut.record.versions[fragment]
         codec = log_codec(settings.codec_up)
         damping = self._dampings[version.term, version.global_step]
+        merged = self._merge(version.global_step, before, accepted, damping)
+        if self._is_plain[version.term, version.global_step]:
+            self._counts["rounds_not_flattened"] += 1
+        else:
+            merged = self._flattened(version.global_step, merged)
         step = OuterStep(
-            gradient=codec.encode(self._merge(version.global_step, before, accepted, damping)),
+            gradient=codec.encode(merged),
             gradient_codec=codec,
             optimizer=OuterSettings.of(settings),
             update_codec=get_codec(settings.codec_down),
@@ -378,7 +384,7 @@ class Oracle:
         merged = total.result(damping)
         sizes = unit_sizes(spec, settings.granularity) if method is MergeMethod.RDA else []
         check_round(merged.dense() / np.float32(damping), pushes, sums, sizes)
-        return self._flattened(global_step, merged)
+        return merged
 
     def _flattened(self, global_step: int, merged: Sum) -> Sum:
         num_fragments = self._layout.num_fragments
@@ -469,6 +475,24 @@ class Oracle:
         ranges = ranges_of(self._layout, key.fragment, len(engine.fragments.addresses) or 1)
         if self.sums.on_added(key, ranges):
             self._counts[f"sums_of_{key.learner_id}"] += 1
+
+    def on_merge_begun(self, engine: Engine, global_step: int, *, are_shards_apart: bool) -> None:
+        """Decides whether a round must skip the flattening, without asking the leader.
+
+        The simulated model is so small that no hub lacks the time or the memory for it.
+
+        Args:
+            engine: the leader.
+            global_step: the round.
+            are_shards_apart: whether the shards' last attempt to reach each other has failed.
+        """
+        settings = self._settings
+        may_skip = settings.recipe != CLASSIC and settings.outer_optimizer in WIDE_OPTIMIZERS
+        is_plain = may_skip and (are_shards_apart or backend.IMPLEMENTATION != "C")
+        self._is_plain[engine.core.state.term, global_step] = is_plain
+        if is_plain:
+            has_warned = engine.deps.warnings.counts[Reason.FLATTENING_SKIPPED] > 0
+            assert has_warned, f"round {global_step} cannot be flattened, and there is no warning"
 
     def _check_damping(self, engine: Engine, global_step: int) -> None:
         round_ = engine.core.state.round(global_step)

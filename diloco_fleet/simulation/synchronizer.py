@@ -41,7 +41,7 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings
-from synchronizer_server.shards.group import Shards
+from synchronizer_server.shards.group import Group, Shards
 from synchronizer_server.store.base import NO_ENTRIES, Entries, RunDescription
 from synchronizer_server.store.identity import Flags, StoreIdentity
 from synchronizer_server.store.logs import Cut, Logs
@@ -80,6 +80,7 @@ class SimulatedSynchronizer(Machine):
         self._peers = [x for x in environment.addresses if x != address]
         self._node: Node | None = None
         self._num_disks = 0
+        self._are_shards_apart = False
         self.shards = [
             SimulatedShard(environment, f"{self.name}-shard{i}:50061") for i in range(num_shards)
         ]
@@ -187,6 +188,7 @@ class SimulatedSynchronizer(Machine):
         opener = environment.rpc.open_channel
         if addresses := [x.address for x in self.shards]:
             shards = Shards(addresses, environment.settings, self.process_id, PLAINTEXT, opener)
+            observe(loop, shards._greet, self._on_group_created)
         membership = LeaseStoreClient(environment.lease_store, MemoryMembership, loop)
         return Resources(
             store=self.store,
@@ -224,6 +226,16 @@ class SimulatedSynchronizer(Machine):
         observe(loop, election.leadership._do, self._on_election_effects)
         return election
 
+    def _on_group_created(self, _: object, group: Group) -> None:
+        reach_peers = group.reach_peers
+
+        async def observed() -> str:
+            problem = await reach_peers()
+            self._are_shards_apart = bool(problem)
+            return problem
+
+        group.reach_peers = observed  # type: ignore[method-assign]
+
     def _on_incarnation_proposed(self, _: object, learner_id: str, proposed: Incarnation) -> None:
         self.environment.oracle.on_incarnation_proposed(learner_id, CALLER.get(), proposed)
 
@@ -259,6 +271,9 @@ class SimulatedSynchronizer(Machine):
         def on_added(_: None, transfer: PendingPush, answer: object, **__: object) -> None:
             oracle.on_added(engine, transfer.key)
 
+        def on_merge_begun(_: object, global_step: int, *__: object, **___: object) -> None:
+            oracle.on_merge_begun(engine, global_step, are_shards_apart=self._are_shards_apart)
+
         def on_planned(plan: list[Update], *_: object) -> None:
             self.environment.counts["deltas_planned"] += sum(x.base is not None for x in plan)
 
@@ -266,6 +281,7 @@ class SimulatedSynchronizer(Machine):
         # The core returns its effects before the engine carries them out.
         observe(loop, engine.core.handle, on_event)
         observe(loop, engine.fragments.add, on_added)
+        observe(loop, engine.fragments.merge, on_merge_begun)
 
 
 class _Switchboard(Switchboard):

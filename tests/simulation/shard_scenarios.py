@@ -19,6 +19,7 @@ from decoupled_diloco.v1.admin_pb2 import RollBackFragmentRequest
 from diloco_fleet.simulation.convergence import StoreLostError
 from diloco_fleet.simulation.learner import FlatModel
 from diloco_fleet.simulation.shard_faults import Actor, ShardFault, at_point, hit
+from synchronizer_server.leader import sharded_fragments
 from tests.simulation.simulation_scenarios import FOREVER_S, directed_fleet
 
 FIRST_PHASE_ENDS = (Actor.LEADER_SHARD, "write_entry:after")
@@ -391,7 +392,22 @@ def no_learner_reaches_a_shard(seed):
         assert not fleet.converge()
 
 
+@mock.patch.object(sharded_fragments, "PEERS_RETRY_S", 1.0)
+def the_shards_lose_each_other_for_a_while(seed):
+    """Rounds take the plain step meanwhile, and are flattened again afterwards."""
+    with sharded_fleet(seed, 1) as fleet:
+        (leader,) = fleet.until_healthy()
+        assert not fleet.counts["rounds_not_flattened"]
+        hit(fleet, leader.shards[0], ShardFault.CUT_FROM_REPLICA, FOREVER_S)
+        fleet.until(lambda: fleet.counts["rounds_not_flattened"] >= fleet.settings.num_fragments)
+        num_flattened = fleet.counts["matrices_flattened"]
+        fleet.network.heal()
+        fleet.until(lambda: fleet.counts["matrices_flattened"] > num_flattened)
+        assert not fleet.converge()
+
+
 SHARD_SCENARIOS = (
+    the_shards_lose_each_other_for_a_while,
     each_replica_loses_a_volume_in_turn,
     a_shard_dies_before_it_logs_a_round,
     a_shard_dies_in_the_second_phase,

@@ -147,6 +147,8 @@ CAUGHT_BY = {
     "a_replaced_control_stream_goes_on": "a_late_command_arrives_between_the_two_phases",
     "a_learner_applies_ranges_of_two_versions":
         "a_learner_fetches_a_version_that_one_shard_has_left",
+    "flattening_never_resumes": "the_shards_lose_each_other_for_a_while",
+    "flattening_is_skipped_silently": "the_shards_lose_each_other_for_a_while",
     "a_range_never_goes_through_the_leader": "no_learner_reaches_a_shard",
 }  # fmt: skip
 """The seed or the directed scenario that catches each mutant.
@@ -384,6 +386,10 @@ SHARD_MUTANTS = (
            "    if result not in results:\n",
            also=(("learner_client.sync.updates",
                   "    check_digest(fragment, digest, result)\n", ""),)),
+    Mutant("flattening_never_resumes", COORDINATOR,
+           "reach_peers() and group is self._checked:", "reach_peers() and False:"),
+    Mutant("flattening_is_skipped_silently", f"{SERVER}.leader.round_work",
+           'deps.warnings.set(Reason.FLATTENING_SKIPPED, "hub", message)', "pass"),
     Mutant("a_range_never_goes_through_the_leader", "learner_client.sync.routes",
            "calls = direct or self._leader", "calls = direct or self._dial(part.address)"),
 )  # fmt: skip

@@ -26,7 +26,7 @@ from tests.simulation.shard_scenarios import (
 )
 
 RELEASE = pytest.mark.release
-NUM_QUICK = 12
+NUM_QUICK = 13
 """The scenarios that run, with one seed, outside a release."""
 
 
