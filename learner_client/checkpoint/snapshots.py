@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -174,6 +174,16 @@ class SnapshotExchange:
                 self._marks.over(cut)
             else:
                 self._marks.observe(term, cut)
+
+    def confirm(self, versions: Mapping[int, Version]) -> None:
+        """Records versions, by fragment, that the leader has sent or found up to date."""
+        with self._lock:
+            self._marks.confirm(versions)
+
+    def are_confirmed(self, versions: Mapping[int, Version]) -> bool:
+        """Whether a model with these versions is known to hold no discarded round."""
+        with self._lock:
+            return self._marks.are_confirmed(versions)
 
     def is_beyond(self, version: Version) -> bool:
         """Whether an update is later than the cut that is due."""

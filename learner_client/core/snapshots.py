@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from decoupled_diloco.values.versions import Version
 
 
@@ -12,6 +14,9 @@ class SnapshotMarks:
     marker. The learner captures its checkpoint at the next step boundary, before it applies any
     update after the cut.
 
+    A restore or a failover may have discarded rounds that the model still holds. The capture
+    therefore waits until the leader has confirmed or replaced every version of an earlier term.
+
     Attributes:
         term: the term of the cuts.
         due: the cut to record at the next boundary; 0 for none.
@@ -20,6 +25,7 @@ class SnapshotMarks:
 
     def __init__(self) -> None:
         self.term = self.due = self.recorded = self._last_seen = 0
+        self._confirmed: set[tuple[int, Version]] = set()
 
     def joined(self, term: int, cut: int) -> None:
         """Handles a join. A snapshot that started earlier does not wait for this learner.
@@ -31,6 +37,7 @@ class SnapshotMarks:
             self._last_seen = 0
             self.due = 0
             self.recorded = 0
+            self._confirmed.clear()
         self._last_seen = max(self._last_seen, cut)
 
     def observe(self, term: int, cut: int) -> None:
@@ -43,6 +50,17 @@ class SnapshotMarks:
         self._last_seen = max(self._last_seen, cut)
         if self.due <= cut:
             self.due = 0
+
+    def confirm(self, versions: Mapping[int, Version]) -> None:
+        """Records versions, by fragment, that this term's leader has sent or found up to date."""
+        self._confirmed |= self._of_other_terms(versions)
+
+    def are_confirmed(self, versions: Mapping[int, Version]) -> bool:
+        """Whether all these versions, by fragment, are known to be in this term's history."""
+        return self._of_other_terms(versions) <= self._confirmed
+
+    def _of_other_terms(self, versions: Mapping[int, Version]) -> set[tuple[int, Version]]:
+        return {(p, version) for p, version in versions.items() if version.term != self.term}
 
     def is_beyond(self, version: Version) -> bool:
         """Whether an update of this version is above the cut that is due."""

@@ -336,6 +336,8 @@ class Exchange:
 
     def on_caught_up(self) -> None:
         """Records that all updates from before the stream opened have been offered."""
+        if not self.is_caught_up:
+            self.snapshots.confirm(self._newest_versions)
         self.is_caught_up = True
 
     def on_digest_mismatch(self) -> None:
@@ -349,6 +351,7 @@ class Exchange:
 
     def offer(self, update: Update) -> None:
         """Queues an update for the next boundary, unless the fragment already has that version."""
+        self.snapshots.confirm({update.fragment: update.version})
         with self._lock:
             self.counts.num_updates += 1
             self.core.observe(update.version)

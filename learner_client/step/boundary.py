@@ -67,7 +67,7 @@ class Boundary:
         """Counts the step, writes pending updates into the model and copies the fragments due next.
 
         If a snapshot is due, the learner checkpoint is captured after the updates up to its cut and
-        before any later update.
+        before any later update. It is put off while the model may hold a discarded round.
 
         Args:
             num_tokens: tokens of the step.
@@ -85,7 +85,8 @@ class Boundary:
             is_beyond = self._exchange.snapshots.is_beyond
             beyond = [update for update in updates if is_beyond(update.version)]
             self._write_or_void([u for u in updates if not is_beyond(u.version)], progress)
-            is_captured = self._record(SnapshotCut(name=name, num_tokens=num_tokens), capture)
+            if self._exchange.snapshots.are_confirmed(self._exchange.core.versions):
+                is_captured = self._record(SnapshotCut(name=name, num_tokens=num_tokens), capture)
             self.write(beyond)
         else:
             self._write_or_void(updates, progress)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from pathlib import Path
 
@@ -121,6 +122,32 @@ async def test_a_notice_starts_a_capture_and_the_marker_returns_after_the_write(
         await until(lambda: learner._session.exchange.snapshots.recorded == 4)
         assert await reported_snapshot(service, model, learner) == 4
         assert saved_at(tmp_path, 4).local_step == 1, "of the boundary after the report"
+
+
+@pytest.mark.parametrize("is_discarded", [False, True])
+async def test_a_capture_waits_until_a_new_leader_has_confirmed_or_replaced_each_fragment(
+    tmp_path: Path, is_discarded: bool
+) -> None:
+    service, model = ScriptedSynchronizer(make_settings()), make_model()
+    async with with_snapshots(service, model, tmp_path) as learner:
+        exchange = learner._session.exchange
+        seed = service.published[1]
+        service.publish(1, 1, torch.ones_like(seed[1]))
+        await until(lambda: learner.status.num_updates == 4 + 1)
+        await reported_snapshot(service, model, learner)
+        if is_discarded:
+            service.published[1] = seed
+        service.hold_watches_until = asyncio.Event()
+        service.restart()
+        await until(lambda: sum(x.startswith("report") for x in service.wires) == 2)
+        await notice(service, learner, 4)
+        await reported_snapshot(service, model, learner)
+        service.hold_watches_until.set()
+        await until(lambda: exchange.is_caught_up)
+        await reported_snapshot(service, model, learner)
+        await until(lambda: exchange.snapshots.recorded == 4)
+    saved = saved_state_from(load_training_state(part(tmp_path, 4, term=2)).learner)
+    assert saved.versions == {p: version for p, (version, _) in service.published.items()}
 
 
 async def test_a_snapshot_that_ends_before_the_boundary_is_not_captured(tmp_path: Path) -> None:

@@ -48,6 +48,18 @@ def test_a_cut_of_another_term_or_from_before_the_join_is_none_of_ours():
     assert m.due == 41
 
 
+def test_each_term_must_confirm_the_versions_of_earlier_terms():
+    m = marks(3)
+    held = {0: version(1, 0), 1: version(1, 0), 2: version(3, 2)}
+    m.confirm({0: held[0], 1: version(2, 1)})
+    assert not m.are_confirmed(held)
+    m.confirm({1: held[1]})
+    m.joined(3, 0)
+    assert m.are_confirmed(held)
+    m.joined(4, 0)
+    assert not m.are_confirmed({0: held[0]})
+
+
 def test_a_new_term_abandons_the_pending_snapshot_and_restarts_its_cuts():
     m = marks()
     m.observe(3, 40)

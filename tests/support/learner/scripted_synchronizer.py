@@ -54,6 +54,7 @@ class ScriptedSynchronizer(
     is_frozen: bool = False
     cut_push_at: int | None = None
     hold_pushes: bool = False
+    hold_watches_until: asyncio.Event | None = None
     answer_pushes_with: Reason | None = None
     snapshot: int = 0
     published: dict[int, tuple[Version, torch.Tensor]] = field(default_factory=dict)
@@ -272,6 +273,8 @@ class ScriptedSynchronizer(
         self.watches.append(request)
         queue: asyncio.Queue = asyncio.Queue()
         with self._running(context, "watch"):
+            if self.hold_watches_until is not None:
+                await self.hold_watches_until.wait()
             held = {item.fragment: item.version.digest for item in request.held}
             for p, (version, vector) in list(self.published.items()):
                 if held.get(p) != version.digest:
