@@ -15,6 +15,9 @@ from sentence_transformers import (
 )
 from sentence_transformers.sentence_transformer.losses import MultipleNegativesRankingLoss
 
+HALVING = {"lr_scheduler_type": "polynomial", "lr_scheduler_kwargs": {"lr_end": 1.5e-3}}
+"""Keeps the rates close in a run without a length, however long a restart takes."""
+
 
 class RecordingLoss(MultipleNegativesRankingLoss):
     """Writes down the samples that it trains on, whose numbers are their labels."""
@@ -40,6 +43,7 @@ args = SentenceTransformerTrainingArguments(
     max_steps=int(sys.argv[1]),
     per_device_train_batch_size=16,
     learning_rate=3e-3,
+    **(HALVING if is_several else {}),
     batch_sampler="no_duplicates" if is_several else "batch_sampler",
     use_cpu=True,
     disable_tqdm=True,

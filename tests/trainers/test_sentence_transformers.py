@@ -84,3 +84,7 @@ def test_several_data_sets_are_split_and_the_final_folder_is_named(tmp_path):
     assert len(set(first)) == len(set(second)) == 250 * BATCH
     assert not set(first) & set(second)
     assert len(second) <= 254 * BATCH, "only the steps around the kill are repeated"
+    schedule = [3e-3 - 1.5e-3 * step / 250 for step in range(250)]
+    for index in (0, 1):
+        rates = [x["learning_rate"] for x in fleet.steps(index)]
+        assert rates[-200:] == pytest.approx(schedule[-200:]), "it follows the trainer's own steps"

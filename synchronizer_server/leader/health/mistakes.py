@@ -151,9 +151,10 @@ class MistakeMonitor:
                     _FLEET,
                     f"at global step {found.global_step}, the learning rate of "
                     f"{found.low.learner_id} was {found.low.value:.3g} and that of "
-                    f"{found.high.learner_id} {found.high.value:.3g}. A schedule over the loop's "
-                    "own steps begins again at each start; pass the scheduler to the learner, or "
-                    "compute the rate from learner.progress",
+                    f"{found.high.learner_id} {found.high.value:.3g}. A schedule over a learner's "
+                    "own steps falls behind if that learner is slower or restarts. With a trainer, "
+                    "give the run a length and the trainer a higher limit. In your own loop, pass "
+                    "the scheduler to the learner, or compute the rate from learner.progress",
                 )
         elif before is not None and found.global_step > before + self._state.num_fragments:
             self._rates_differed_at = None
