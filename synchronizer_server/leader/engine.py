@@ -296,9 +296,10 @@ class Engine:
     def _publish(self, effect: fx.PublishRound) -> None:
         self.rounds.publish(effect)
         summary = effect.summary
-        self.curves.on_round(summary.global_step, summary.fragment, self.rounds.loss_of(summary))
+        loss = self.rounds.loss_of(summary)
+        self.curves.on_round(summary.global_step, summary.fragment, loss)
         assert self.layout is not None, "a round needs the layout"
-        self.health.on_published(effect.summary, self.layout)
+        self.health.on_published(summary, self.layout, loss)
         self._site_monitor.on_published()
         if effect.summary.fragment == 0:
             self.positions.save_soon()

@@ -135,13 +135,13 @@ class HealthMonitor:
             return
         self._absent_since.setdefault(name, self._state.committed)
 
-    def on_published(self, summary: fx.RoundSummary, layout: Layout) -> None:
-        """Takes a published round, and looks for a spike."""
+    def on_published(self, summary: fx.RoundSummary, layout: Layout, loss: float | None) -> None:
+        """Takes a published round with its loss, and looks for a spike."""
         state = self._state
         if self._flattening is None:
             self._flattening = FlatteningMonitor(layout, state.settings, self._warnings)
         samples = self.peers.samples_of(summary.global_step)
-        self._flattening.on_published(summary.global_step, summary.fragment, samples)
+        self._flattening.on_published(summary.global_step, summary.fragment, samples, loss)
         self.peers.on_published(summary, layout)
         self._mistakes.on_published()
         for name, message in self._shares.on_published(summary).items():

@@ -33,9 +33,9 @@ def serve(monkeypatch, recipe="fast", width=64):
     return serving(settings=settings)
 
 
-async def warnings_after(fleet, learner, num_syncs, draw):
+async def warnings_after(fleet, learner, num_syncs, draw, loss=lambda sync: 2.5):
     for _ in range(num_syncs * NUM_FRAGMENTS):
-        await learner.step()
+        await learner.step(loss=loss(learner.local_step / NUM_FRAGMENTS))
         pull = await learner.expect("pull")
         await learner.push(pull, 0.01 * draw(learner.num_elements(pull.fragment)))
         await fleet.committed_is(pull.global_step)
@@ -68,6 +68,20 @@ async def test_other_runs_get_no_advice(monkeypatch, recipe, width, draw):
         assert not await warnings_after(fleet, learner, 11, draw)
 
 
+@pytest.mark.parametrize(
+    ("loss", "num_warnings"),
+    [
+        pytest.param(lambda sync: 2.5 + 3 * 0.5**sync, 0, id="leveled off"),
+        pytest.param(lambda sync: 2.5 + 3 * 0.9**sync, 1, id="still falling"),
+        pytest.param(lambda sync: 2.5 + 0.01 * abs(sync - 4), 1, id="rising again"),
+    ],
+)
+async def test_a_run_whose_loss_has_leveled_off_gets_no_advice(monkeypatch, loss, num_warnings):
+    async with serve(monkeypatch) as fleet:
+        [learner] = await fleet.seeded("a")
+        assert len(await warnings_after(fleet, learner, 12, torch.ones, loss)) == num_warnings
+
+
 @pytest.mark.parametrize("interval", [2, 4, 6, 12])
 @pytest.mark.parametrize("drift", [0, 1])
 async def test_inner_momentum_alone_is_no_lasting_direction_at_any_h(interval, drift):
@@ -80,5 +94,5 @@ async def test_inner_momentum_alone_is_no_lasting_direction_at_any_h(interval, d
         steps[index] += 0.9 * steps[index - 1]
     for sync, push in enumerate(steps.reshape(-1, interval, 1024).sum(axis=1)):
         for fragment in range(2):
-            monitor.on_published(2 * sync + fragment + 1, fragment, [push])
+            monitor.on_published(2 * sync + fragment + 1, fragment, [push], None)
     assert warnings.warn.call_count == drift
