@@ -106,7 +106,7 @@ def compare(today: Sequence[Usage], released: Sequence[Usage]) -> dict[str, list
 @click.option("--learners", type=click.IntRange(1), default=8, help="Learners of each fleet.")
 @click.option("--step-s", type=click.FloatRange(0.01), default=0.25, help="Time of an inner step.")
 @click.option(
-    "--windows", type=click.IntRange(1), default=5, help=f"Repeats of {STEPS_PER_WINDOW} steps."
+    "--windows", type=click.IntRange(1), default=10, help=f"Repeats of {STEPS_PER_WINDOW} steps."
 )
 def main(learners: int, step_s: float, windows: int) -> None:
     """Measures and publishes."""

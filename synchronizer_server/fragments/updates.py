@@ -87,9 +87,12 @@ class UpdateHistory:
     def __init__(self, num_retained: int) -> None:
         self._num_retained = num_retained
         self._histories: list[_FragmentHistory] = []
+        self.global_steps: list[int] = []
+        """Of each fragment's published version. Every answer and every update carries them."""
 
     def start(self, versions: Sequence[Version], states: Sequence[FragmentState]) -> None:
         """Initializes from one version and state per fragment."""
+        self.global_steps = [version.global_step for version in versions]
         self._histories = [
             self._history(fragment, version, state)
             for fragment, (version, state) in enumerate(zip(versions, states, strict=True))
@@ -133,6 +136,7 @@ class UpdateHistory:
     def publish(self, update: Update, state: FragmentState) -> None:
         """Publishes a new version. A full update ends the history of its fragment."""
         fragment = update.fragment
+        self.global_steps[fragment] = update.result.global_step
         if update.base is None:
             self._histories[fragment] = self._history(fragment, update.result, state)
             return

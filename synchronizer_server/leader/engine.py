@@ -151,7 +151,7 @@ class Engine:
             sender=self.deps.claim.leader_id,
             term=self.core.state.term,
             own_step=self.core.state.committed,
-            known_global_steps=[v.global_step for v in self.updates.versions()],
+            known_global_steps=self.updates.global_steps,
             snapshot=self.core.snapshots.cut,
             num_tokens=self.core.state.length.num_tokens,
             is_final=self.core.state.finished,
