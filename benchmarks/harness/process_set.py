@@ -45,7 +45,7 @@ class ProcessSet:
         self._variables = variables or {}
         self._cwd = cwd
 
-    def start(self, name: str, command: Sequence[object], **variables: str | None) -> Process:
+    def start(self, name: str, command: Sequence[object], /, **variables: str | None) -> Process:
         """Starts a process. It logs to ``NAME.log``, and may answer in `answers_of` its name."""
         changes = {**self._variables, **variables}
         process = Process(self._stack, command, self.folder / name, changes, cwd=self._cwd)

@@ -90,7 +90,7 @@ class Testbed(ProcessSet):
             for site, host in enumerate(self._network.workers)
         ]
 
-    def start(self, name: str, command: Sequence[object], **variables: str | None) -> Process:
+    def start(self, name: str, command: Sequence[object], /, **variables: str | None) -> Process:
         """Starts a process at a high priority, so that other programs do not delay it."""
         process = super().start(name, command, **variables)
         _set_niceness(process.pid, _NICENESS)
