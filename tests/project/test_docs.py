@@ -21,7 +21,7 @@ from diloco_fleet.chaos.scenario_file import parse_scenario
 from diloco_fleet.cli import diloco
 from diloco_fleet.local.settings import SECTIONS
 from learner_client.cli import cli as diloco_learner
-from scripts.docs_site import menu
+from scripts.docs_site import linked_files, menu
 from scripts.write_docs import written_text
 from synchronizer_server.cli import cli as diloco_synchronizer
 from tests.support.core.diagram import diagram
@@ -122,6 +122,13 @@ def test_links_lead_to_files_and_headings(path):
         assert target.exists(), name
         if anchor:
             assert anchor in anchors(target), f"{name}#{anchor}"
+
+
+def test_no_page_of_the_site_links_to_a_folder():
+    """The site has no listings of folders, so `make docs` would fail."""
+    for path in (ROOT / name for name in linked_files() if name.endswith(".md")):
+        for name in re.findall(r"\]\((?!http)([^)#]+)", path.read_text("utf-8")):
+            assert not (path.parent / name).is_dir(), f"{path.name}: {name}"
 
 
 def test_a_drained_learner_exits_with_the_documented_code():
