@@ -43,7 +43,8 @@ async def test_a_leased_run_keeps_its_settings_data_and_curves(tmp_path):
     readings = unpack(FILES / "leased.tar.xz", tmp_path)
     run = RunSettings(**stored_settings(tmp_path / "store"))
     assert run == RunSettings(**readings["settings"])
-    assert marks_in(tmp_path / "store") == readings["marks"] != []
+    # A mark's last field holds the places in named sources, which this run does not have.
+    assert marks_in(tmp_path / "store") == [[*mark, None] for mark in readings["marks"]] != []
     async with hub_in(tmp_path, run) as hub, Site(hub, tmp_path, loader="sampler") as site:
         curves = hub.engine.curves.current
         assert site.learner.settings.data_length == LENGTH
