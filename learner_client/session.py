@@ -1,4 +1,4 @@
-"""The learner's core: it joins a run, ends inner steps, waits for updates and leaves.
+"""A learner's session: it joins a run, ends inner steps, waits for updates and leaves.
 
 It is the ``Learner`` of examples/reference.py with a network in place of the inbox. It installs
 nothing in the process and infers nothing about the script. ``wiring.py`` builds its components.

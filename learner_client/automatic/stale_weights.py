@@ -221,6 +221,7 @@ class ReplacementCheck:
         self._expected: Tensor | None = None
         self._before_step: _Sample | None = None
         self._step: _Step | None = None
+        self._at_boundary: _Sample | None = None
         self._writes: list[tuple[_Sample, _Sample]] = []
         self._at_join: _Sample | None = None
         self._at_first_step: _Sample | None = None
@@ -275,11 +276,14 @@ class ReplacementCheck:
     def were_replaced(self) -> bool:
         """Ends an inner step, and returns whether the published copy must be restored."""
         must_restore = self._catch_up()
-        if self._expected is None or self._before_step is None:
+        if self._expected is None:
+            return must_restore
+        self._at_boundary = self._sample()
+        if self._before_step is None:  # The step was skipped, or no optimizer's hook has seen it.
             self._at_join = None
             return must_restore
         judge = functools.partial(self._judge, self._expected, follows_stale=must_restore)
-        self._step = _Step(self._before_step, self._sample(), judge)
+        self._step = _Step(self._before_step, self._at_boundary, judge)
         self._before_step = None
         if not self._step.after.is_late:
             must_restore |= self._catch_up()
@@ -290,10 +294,17 @@ class ReplacementCheck:
         return None if self._step is None else self._step.is_stale
 
     def have_changed(self) -> bool:
-        """Whether the weights are stale, or have changed at all since the last step. It waits."""
+        """Whether the weights are stale, or have changed at all since the last boundary.
+
+        Call it once, after the last step. It waits for the device.
+        """
         if self._expected is None:
             return False
-        return self._catch_up() or not torch.equal(self._sample().values, self._expected)
+        # The expected weights lag behind a loop that updates them by hand or replays a graph.
+        last = self._expected if self._at_boundary is None else self._at_boundary.values
+        for before, after in self._writes:
+            last = torch.where(after.values != before.values, after.values, last)
+        return self._catch_up() or not torch.equal(self._sample().values, last)
 
     def _catch_up(self) -> bool:
         """Records the last step and the writes since. Returns whether that step must be undone."""

@@ -13,7 +13,7 @@ import torch
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.urls import Url
-from learner_client import Learner, SnapshotDirectory, load_training_state
+from learner_client import Learner, OptimizerState, SnapshotDirectory, load_training_state
 from learner_client.checkpoint.transfer import OutgoingTensors
 from learner_client.core import sources
 from learner_client.errors import DilocoError, Reason
@@ -200,6 +200,27 @@ async def test_weights_that_were_swapped_after_the_loop_are_not_resumed(tmp_path
         async with Script(fleet, tmp_path) as again:
             assert again.num_steps == first.num_steps
             assert flat(again.model).max() < 10
+
+
+@pytest.mark.parametrize("is_swapped", [False, True])
+async def test_updates_by_hand_do_not_count_as_a_swap(tmp_path, caplog, is_swapped):
+    def join(model):
+        state = OptimizerState(model, torch.optim.SGD(model.parameters()))
+        return Learner(
+            model, inner_state=state, address=fleet.address, learner_id="a", checkpoints=tmp_path
+        )
+
+    async with serving(settings=SETTINGS) as fleet, asyncio.timeout(120):
+        async with join(model := make_model()) as learner:
+            while learner.global_step < 6:
+                train(model, 0.001)
+                learner.step(num_tokens=1)
+                await asyncio.sleep(0.01)  # A step blocks the loop that the leader runs in.
+            if is_swapped:
+                train(model, 100.0)
+        async with join(resumed := make_model()):
+            assert flat(resumed).max() < 10
+    assert ("WEIGHTS_REPLACED" in caplog.text) == is_swapped
 
 
 async def test_a_learner_does_not_rejoin_another_run_of_the_same_name(tmp_path):
