@@ -151,7 +151,7 @@ def test_the_planned_row_has_the_settings_of_diloco_plan(tmp_path):
     row = Row(plan.PLANNED, plan.RECOMMENDED, plan.CRASHING, budget=plan.BUDGETS[plan.CRASHING])
     command = (
         f"plan --json --params 8e9 --link 10Gbit --step {plan.GUIDE_STEP_S}s --sites 2 "
-        f"-M {row.num_learners} --chips 256 --shards 12 --duration 1h "
+        f"-M {row.num_learners} --chips 256 --shards 13 --duration 1h "
         f"--crash-every {row.num_learners * faults.CRASH_PERIOD * plan.GUIDE_STEP_S}s "
         f"--total-tokens {row.budget * row.num_learners * 1024 * 2048}"
     )
