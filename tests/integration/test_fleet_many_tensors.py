@@ -42,6 +42,7 @@ def test_it_joins_fails_over_checkpoints_and_exports(tmp_path, shards):
         assert len(exported) == NUM_TENSORS
         assert max(x.min() for x in exported.values()) > 1
         fleet.start("--resume")
+        fleet.wait_until(fleet.in_sync, "a resumed standby in sync")
         log = fleet.files.log_of("learner-0")
         restored = f"tensors with state: {NUM_TENSORS}"
         fleet.wait_until(lambda: restored in log.read_text(), "the optimizer's state")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from contextlib import closing
 
@@ -47,7 +48,8 @@ def test_a_snapshot_restores_a_run_that_has_lost_a_shard_in_every_replica(tmp_pa
     flags = ("--shards", "2", "--learners", "1", "--global-steps", "0", "--pace", "0.1")
     with closing(Fleet(tmp_path, *flags, settings=small(4), standby=standby)) as fleet:
         fleet.wait_for_rounds(4)
-        name = SnapshotName.parse(said(fleet, "snapshot", "--wait", "--run-dir").split()[1])
+        output = said(fleet, "snapshot", "--wait", "--run-dir")
+        name = SnapshotName.parse(re.search(r"snapshot (\S+) is complete", output)[1])
         fleet.wait_for_rounds(24)
         fleet.kill_everything()
         for replica in range(1 + standby):
