@@ -121,6 +121,7 @@ class World:
                 await _step(learner, known if learner in self.strangers else [])
             await self._comes(lambda: self._asked(everybody) is not None)
         await until(self._is_at_rest)
+        self._holders = self.look().holders
         async with asyncio.timeout(_PATIENCE_S):
             self.pulls = {x.learner_id: await _pull_for(x, due) for x in everybody}
         # Some recover, so that others are asked for their inner state.
@@ -143,6 +144,7 @@ class World:
         If an operator's rollback ended their round, they answer the next one.
         """
         before = self.protected().committed
+        await self._drain_successors()
         for stranger in self.strangers:
             await self._start_incarnation(stranger, reports=False)  # what was asked of it is void
         await self._set_quorum(len(self.honest))
@@ -155,6 +157,23 @@ class World:
             for learner in self.honest:
                 await _step(learner, [])
             told += await self._answer()
+
+    async def _drain_successors(self) -> None:
+        """Drains each newcomer that took a drained stranger's data shard and so keeps it out."""
+        if self.settings.data_mode == "leases":
+            return
+        for shard, holder in self.look().holders.items():
+            if holder in STRANGERS or self._holders.get(shard) not in STRANGERS:
+                continue
+            successor = _Learner(self, holder)
+            await self._start_incarnation(successor)
+            drain = admin_pb2.DrainLearnerRequest(
+                request_id=f"drain-{self._incarnation}", learner_id=holder
+            )
+            await self._admin.DrainLearner(drain, timeout=_PATIENCE_S)
+            leave = pb.LeaveRequest(learner_id=holder, incarnation=successor.incarnation)
+            await self.stub.Leave(leave, timeout=_PATIENCE_S)
+            successor.hang_up()
 
     async def _answer(self) -> list[pb.PushResponse]:
         """Answers the pulls that the honest learners have received."""
@@ -188,7 +207,7 @@ class World:
         if learner.call is not None:
             learner.hang_up()
         learner.received = asyncio.Queue()
-        learner.request_id = f"life-{self._incarnation}-{learner.learner_id}"
+        learner.request_id = f"life-{self._incarnation}"
         await learner.join()
         if reports:
             await learner.open()

@@ -33,6 +33,7 @@ from decoupled_diloco.v1 import (
 )
 from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
 from decoupled_diloco.values.versions import Version
+from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.core.rounds import RoundState
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.leader.engine import Engine
@@ -95,6 +96,7 @@ class Look:
         claim: of its leadership.
         seeded: whether the run has its first parameters.
         live: ids of the live learners.
+        holders: the learner that holds each data shard. A drained one holds none.
         steps: the last reported local step of each learner.
         is_committing: whether the oldest round in flight needs no learner any more.
         pulling: the learners that each round waits for, by global step.
@@ -108,6 +110,7 @@ class Look:
     claim: types_pb2.LeadershipClaim
     seeded: bool
     live: set[str]
+    holders: dict[int, str]
     steps: dict[str, int]
     is_committing: bool
     pulling: dict[int, set[str]]
@@ -227,11 +230,13 @@ class Leader:
         engine, state = self.engine, self.engine.core.state
         pulling = [x for x in state.rounds if x.state is RoundState.PULLING]
         newest = [x.chain[-1] for x in engine.updates._histories if x.chain]
+        undrained = [x for x in state.roster if x.state is not LearnerState.DRAINED]
         return Look(
             protected=self._protected(),
             claim=engine.claim(),
             seeded=state.seeded,
             live={x.learner_id for x in state.roster if x.live},
+            holders={x.shard: x.learner_id for x in undrained},
             steps={x.learner_id: x.local_step for x in state.roster},
             is_committing=bool(state.rounds) and state.rounds[0].state in _COMMITTING,
             pulling={x.global_step: set(x.pending) for x in pulling},
