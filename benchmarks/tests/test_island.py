@@ -76,7 +76,7 @@ def test_the_plan_is_within_a_quarter_of_what_two_hosts_pay(
         num_distinct=per_replica,
     )
     print(f"planned: {planned}\nmeasured: {paid}")
-    assert planned == pytest.approx(paid, rel=0.25)
+    assert planned._asdict() == pytest.approx(paid._asdict(), rel=0.25)
     assert paid.num_distinct == per_replica, "replicas must stay equal"
 
 

@@ -14,6 +14,9 @@ from decoupled_diloco.values.versions import SLAB
 
 MAX_SHARDS: Final = 256
 
+_RELIEF_SLABS: Final = 4
+"""Directing a round costs an island's rank 0 more CPU time than carrying this many slabs."""
+
 
 class Range(NamedTuple):
     """The elements of a fragment, from ``start`` to before ``stop``, that one shard holds."""
@@ -43,6 +46,11 @@ def cut_fragment(fragment: int, num_elements: int, num_shards: int) -> tuple[Ran
 def ranges_of(layout: Layout, fragment: int, num_shards: int) -> tuple[Range, ...]:
     """Returns `cut_fragment` for a fragment of a layout."""
     return cut_fragment(fragment, layout.fragments[fragment].num_elements, num_shards)
+
+
+def num_relieved_slabs(num_slabs: int) -> int:
+    """Returns how many of the slabs in its range an island's rank 0 leaves to the other ranks."""
+    return min(_RELIEF_SLABS, num_slabs // 3)
 
 
 class Share(NamedTuple):

@@ -16,6 +16,7 @@ from decoupled_diloco.layout.in_flight import (
     most_pinned,
     most_retained,
 )
+from decoupled_diloco.layout.ranges import num_relieved_slabs
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
@@ -171,7 +172,8 @@ def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
     span = _slowest_span(model, run, is_needed=is_needed)
     copy = STATE_COPY_BYTES * model.params * island.machine_share / island.per_machine
     replicated = model.params / per_replica - model.params / num_ranks
-    memory = copy + own * _owner_bytes(run, span, is_island=num_ranks > 1)
+    most_owned = own + _taken_from_root(own, holders, run.num_fragments)
+    memory = copy + most_owned * _owner_bytes(run, span, is_island=num_ranks > 1)
     memory += replicated * _replica_bytes(run, span)
     if run.keeps_delayed_steps and not is_needed:
         # Its pushed copies wait beside the spares. A learner whom every round needs makes none.
@@ -221,12 +223,18 @@ def hub_connections(num_learners: int, num_ranks: int) -> int:
     return num_learners * (num_ranks + 2 + MAX_CONNECTIONS)
 
 
+def _taken_from_root(even_share: float, num_holders: int, num_fragments: int) -> float:
+    """Returns the parameters that each other rank owns for rank 0. They matter in a small model."""
+    if num_holders == 1:
+        return 0.0
+    num_slabs = num_relieved_slabs(math.ceil(even_share / num_fragments / SLAB))
+    return num_slabs * SLAB * num_fragments / (num_holders - 1)
+
+
 def _owner_bytes(run: RunSettings, span: int, *, is_island: bool) -> float:
     """Returns a rank's peak memory per parameter of its own ranges."""
-    scale = _share_in_flight(run, span) / _share_in_flight(MEASURED_RUN)
-    in_flight = (ALONE.memory_bytes - costs.FP32_BYTES) * scale
-    if is_island:
-        in_flight += EXCHANGE.memory_bytes * max(scale, 1.0)  # It takes no less in 24 fragments.
+    in_flight = ALONE.memory_bytes - costs.FP32_BYTES + is_island * EXCHANGE.memory_bytes
+    in_flight *= _share_in_flight(run, span) / _share_in_flight(MEASURED_RUN)
     memory = costs.FP32_BYTES * (1 + run.error_feedback) + in_flight
     return memory + _more_wire_bytes(run) * _share_in_flight(run)
 

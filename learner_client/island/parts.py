@@ -10,15 +10,12 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from decoupled_diloco.layout import Range
-from decoupled_diloco.layout.ranges import cut_fragment
+from decoupled_diloco.layout.ranges import cut_fragment, num_relieved_slabs
 from decoupled_diloco.values.versions import SLAB
 from learner_client.island.rpc.star import ROOT_RANK
-
-_RELIEF_SLABS: Final = 4
-"""Directing a round costs rank 0 more CPU time than carrying this many slabs."""
 
 
 class Part(NamedTuple):
@@ -46,7 +43,7 @@ def relieve_root(fragment: int, owned: tuple[Range, ...]) -> tuple[Range, ...]:
     num_slabs = {x.shard: -(-x.num_elements // SLAB) for x in owned}
     if not (others := [rank for rank in num_slabs if rank != ROOT_RANK]):
         return owned
-    for turn in range(min(_RELIEF_SLABS, num_slabs.get(ROOT_RANK, 0) // 3)):
+    for turn in range(num_relieved_slabs(num_slabs.get(ROOT_RANK, 0))):
         num_slabs[ROOT_RANK] -= 1
         # The turns begin at another rank for each fragment, which evens out the extra work.
         num_slabs[others[(fragment + turn) % len(others)]] += 1

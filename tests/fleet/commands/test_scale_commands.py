@@ -384,6 +384,8 @@ def test_the_plan_names_unused_chips(diloco) -> None:
 
 
 ISLAND = f"{SIZED} --params 70e9"
+RELIEVED = 4 * 2**18 * 24
+"""The parameters that rank 0 leaves to the other ranks: four slabs of each fragment."""
 
 
 def rank_of(diloco, flags: str) -> dict[str, float]:
@@ -397,8 +399,13 @@ def test_ranks_divide_a_learners_work_and_pay_for_their_exchange(diloco) -> None
     for count, rank in ((8, some), (64, more)):  # The blocks of a rank's own range do not travel.
         assert rank["island_bits_per_s"] == pytest.approx(64 * 70e9 / 48 / count * (1 - 1 / count))
     assert one["busy_cores"] / 8 < some["busy_cores"] < one["busy_cores"] / 2
-    for key in ("memory_bytes", "busy_cores", "hub_bits_per_s"):
+    for key in ("checkpoint_bytes", "busy_cores", "hub_bits_per_s"):
         assert more[key] == pytest.approx(some[key] / 8)
+    per_parameter = [
+        (rank["memory_bytes"] - rank["checkpoint_bytes"]) / (70e9 / count + RELIEVED / (count - 1))
+        for count, rank in ((8, some), (64, more))
+    ]
+    assert per_parameter[1] == pytest.approx(per_parameter[0])
 
 
 def test_a_machine_pays_once_for_the_updates_and_checkpoints_of_its_replicas(diloco) -> None:
@@ -422,7 +429,8 @@ def test_the_plan_counts_the_fragments_in_flight_of_the_slowest_possible_learner
 def test_error_feedback_adds_a_residual_to_each_rank(diloco, tmp_path) -> None:
     (tmp_path / "f.toml").write_text("[run]\nerror_feedback = true")
     plain, fed = (rank_of(diloco, f"--ranks 8 {x}") for x in ("", "--config f.toml"))
-    assert fed["memory_bytes"] - plain["memory_bytes"] == pytest.approx(4 * 70e9 / 8)
+    owned = 70e9 / 8 + RELIEVED / 7
+    assert fed["memory_bytes"] - plain["memory_bytes"] == pytest.approx(4 * owned)
 
 
 def test_ranks_beyond_the_slabs_of_a_fragment_do_not_help(diloco) -> None:
