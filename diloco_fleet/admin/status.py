@@ -84,7 +84,8 @@ def find_leader(seen: Sequence[Seen]) -> Seen | None:
 
 def newest(seen: Sequence[Seen]) -> admin_pb2.GetStatusResponse | None:
     """Returns the leader's status, else the one with the highest term, else None."""
-    best = find_leader(seen) or max(seen, key=lambda sighting: sighting.term, default=None)
+    answered = [sighting for sighting in seen if sighting.status is not None]
+    best = find_leader(seen) or max(answered, key=lambda sighting: sighting.term, default=None)
     return best.status if best is not None else None
 
 

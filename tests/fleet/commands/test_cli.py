@@ -25,7 +25,7 @@ from decoupled_diloco.rpc.wire import tensors_to
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from diloco_fleet import cli
-from diloco_fleet.admin.status import Layout, StatusClient, StatusPoller
+from diloco_fleet.admin.status import Layout, Seen, StatusClient, StatusPoller, newest
 from diloco_fleet.commands import run as run_module
 from diloco_fleet.local import prepare
 from diloco_fleet.report import writing as reporting
@@ -412,6 +412,11 @@ def test_the_layout_counts_tied_tensors_once_and_the_fragments_that_there_are(ad
     client = StatusClient(address)
     assert client.layout() == Layout(num_parameters=17, num_fragments=3)
     client.close()
+
+
+def test_a_starting_synchronizer_is_preferred_to_one_that_is_away() -> None:
+    starting = admin_pb2.GetStatusResponse(role="waiting")
+    assert newest([Seen(address="a", status=None), Seen(address="b", status=starting)]) is starting
 
 
 def test_poller_reports_an_unreachable_synchronizer() -> None:
