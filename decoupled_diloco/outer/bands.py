@@ -8,8 +8,11 @@ one piece, row by row. In that order, what a range holds of a band is always one
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
 from itertools import accumulate, pairwise
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -50,7 +53,7 @@ class Band(NamedTuple):
     def home(self, ranges: Sequence[Range]) -> int:
         """Returns the shard whose range has its middle in band order."""
         middle = self.ordered_start + (self.num_elements - 1) // 2
-        return next(x.shard for x in ranges if x.start <= middle < x.stop)
+        return ranges[bisect_right(ranges, middle, key=attrgetter("stop"))].shard
 
     def part_in(self, held: Range) -> Range:
         """Returns its elements within a range, in band order. There may be none."""
@@ -97,14 +100,19 @@ def cut_into_bands(start: int, rows: int, columns: int, side: int | None) -> Ite
 
     As with ``numpy.array_split``, the longer bands come first.
     """
-    shorter = min(rows, columns)
-    count = math.ceil(shorter / side) if side else 1
-    lengths = (shorter // count + (i < shorter % count) for i in range(count))
-    for low, high in pairwise(accumulate(lengths, initial=0)):
+    for low, high in _cut_evenly(min(rows, columns), side):
         if rows <= columns:
             yield Band(start + low * columns, high - low, columns, columns, start + low * columns)
         else:
             yield Band(start + low, rows, high - low, columns, start + low * rows)
+
+
+@lru_cache(maxsize=1024)
+def _cut_evenly(length: int, most: int | None) -> tuple[tuple[int, int], ...]:
+    """Returns the start and the stop of each part."""
+    count = math.ceil(length / most) if most else 1
+    lengths = (length // count + (i < length % count) for i in range(count))
+    return tuple(pairwise(accumulate(lengths, initial=0)))
 
 
 def choose_workers(

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -45,18 +47,28 @@ class Matrix(NamedTuple):
 
 def matrices_in(pieces: Sequence[Piece], spared: Collection[str] = ()) -> Iterator[Matrix]:
     """Yields the matrices of a fragment in order, except those of the tensors in ``spared``."""
-    stop = 0
+    start = 0
     for piece in pieces:
-        start = stop
-        stop = stop + piece.num_elements
-        least = {2: 2, 3: _MIN_STACKED_SIDE}.get(len(piece.shape))
-        if least is None or min(piece.shape[-2:]) < least or piece.tensor in spared:
-            continue
-        rows, columns = piece.shape[-2:]
-        count = -(-rows // max(_MAX_ELEMENTS // columns, _MAX_ROWS_PER_COLUMN * columns))
-        for origin in range(start, stop, rows * columns):
-            for top, bottom in pairwise(rows * i // count for i in range(count + 1)):
-                yield Matrix(origin + top * columns, bottom - top, columns)
+        if piece.tensor not in spared:
+            for offset, rows, columns in _cut_shape(piece.shape):
+                yield Matrix(start + offset, rows, columns)
+        start += piece.num_elements
+
+
+# A leader walks through up to 100,000 tensors on its event loop, and they have few shapes.
+@lru_cache(maxsize=1024)
+def _cut_shape(shape: tuple[int, ...]) -> tuple[Matrix, ...]:
+    """Returns the matrices of a piece that starts at 0."""
+    least = {2: 2, 3: _MIN_STACKED_SIDE}.get(len(shape))
+    if least is None or min(shape[-2:]) < least:
+        return ()
+    rows, columns = shape[-2:]
+    count = -(-rows // max(_MAX_ELEMENTS // columns, _MAX_ROWS_PER_COLUMN * columns))
+    return tuple(
+        Matrix(origin + top * columns, bottom - top, columns)
+        for origin in range(0, math.prod(shape), rows * columns)
+        for top, bottom in pairwise(rows * i // count for i in range(count + 1))
+    )
 
 
 class MatrixWork(NamedTuple):

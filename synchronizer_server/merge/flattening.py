@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 import math
+from functools import cache
 from typing import Final
 
 from decoupled_diloco import machine
 from decoupled_diloco.kernels.backend import num_threads
 from decoupled_diloco.layout import Layout, Piece, ranges_of
 from decoupled_diloco.outer import OuterOptimizer
-from decoupled_diloco.outer.bands import Band, choose_workers
+from decoupled_diloco.outer.bands import choose_workers
 from decoupled_diloco.outer.matrices import Matrix, lookup_tables, matrices_in
 from decoupled_diloco.recipes import CLASSIC, WIDE_OPTIMIZERS
 from decoupled_diloco.settings import RunSettings
@@ -53,8 +54,9 @@ def busiest_times_s(layout: Layout, run: RunSettings, num_shards: int) -> list[f
     """Returns, by fragment, the time that one core is expected to need on the busiest shard."""
     optimizer = OuterOptimizer.named(run.outer_optimizer)
 
-    def estimate(band: Band) -> float:
-        time_s = 1e-9 * band.num_elements * optimizer.matrix_ns(min(band.rows, band.columns))
+    @cache
+    def estimate(rows: int, columns: int) -> float:
+        time_s = 1e-9 * (rows * columns) * optimizer.matrix_ns(min(rows, columns))
         return max(time_s, _LEAST_MATRIX_S) if time_s else 0.0
 
     times = []
@@ -62,7 +64,7 @@ def busiest_times_s(layout: Layout, run: RunSettings, num_shards: int) -> list[f
         ranges = ranges_of(layout, fragment, num_shards)
         by_shard = [0.0] * num_shards
         for band, shard in choose_workers(matrices, optimizer.band_side, ranges).items():
-            by_shard[shard] += estimate(band)
+            by_shard[shard] += estimate(band.rows, band.columns)
         times.append(max(by_shard))
     return times
 
