@@ -377,11 +377,17 @@ class JoinHandler:
             **describe_fingerprints(request),
             **({EXPORT_NAMES_KEY: names} if names else {}),
             **describe_recipe_values(settings),
-            "layout": layout_description(layout),
         }
+
+        def prepare() -> None:
+            """Does the work that grows with the number of tensors."""
+            self._check_capacity(layout, settings)
+            engine.rounds.estimate_flattening(layout, settings)
+            description["layout"] = layout_description(layout)
+
         engine.fragments.check_serving()  # or no learner could upload the initial weights
         store_runner = engine.deps.committer.store_runner
-        await store_runner.submit(lambda: self._check_capacity(layout, settings))
+        await store_runner.submit(prepare)
         await store_runner.submit(lambda: self._store.open_run(description))
         if engine.deps.replicas is not None:
             engine.deps.replicas.leader.describe(description)

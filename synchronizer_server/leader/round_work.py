@@ -11,6 +11,8 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.layout import Layout
+from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.records import SiteTotals
 from decoupled_diloco.values.data_sources import describe_source
 from synchronizer_server.capacity.flattening import FlatteningBudget
@@ -85,6 +87,15 @@ class RoundWork:
         self.codecs = codecs
         self.frozen = FrozenPieces()
 
+    def estimate_flattening(self, layout: Layout, settings: RunSettings) -> None:
+        """Estimates what flattening will cost. Call it in a runner, before the term's first round.
+
+        With very many matrices this takes seconds, during which the lease must be renewed.
+        """
+        if may_skip_flattening(settings):
+            shards = self._deps.shards
+            self._budget = FlatteningBudget(layout, settings, len(shards) if shards else 1)
+
     async def merge(self, effect: fx.MergeRound) -> None:
         """Computes the result of a full round."""
         committer = self._deps.committer
@@ -131,10 +142,8 @@ class RoundWork:
         deps = self._deps
         if not may_skip_flattening(deps.settings):
             return False
+        assert self._budget is not None, "it was estimated when the layout became known"
         hub = self._fragments.hub
-        if self._budget is None:
-            layout = deps.committer.merger.layout
-            self._budget = FlatteningBudget(layout, deps.settings, len(hub.memory))
         before = self._budget.problem
         period_s = deps.core.state.pace.opening_interval_s()
         skips = self._budget.skips(effect.global_step, effect.fragment, hub, period_s)

@@ -318,7 +318,13 @@ async def _open_term(engine: Engine, resources: Resources, loaded: Loaded | None
     """Begins the term in the store, and hands the store's content to the engine."""
     store = resources.store
     runner = resources.store_runner
-    await runner.submit(lambda: _begin_term(engine, store, loaded))
+
+    def prepare() -> None:
+        _begin_term(engine, store, loaded)
+        if engine.layout is not None:
+            engine.rounds.estimate_flattening(engine.layout, engine.deps.settings)
+
+    await runner.submit(prepare)
     _start(engine, store, loaded)
     await engine.buffers.load()
     engine.positions.save_soon()

@@ -110,6 +110,7 @@ class Follower:
         has_caught_up: whether a leader's newest record has been stored since the start.
         claim: claim of the leader that was last followed.
         description: the stored description of the run.
+        layout: the run's layout; None until it is needed.
         record: the newest record that is persisted here.
         highest_term: the highest term that has begun here; 0 if none, or before it is loaded.
     """
@@ -140,7 +141,6 @@ class Follower:
         self._on_change = on_change
         self._states: WarmStates | None = None  # None until the store is loaded
         self.highest_term = 0
-        self._layout: Layout | None = None
         self._stager: RecordStager | None = None
         self._buffers: BufferReceiver | None = None
         self._file = bytearray()
@@ -155,6 +155,7 @@ class Follower:
         self.in_sync = self.has_caught_up = False
         self.claim: Claim | None = None
         self.description: RunDescription | None = None
+        self.layout: Layout | None = None
         self.record: RoundRecord | None = None
 
     @property
@@ -166,7 +167,7 @@ class Follower:
         """Loads the store. `follow` also does so.
 
         Raises:
-            DilocoError: as `RoundStore.load`.
+            DilocoError: as `RoundStore.load` and `layout_from`.
         """
         await self._runner.submit(self._load)
         self._on_change()
@@ -179,6 +180,9 @@ class Follower:
             for fragment, version in enumerate(self.record.versions if self.record else ()):
                 states.put(fragment, version, loaded[fragment])
             self.description = self._store.read_run()
+            if self.record is not None and self._fragments.num_shards:
+                # The shards need it to load the record, before any leader is followed.
+                self.layout = layout_from(self.description, self._settings)
             self.highest_term = self._store.highest_term()
             self._states = states
         return self._states
@@ -428,10 +432,10 @@ class Follower:
             raise DilocoError(Reason.BAD_CLAIM, "the claim of leadership changed in the stream")
         description = description_from(run.description_json)
         if description is not None:
-            self._layout = await self._runner.submit(lambda: self._open_run(description))
+            self.layout = await self._runner.submit(lambda: self._open_run(description))
             assert self._states is not None, "the store is loaded"
-            self._fragments.describe(description, tuple(run.shard_addresses))
-            self._stager = RecordStager(self._layout, self.claim, self._states)
+            self._fragments.describe(description, self.layout, tuple(run.shard_addresses))
+            self._stager = RecordStager(self.layout, self.claim, self._states)
         self._on_change()
 
     def _open_run(self, description: RunDescription) -> Layout:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
+from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import FragmentState
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.replication.staging import Transfer
@@ -16,6 +17,7 @@ class Stored(Protocol):
     """The current content of a standby's store; None for what it lacks."""
 
     description: RunDescription | None
+    layout: Layout | None
     record: RoundRecord | None
 
 
@@ -40,7 +42,7 @@ class StandbyFragments:
         """
         await follow()
 
-    def describe(self, description: RunDescription, sources: Sequence[str]) -> None:
+    def describe(self, description: RunDescription, layout: Layout, sources: Sequence[str]) -> None:
         """Sets the run, and the addresses of the leader's shards. A store needs neither."""
 
     async def fetch(self, transfer: Transfer, on_progress: Callable[[int], None]) -> Transfer:

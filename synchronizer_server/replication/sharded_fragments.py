@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import FragmentState, ShardedState
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import ChangeLogger
@@ -17,7 +18,7 @@ from synchronizer_server.replication.staging import Transfer
 from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
 from synchronizer_server.store.base import RunDescription
-from synchronizer_server.store.run_layout import layout_from, with_settled_interval
+from synchronizer_server.store.run_layout import with_settled_interval
 from synchronizer_server.tasks import first_of
 
 logger = logging.getLogger(__name__)
@@ -74,7 +75,8 @@ class ShardedStandbyFragments(StandbyFragments):
         """Loads the standby's own record. A shard that has lost it can still be refilled."""
         try:
             if stored.description is not None and stored.record is not None:
-                self.describe(stored.description, ())
+                assert stored.layout is not None, "it was loaded with the record"
+                self.describe(stored.description, stored.layout, ())
                 await self.commit(stored.record)
             else:
                 self._group.check_unused()
@@ -85,9 +87,8 @@ class ShardedStandbyFragments(StandbyFragments):
             logger.error("this synchronizer cannot lead: %s", error)
             self._on_problem(str(error))
 
-    def describe(self, description: RunDescription, sources: Sequence[str]) -> None:
+    def describe(self, description: RunDescription, layout: Layout, sources: Sequence[str]) -> None:
         """See `StandbyFragments`."""
-        layout = layout_from(description, self._settings)
         settings = with_settled_interval(description, self._settings)
         self._group.describe(description, layout, settings, term=0)
         self._sources = sources

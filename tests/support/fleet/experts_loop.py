@@ -10,7 +10,7 @@ from learner_client import Learner, OptimizerState
 
 names = (f"model_layers_{i // 384}_mlp_experts_{i % 384}_proj" for i in range(int(sys.argv[1])))
 model = nn.ParameterDict({name: torch.ones(2, 2) for name in names})
-optimizer = torch.optim.AdamW(model.parameters(), lr=0.0)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.0, fused=True)
 weights = [x.detach() for x in model.parameters()]
 with Learner(model, inner_state=OptimizerState(model, optimizer)) as learner:
     sys.stdout.write(f"tensors with state: {len(optimizer.state)}\n")
