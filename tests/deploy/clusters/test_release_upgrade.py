@@ -40,6 +40,13 @@ def wait_for_the_synchronizers(fleet: Fleet) -> None:
     fleet.kubectl.run(*rollout, timeout_s=PATIENCE_S)
 
 
+def replaced_learners(fleet: Fleet) -> list[str]:
+    """Returns the learners' pods whose Job has been deleted."""
+    jobs = fleet.kubectl.run("get", "jobs", "--output=jsonpath={.items[*].metadata.name}").split()
+    pods = fleet.pods("learner").items()
+    return [name for name, pod in pods if pod["metadata"]["labels"]["job-name"] not in jobs]
+
+
 def resources_of(fleet: Fleet) -> dict[str, object]:
     """Returns each resource's spec and data by its uid. The Secrets include Helm's history."""
     kinds = "jobs,statefulsets,pods,services,configmaps,secrets,persistentvolumeclaims"
@@ -97,9 +104,9 @@ def test_helm_upgrades_a_release_after_refusing_without_a_change(
     fleet.wait_merging(2, since=0)
 
     def upgrade(change: str) -> None:
-        old = set(fleet.pods("learner"))
         fleet.helm("upgrade", "run", "k8s/chart", "--reuse-values", f"--set={change}")
-        wait_for(lambda: old.isdisjoint(fleet.pods("learner")), "the old learners are gone")
+        # A Job whose pods would not change is kept, and its learners go on training.
+        wait_for(lambda: not replaced_learners(fleet), "the replaced learners are gone")
         wait_for_the_synchronizers(fleet)
         fleet.wait_merging(2, since=time.time())
 
