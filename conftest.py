@@ -107,6 +107,14 @@ def _collect_between_tests() -> None:
         gc.collect(1)
 
 
+@pytest.fixture
+def at_the_recursion_limit() -> Iterator[None]:
+    """Pauses the garbage collector, whose callbacks would raise inside deeply nested JSON."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
 @pytest.fixture(autouse=True)
 def _patient_spools(request: pytest.FixtureRequest) -> Iterator[None]:
     """Journals are written, and watched files are read, before the call that asks for it returns.
