@@ -109,7 +109,7 @@ def _collect_between_tests() -> None:
 
 @pytest.fixture
 def at_the_recursion_limit() -> Iterator[None]:
-    """Pauses the garbage collector, whose callbacks would raise inside deeply nested JSON."""
+    """Pauses the garbage collector, whose finalizers have no stack left in deeply nested JSON."""
     gc.disable()
     yield
     gc.enable()
