@@ -108,7 +108,7 @@ def _collect_between_tests() -> None:
 
 
 @pytest.fixture
-def at_the_recursion_limit() -> Iterator[None]:
+def without_garbage_collection() -> Iterator[None]:
     """Pauses the garbage collector, whose finalizers have no stack left in deeply nested JSON."""
     gc.disable()
     yield

@@ -123,7 +123,7 @@ def test_any_damage_to_a_checkpoint_is_detected():
             read_checkpoint(io.BytesIO(damaged), len(data), checksum_of([data]))
 
 
-@pytest.mark.usefixtures("at_the_recursion_limit")
+@pytest.mark.usefixtures("without_garbage_collection")
 def test_an_odd_checkpoint_with_a_valid_checksum_gives_a_usable_state_or_a_value_error():
     header, *vectors = encode_checkpoint(STATE, "run", 0, BASE)
     body, rng, step, outcomes = b"".join(vectors), random.Random(0), log_entry().step, Counter()

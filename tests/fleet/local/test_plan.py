@@ -208,7 +208,7 @@ def test_a_run_directory_has_one_fleet(tmp_path: Path) -> None:
     assert not is_running(files)
 
 
-@pytest.mark.usefixtures("at_the_recursion_limit")
+@pytest.mark.usefixtures("without_garbage_collection")
 def test_fleet_json_that_is_damaged_is_refused(tmp_path: Path) -> None:
     for content in ("", "[]", '{"processes": [{}]}', '{"processes": 3}', "[" * 100_000):
         (tmp_path / "fleet.json").write_text(content)

@@ -265,7 +265,7 @@ def test_a_torn_last_line_is_tolerated() -> None:
         "[" * 100_000,
     ],
 )
-@pytest.mark.usefixtures("at_the_recursion_limit")
+@pytest.mark.usefixtures("without_garbage_collection")
 def test_garbage_in_the_middle_is_reported_and_left_out(garbage: str) -> None:
     files = undisturbed()
     lines = files["learner-0"].splitlines()

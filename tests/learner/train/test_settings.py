@@ -109,7 +109,7 @@ def test_an_unknown_setting_is_refused_with_the_nearest_name() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[1]", "3", '{"seed": ', "[" * 100_000])
-@pytest.mark.usefixtures("at_the_recursion_limit")
+@pytest.mark.usefixtures("without_garbage_collection")
 def test_settings_must_be_a_json_object(text: str) -> None:
     with pytest.raises(UsageError) as caught:
         TrainSettings.from_json(text)

@@ -232,7 +232,7 @@ def test_parquet_without_pyarrow_names_the_package(folder, read, monkeypatch):
     ids=range(9),
 )
 @pytest.mark.parametrize("number", [1, 4])
-@pytest.mark.usefixtures("at_the_recursion_limit")
+@pytest.mark.usefixtures("without_garbage_collection")
 def test_a_bad_record_is_skipped_and_counted(tmp_path, folder, read, *, line, problem, number):
     path = folder({"a.jsonl": line + b"\n" + LINES if number == 1 else LINES + line + b"\n"})
     assert bytes(read(path)) == CORPUS

@@ -153,7 +153,7 @@ async def test_a_garbled_term_stops_every_writer_and_the_lease(
     "text", ["", "x", "null", "1", '"b"', "{}", '["b"', '["b", 1]', '[["b"]]', "[null]", "[" * 2000]
 )
 @pytest.mark.asyncio
-@pytest.mark.usefixtures("at_the_recursion_limit")
+@pytest.mark.usefixtures("without_garbage_collection")
 async def test_garbled_standbys_are_refused(
     process: Process, client: redis_client.Redis, text: str
 ) -> None:

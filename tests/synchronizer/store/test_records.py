@@ -292,7 +292,7 @@ def test_a_missing_or_renamed_key_is_refused_and_named(path: tuple[Any, ...]) ->
     ],
     ids=range(10),
 )
-@pytest.mark.usefixtures("at_the_recursion_limit")
+@pytest.mark.usefixtures("without_garbage_collection")
 def test_non_record_json_is_refused(text: str | bytes, match: str) -> None:
     refused(text, match)
 
