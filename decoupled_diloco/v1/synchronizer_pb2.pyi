@@ -1260,7 +1260,7 @@ class Pull(_message.Message):
     term: _builtins.int
     """Term of the round."""
     group: _builtins.int
-    """Group that owns the fragment."""
+    """Always 0, because one group of synchronizers owns all fragments."""
     global_step: _builtins.int
     """Global step of the round."""
     fragment: _builtins.int
@@ -1568,8 +1568,8 @@ Global___PushRequest: _TypeAlias = PushRequest  # noqa: Y015
 
 @_typing.final
 class PushHeader(_message.Message):
-    """Names an outer gradient. (term, incarnation, global_step, fragment) is the key: a repeated push
-    of one key gets the first answer.
+    """Names an outer gradient. (learner_id, incarnation, global_step, fragment) is the key: a repeated
+    push of one key gets the first answer.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1604,7 +1604,7 @@ class PushHeader(_message.Message):
     term: _builtins.int
     """Term of the round."""
     group: _builtins.int
-    """Group that owns the fragment."""
+    """Always 0, because one group of synchronizers owns all fragments."""
     global_step: _builtins.int
     """Global step of the round; 0 when seeding."""
     fragment: _builtins.int
@@ -2097,7 +2097,7 @@ class UpdateHeader(_message.Message):
     kind: Global___UpdateKind.ValueType
     """How it is to be applied."""
     group: _builtins.int
-    """Group that owns the fragment."""
+    """Always 0, because one group of synchronizers owns all fragments."""
     fragment: _builtins.int
     """The fragment."""
     owner: _builtins.str

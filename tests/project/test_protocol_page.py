@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import importlib
 import re
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -68,7 +69,7 @@ def test_the_page_names_every_message_that_a_learner_receives(name):
 
 
 def test_the_fields_and_codes_on_the_page_exist():
-    known = {*Reason, "RESOURCE_EXHAUSTED", "whole_tensors"}
+    known = {*Reason, "RESOURCE_EXHAUSTED"}
     known.update(*(x.fields_by_name for x in MESSAGES.values()))
     known.update(*(x.values_by_name for y in SCHEMAS for x in y.enum_types_by_name.values()))
     assert {name for name in names_in(PAGE) if "_" in name} <= known
@@ -82,6 +83,45 @@ def test_the_example_of_a_fingerprint_is_right():
     layout = build_layout([table, bias], strategy=Strategy.BALANCED, num_fragments=12, overlap=1)
     [text] = blocks(PAGE, "json")
     assert hashlib.sha256(text.strip().encode()).hexdigest() == layout.fingerprint
+
+
+def deal_out_as_described(tensors, strategy, num_fragments):
+    """Returns the names in each fragment. The tensors must be in canonical order."""
+    embeddings = [x for x in tensors if x.role is Role.EMBEDDING]
+    outside = []
+    units = {}
+    for tensor in tensors:
+        if layer := re.match(r"(\w+\.)*?\d+\.", tensor.name):
+            key = layer[0] if strategy is Strategy.LAYER else tensor.name
+            units.setdefault(key, []).append(tensor)
+        elif tensor not in embeddings:
+            outside.append(tensor)
+    first = embeddings or outside
+    further = [[] for _ in range(min(num_fragments - bool(first), len(units) or 1))]
+    for index, unit in enumerate(units.values()):
+        further[index % len(further)] += unit
+    for tensor in sorted(outside if embeddings else [], key=lambda x: (-x.num_bytes, x.name)):
+        min(further, key=lambda held: sum(x.num_bytes for x in held)).append(tensor)
+    return [{x.name for x in held} for held in (first, *further) if held]
+
+
+@pytest.mark.parametrize("strategy", [Strategy.LAYER, Strategy.TENSOR])
+def test_layers_and_their_tensors_are_dealt_out_as_described(strategy):
+    outside_layers = ([], ["head", "norm"], ["head", "norm", "table"], ["table"])
+    for outside, num_layers, num_fragments in product(outside_layers, (2, 11), (3, 30)):
+        names = [*(f"h.{i}.{x}" for i in range(num_layers) for x in ("b", "w")), *outside]
+        tensors = [
+            TensorSpec(
+                name=name,
+                shape=(1 + index % 5,),
+                dtype="float32",
+                role=Role.EMBEDDING if name == "table" else Role.BODY,
+            )
+            for index, name in enumerate(names)
+        ]
+        layout = build_layout(tensors, strategy=strategy, num_fragments=num_fragments, overlap=1)
+        held = [{piece.tensor for piece in x.pieces} for x in layout.fragments]
+        assert held == deal_out_as_described(tensors, strategy, num_fragments)
 
 
 def from_bf16(data):
