@@ -97,6 +97,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         torch.default_generator.manual_seed(seed)
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_between_files() -> None:
+    """Spares later collections what earlier files have left for good, above all their imports."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(autouse=True)
 def _collect_between_tests() -> None:
     """Runs a long collection that is nearly due now, so that it uses up no time limit of a test."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
 import functools
+import os
 import platform
 from collections.abc import Callable
 
@@ -45,13 +47,24 @@ def same_kernels(release) -> None:
 
 @pytest.fixture(scope="session")
 def source_of(tmp_path_factory) -> Callable[[str], Source]:
-    """Extracts each release once, so that Python compiles it once."""
+    """Extracts each release once for all workers, so that its Python and C are compiled once."""
+    shared = tmp_path_factory.getbasetemp()
+    if "PYTEST_XDIST_WORKER" in os.environ:
+        shared = shared.parent
 
     @functools.cache
     def extract(release: str) -> Source:
         commit = RELEASES[release]
+        folder = shared / commit
+        done = shared / f"{commit}.done"
         try:
-            return extract_released(release, tmp_path_factory.mktemp(commit))
+            with (shared / f"{commit}.lock").open("w") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                if not done.exists():
+                    folder.mkdir(exist_ok=True)
+                    extract_released(release, folder)
+                    done.touch()
+            return Source(folder, release)
         except FileNotFoundError as error:
             message = f"commit {commit} is missing ({error}); run git fetch --unshallow"
         return report_missing("history", message)

@@ -66,6 +66,7 @@ def vector_of(model, fragment):
     return vector
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("kind", ["ddp", "fsdp", "hsdp", "columns"])
 @pytest.mark.parametrize("enter", [cases.enter, cases.enter_with_flat_vectors], ids=["cpu", "gpu"])
 def test_an_island_seeds_pushes_and_is_updated_like_the_plain_model(job, kind, enter):
@@ -140,6 +141,7 @@ def test_all_ranks_keep_the_steps_since_their_push_and_push_them_next(job, kind,
             assert torch.equal(push.vector, base - kept)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("kind", ["ddp", "hsdp", "ddp with masters"])
 @pytest.mark.parametrize("enter", [cases.enter, cases.enter_with_flat_vectors], ids=["cpu", "gpu"])
 def test_one_sync_makes_replicas_equal_again_and_keeps_their_steps(job, kind, enter):

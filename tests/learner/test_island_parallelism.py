@@ -72,8 +72,8 @@ async def digests_of_one_process(path, settings, dtype="float32"):
         ("experts", 3, INT4, "float32", [0, 1, 2, 3]),
         ("pipeline", 2, {}, "bfloat16", [0, 1, 0, 1]),
         ("parts", 0, {"codec_up": "bf16+zstd", "codec_down": "int2"}, "float32", [0, 0, 1, 1]),
-        ("by hand", 0, INT4, "float32", [0, 0, 1, 1]),
         ("zero 2", 2, INT4, "float32", [0, 1, 2, 3]),
+        pytest.param("by hand", 0, INT4, "float32", [0, 0, 1, 1], marks=release),
         pytest.param("zero 3", 0, INT4, "float32", [0, 1, 2, 3], marks=release),
         pytest.param("zero stages", 0, {}, "float32", [0, 1, 0, 1], marks=release),
         pytest.param("ddp", 3, INT4, "bfloat16", [0, 1, 2, 3], marks=release),
@@ -256,7 +256,7 @@ async def test_frozen_replicas_that_differ_get_a_warning(jobs):
     assert await jobs()(cases.warnings_of_frozen_replicas, True) == [["0.weight"], [], [], []]
 
 
-@pytest.mark.parametrize("kind", ["tensor", "zero 2"])
+@pytest.mark.parametrize("kind", ["tensor", pytest.param("zero 2", marks=release)])
 async def test_a_restart_keeps_the_progress_of_fragments_without_an_update(jobs, tmp_path, kind):
     # Without an optimizer, the check would take the training for a change after the last step.
     job, options = jobs(), {"checkpoints": str(tmp_path / "own"), "check_updates": False}

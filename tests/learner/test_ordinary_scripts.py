@@ -107,7 +107,7 @@ async def test_a_learner_changes_nothing_but_the_weights_that_the_fleet_updates(
     assert_same(launcher.rows, plainly(recipe), but=["weights"] * merges)
 
 
-@seeds(20, *ORDERS[::2])
+@seeds(20, "sequential", "distributed", "own position", "stateful")
 async def test_a_stopped_script_continues_exactly(tmp_path, caplog, seed):
     recipe = Recipe.drawn(seed)
     async with launching(tmp_path) as launcher:
@@ -124,7 +124,7 @@ async def test_a_stopped_script_continues_exactly(tmp_path, caplog, seed):
     assert all(("count as trained" in x) == seems_to_replay for x in warnings)
 
 
-@seeds(30, *ORDERS[1::2], "generator")
+@seeds(30, "shuffled", "stream", "generator")
 async def test_a_killed_script_continues_its_data(tmp_path, seed):
     """The first kill comes after a checkpoint, and the second also costs the disk."""
     recipe = Recipe.drawn(seed, reseeds=True, is_noisy=False)

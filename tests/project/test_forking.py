@@ -62,6 +62,7 @@ def forked_and_fresh(fork_client, command, **options) -> list[subprocess.Complet
     return results
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("wrapper", ["none", "harness", "launch", "reaper"])
 @pytest.mark.parametrize("varied", [False, True])
 def test_a_fork_starts_in_the_same_state(script, fork_client, tmp_path, wrapper, varied):

@@ -34,6 +34,7 @@ def run_ci(tmp_path):
         "apt-get": "",
         "micromamba": FAKE_CONDA,
         "dpkg": "",
+        "python3": "exit 1",
         "helm": "",
     }
     folder = tmp_path / "scripts"

@@ -226,7 +226,9 @@ def test_a_mixture_resumes_from_a_snapshot_and_repeats_nothing(tmp_path: Path) -
     assert [x.data.num_returned for x in played.records[-1].extensions.sources] == [0, 0]
 
 
-@pytest.mark.parametrize("mixture", [None, Mixture({"web": 200, "code": 100})], ids=["one", "two"])
+@pytest.mark.parametrize(
+    "mixture", [*for_release(None), Mixture({"web": 200, "code": 100})], ids=["one", "two"]
+)
 def test_exactly_the_samples_of_discarded_rounds_are_skipped(tmp_path: Path, mixture) -> None:
     """One learner leaves before the last rounds, which return its unmerged samples."""
 

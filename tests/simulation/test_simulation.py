@@ -31,8 +31,9 @@ def test_no_invariant_is_broken_in_even_blocks(block: int) -> None:
     check_block(block)
 
 
-@pytest.mark.parametrize("has_shards", [False, *for_release(True)])
-@pytest.mark.parametrize("count", [1, *for_release(4)])
+@pytest.mark.release
+@pytest.mark.parametrize("has_shards", [False, True])
+@pytest.mark.parametrize("count", [1, 4])
 def test_the_command_repeats_a_seed_exactly_in_another_process(
     has_shards: bool, count: int
 ) -> None:
@@ -59,7 +60,7 @@ def test_a_fleet_without_faults_loses_nothing_and_has_one_term(drawn: range) -> 
 
 @pytest.mark.parametrize(
     "optimizer",
-    ["isoloco", "cgad", *(pytest.param(x, marks=pytest.mark.release) for x in ("sgd", "heloco"))],
+    ["isoloco", *for_release("cgad", "sgd", "heloco")],
 )
 @pytest.mark.parametrize("min_seeds", [1, *for_release(8)])
 def test_other_outer_optimizers_hold_across_failovers(optimizer: str, min_seeds: int) -> None:

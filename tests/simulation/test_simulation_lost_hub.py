@@ -31,6 +31,7 @@ def check_seeds(seeds: range) -> set[str]:
     return {*ENDINGS, *orders} - set(counts)
 
 
+@pytest.mark.release
 def test_one_lineage_remains_and_only_rounds_after_the_fork_are_lost() -> None:
     """Stops once it has seen a run with lost rounds and one without."""
     for num_seeds in range(1, 15):

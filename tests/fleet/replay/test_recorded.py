@@ -225,7 +225,7 @@ def test_kept_steps_are_replayed_bit_for_bit(tmp_path):
 
 @pytest.mark.parametrize(
     ("name", "peers", "donor"),
-    [("c", "", ""), ("c", "b", "b"), ("b", "", "c")],
+    [("c", "", ""), ("c", "b", "b"), pytest.param("b", "", "c", marks=pytest.mark.release)],
     ids=["own checkpoint", "checkpoint and then peer", "borrowed checkpoint"],
 )
 def test_a_restart_from_a_learner_checkpoint_is_replayed(tmp_path, name, peers, donor):
@@ -286,7 +286,7 @@ def test_error_feedback_is_replayed_across_a_rollback(tmp_path):
         replay(tape, Toy, settings=dataclasses.replace(tape.settings, error_feedback=False))
 
 
-@pytest.mark.parametrize("optimizer", ["heloco", "cgad", *for_release("sgd", "isoloco")])
+@pytest.mark.parametrize("optimizer", ["heloco", *for_release("cgad", "sgd", "isoloco")])
 def test_other_outer_optimizers_are_replayed_across_stale_pushes_and_a_rollback(
     tmp_path, optimizer
 ):
@@ -446,7 +446,7 @@ def test_unwanted_trace_is_not_sent_and_stays_bounded():
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(
-    "optimizer", ["sgd", "isoloco", *for_release("nesterov", "heloco", "cgad")]
+    "optimizer", ["isoloco", *for_release("sgd", "nesterov", "heloco", "cgad")]
 )
 async def test_rounds_after_an_outage_are_damped_and_replay_from_tape_and_log(tmp_path, optimizer):
     async with bench_in(tmp_path, is_full=True, **outer_settings(optimizer)) as bench:

@@ -375,9 +375,10 @@ class FakeLearner:
         return await self.send(self.header_for(pull, payload, **changes), payload)
 
     async def send(
-        self, header: pb.PushHeader | None, payload: bytes, chunk_bytes: int = 32
+        self, header: pb.PushHeader | None, payload: bytes, chunk_bytes: int | None = None
     ) -> pb.PushResponse:
-        """Sends a push from the header's offset on."""
+        """Sends a push from the header's offset on, by default in about eight chunks."""
+        chunk_bytes = chunk_bytes or max(32, len(payload) // 8)
         messages = [] if header is None else [pb.PushRequest(header=header)]
         start = 0 if header is None else header.offset_bytes
         messages += [

@@ -27,6 +27,7 @@ from tests.support.synchronizer.shard_kit import (
     settings_for,
     training,
 )
+from tests.support.tiers import for_release
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
@@ -40,6 +41,7 @@ RUNS = {
     "rows": {"granularity": "row", "codec_up": "e3m0", "codec_down": "fp32"},
     "fragments": {"granularity": "fragment"},
 }
+RARELY_CHOSEN = ("isoloco", "cgad", "fragments")
 
 
 async def results_of(play, path, run=None, counts=(1, 3)):
@@ -71,7 +73,9 @@ async def test_learners_get_the_same_bits_from_one_two_and_four_shards(tmp_path,
     assert not set(seed) & set(found[1])
 
 
-@pytest.mark.parametrize("name", RUNS)
+@pytest.mark.parametrize(
+    "name", [*(x for x in RUNS if x not in RARELY_CHOSEN), *for_release(*RARELY_CHOSEN)]
+)
 async def test_every_outer_optimizer_and_merge_gives_the_same_bits(tmp_path, name):
     await results_of(lambda x: x.rounds(NUM_FRAGMENTS + 2), tmp_path, settings_for(**RUNS[name]))
 
