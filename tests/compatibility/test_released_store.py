@@ -93,6 +93,7 @@ def test_partly_and_fully_migrated_stores_load_and_export(tmp_path, num_rounds, 
 
 
 @pytest.mark.integration
+@pytest.mark.each_value
 @pytest.mark.parametrize("after_effect", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("operation", ["mkdir", "replace", "fsync", "unlink", "rmdir"])
 def test_migration_killed_at_any_file_operation_keeps_the_model(

@@ -197,39 +197,44 @@ async def test_updates_reach_flat_master_weights_without_rounding(jobs, tmp_path
         await job(cases.leave)
 
 
+FURTHER_REPLICAS = [
+    ("experts after a warm-up", "step 3: parameter '1.weight' drifts apart"),
+    ("ignored and averaged by hand", "trains"),
+    ("ignored, with equal gradients", "warns: parameter '1.weight' is ignored by DDP"),
+    ("nothing but shards", "step 2: parameter '0.weight' drifts apart"),
+    ("weights averaged, different first weights", "trains"),
+    ("local SGD, averaged first", "warns: parameter '0.weight' drifts apart"),
+    ("local SGD, never averaged", "step 65: parameter '0.weight' drifts apart"),
+    ("halves, called with keywords", "step 1: parameter '0.weight' began with different"),
+    ("halves, accumulated", "step 1: parameter '0.weight' began with different"),
+    ("halves with data parallelism", "step 1: parameter '0.weight' began with different"),
+    ("one batch, SyncBatchNorm, no averaging", SUSPECTED),
+    ("one batch, gathered features", SUSPECTED),
+    ("one batch, gathered features, averaged in two levels", SUSPECTED),
+    ("one batch, gathered features, broadcast", SUSPECTED),
+    ("gathered features after a dry run", "trains"),
+    ("different first weights, one batch", "trains"),
+    ("gathered features", "trains"),
+    ("broadcast after the step", "trains"),
+    ("local steps from step 6 on", "warns: parameter '0.weight' drifts apart"),
+]
+
+
 @pytest.mark.parametrize(
     ("which", "expected"),
     [
         ("halves of a layer", "step 1: parameter '0.weight' began with different weights"),
         ("experts", "step 2: parameter '1.weight' drifts apart between ranks 0 and 1"),
-        ("experts after a warm-up", "step 3: parameter '1.weight' drifts apart"),
         ("experts that DDP ignores", "step 2: parameter '1.weight' drifts apart"),
         ("ignored experts with a placement", "trains"),
-        ("ignored and averaged by hand", "trains"),
-        ("ignored, with equal gradients", "warns: parameter '1.weight' is ignored by DDP"),
-        ("nothing but shards", "step 2: parameter '0.weight' drifts apart"),
         ("weights averaged after each step", "trains"),
-        ("weights averaged, different first weights", "trains"),
         ("local SGD", "warns: parameter '0.weight' drifts apart"),
-        ("local SGD, averaged first", "warns: parameter '0.weight' drifts apart"),
-        ("local SGD, never averaged", "step 65: parameter '0.weight' drifts apart"),
-        ("halves, called with keywords", "step 1: parameter '0.weight' began with different"),
-        ("halves, accumulated", "step 1: parameter '0.weight' began with different"),
-        ("halves with data parallelism", "step 1: parameter '0.weight' began with different"),
         ("one batch, SyncBatchNorm", SUSPECTED),
-        ("one batch, SyncBatchNorm, no averaging", SUSPECTED),
-        ("one batch, gathered features", SUSPECTED),
-        ("one batch, gathered features, averaged in two levels", SUSPECTED),
-        ("one batch, gathered features, broadcast", SUSPECTED),
         ("experts, unchecked", "trains"),
         ("experts with a placement", "trains"),
-        ("gathered features after a dry run", "trains"),
         ("different first weights", "trains"),
-        ("different first weights, one batch", "trains"),
-        ("gathered features", "trains"),
         ("noisy kernels", "trains"),
-        ("broadcast after the step", "trains"),
-        ("local steps from step 6 on", "warns: parameter '0.weight' drifts apart"),
+        *(pytest.param(*x, marks=release) for x in FURTHER_REPLICAS),
     ],
 )
 async def test_plain_tensors_of_one_name_must_be_replicas(jobs, which, expected):

@@ -7,9 +7,9 @@ import pytest
 from learner_client import load_training_state
 from tests.support.learner import state_cases as cases
 from tests.support.learner.island_ranks import Job, forget_groups
+from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.integration
-WAYS = ["muon", "rows", "owner", "unequal", "local"]
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +31,7 @@ def test_the_ranks_have_different_hash_seeds(job):
     assert len(set(job.run(cases.hash_of_text))) == 4
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", ["muon", "owner", "local", *for_release("rows", "unequal")])
 def test_each_rank_continues_from_its_own_state_in_a_checkpoint(job, way, tmp_path):
     stopped = job.run(cases.restart, way, f"{tmp_path}/parts", 2)
     assert len({repr(x["state"]) for x in stopped}) == 4
@@ -40,7 +40,7 @@ def test_each_rank_continues_from_its_own_state_in_a_checkpoint(job, way, tmp_pa
     assert resumed == [x | {"source": "checkpoint"} for x in whole]
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", ["rows", "unequal", *for_release("muon", "owner", "local")])
 def test_each_rank_takes_the_state_of_the_same_rank_of_a_peer(job, way):
     assert len(set(map(repr, job.run(cases.hand_over, way)))) == 4
 

@@ -186,6 +186,6 @@ assert torch._dynamo.utils.counters["stats"]["unique_graphs"] == 1
 """
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_it_leaves_the_import_of_the_compiler_to_a_script_that_compiles_later():
     subprocess.run([sys.executable, "-c", _COMPILES_LATE], check=True)

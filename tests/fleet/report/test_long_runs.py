@@ -137,7 +137,7 @@ def test_rounds_that_a_restore_discarded_are_lost_also_in_a_summary(tmp_path):
     assert summarized.data.twice == exact.data.twice
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_ten_times_the_records_take_about_the_same_memory(tmp_path):
     def peak(folder: Path) -> int:
         tracemalloc.start()
