@@ -122,6 +122,7 @@ with Learner(torch.nn.GRU(2, 2)) as learner:
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("case", "exit_code", "reason"),
     [

@@ -157,7 +157,7 @@ def test_inner_state_that_takes_more_than_h_rounds_still_arrives() -> None:
     assert seconds == pytest.approx(96e9 / (1e9 - 16e9 / 48), abs=1)
 
 
-@pytest.mark.parametrize("seed", [*range(3), *for_release(*range(3, 10))])
+@pytest.mark.parametrize("seed", [0, *for_release(*range(1, 10))])
 def test_all_faults_at_once_are_decided_by_the_seed(seed: int) -> None:
     model, run = random_fleet(seed)
     model = replace(

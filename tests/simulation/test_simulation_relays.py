@@ -18,8 +18,8 @@ def count(outcomes, part):
 @pytest.mark.parametrize(
     ("seeds", "options"),
     [
-        (range(2), {}),
-        pytest.param(range(2, 30), {}, marks=RELEASE),
+        (range(1), {}),
+        pytest.param(range(1, 30), {}, marks=RELEASE),
         pytest.param(range(12), {"has_shards": True}, marks=RELEASE),
         pytest.param(range(4), {"is_hub_lost": True}, marks=RELEASE),
     ],

@@ -274,6 +274,7 @@ def test_no_result_is_written_over_another_one(
     assert mentions(capsys.readouterr().err, "result", "--out")
 
 
+@pytest.mark.integration
 def test_missing_engine_is_reported_in_one_line(tmp_path: Path) -> None:
     """Runs in a subprocess, because the SDK leaks a socket if it cannot connect."""
     command = ("chaos", "run", "leader-kill", "--injector", "docker")
