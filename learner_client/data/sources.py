@@ -38,7 +38,7 @@ _NUM_WORKER_SLOTS: Final = 64
 _ITERATION_SLOT: Final = _NUM_WORKER_SLOTS
 """Rises whenever the stream is iterated anew."""
 _WORKER_PID_SLOT: Final = _NUM_WORKER_SLOTS + 1
-"""The process id of one of the loader's workers, or 0 without workers."""
+"""The process id of the loader's worker that drew last, or 0 without workers."""
 _CONSUMED_SLOT: Final = _NUM_WORKER_SLOTS + 2
 """Holds the samples consumed from the source up to the last step."""
 
@@ -121,12 +121,14 @@ class SourceMeter:
         self._num_drawn_in_process = 0
         if slot == 0:  # Every worker calls this method, and the first counts for all.
             slots[_ITERATION_SLOT] += 1
-        slots[_WORKER_PID_SLOT] = 0 if get_worker_info() is None else os.getpid()
         return int(slots[_CONSUMED_SLOT])
 
     def on_drawn(self, num_samples: int) -> None:
         """Counts samples that have left the source, in any thread or worker."""
-        self._slots.numpy()[_own_slot()] += num_samples
+        slots = self._slots.numpy()
+        # Only a worker that draws lives as long as its loader. One without data ends at once.
+        slots[_WORKER_PID_SLOT] = 0 if get_worker_info() is None else os.getpid()
+        slots[_own_slot()] += num_samples
         self._num_drawn_in_process += num_samples
         self._drawing_thread = threading.get_ident()
 
@@ -139,7 +141,8 @@ class SourceMeter:
         """Returns the samples that the step has consumed. Call it on the training thread.
 
         - If other threads or workers draw, their pace says nothing about this step. It counts the
-          declared amount, as far as that many samples were drawn.
+          declared amount, as far as that many samples were drawn. It counts nothing once the
+          workers have ended, except in their first step, as after ``next(iter(loader))``.
         - The first step also fills the loader's prefetch queue. It counts the given samples, or
           else at most the declared amount. So does a step in which this process has drawn nothing.
         - In later steps that queue keeps its length, so they consume as much as they draw.
@@ -149,7 +152,6 @@ class SourceMeter:
             self._iteration = int(slots[_ITERATION_SLOT])
             self._begin_iteration()
             self._giving_thread = self._giving_thread if self._num_given else None
-        drawn_before = self._total_drawn
         self._total_drawn = int(slots[:_NUM_WORKER_SLOTS].sum())
         num_drawn = self._num_drawn_in_process
         self._num_drawn_in_process = 0
@@ -160,9 +162,7 @@ class SourceMeter:
         drawing_thread = None if slots[_WORKER_PID_SLOT] else self._drawing_thread
         self.is_unobserved = threading.get_ident() not in (drawing_thread, self._giving_thread)
         if self.is_unobserved:
-            is_abandoned = self._total_drawn == drawn_before and _has_ended(
-                int(slots[_WORKER_PID_SLOT])
-            )
+            is_abandoned = not is_first and _has_ended(int(slots[_WORKER_PID_SLOT]))
             amount = 0 if is_abandoned else max(min(self.per_step, self.num_uncounted), 0)
         elif is_first or not num_drawn:
             amount = num_given or min(num_drawn, self.per_step)
