@@ -38,7 +38,7 @@ _NUM_WORKER_SLOTS: Final = 64
 _ITERATION_SLOT: Final = _NUM_WORKER_SLOTS
 """Rises whenever the stream is iterated anew."""
 _WORKER_PID_SLOT: Final = _NUM_WORKER_SLOTS + 1
-"""The process id of the loader's worker that drew last, or 0 without workers."""
+"""The process id of one of the loader's workers that draw, or 0 without workers."""
 _CONSUMED_SLOT: Final = _NUM_WORKER_SLOTS + 2
 """Holds the samples consumed from the source up to the last step."""
 
@@ -126,8 +126,9 @@ class SourceMeter:
     def on_drawn(self, num_samples: int) -> None:
         """Counts samples that have left the source, in any thread or worker."""
         slots = self._slots.numpy()
-        # Only a worker that draws lives as long as its loader. One without data ends at once.
-        slots[_WORKER_PID_SLOT] = 0 if get_worker_info() is None else os.getpid()
+        if not self._num_drawn_in_process:
+            # Only a worker that draws lives as long as its loader. One without data ends at once.
+            slots[_WORKER_PID_SLOT] = 0 if get_worker_info() is None else os.getpid()
         slots[_own_slot()] += num_samples
         self._num_drawn_in_process += num_samples
         self._drawing_thread = threading.get_ident()
