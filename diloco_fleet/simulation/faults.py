@@ -161,7 +161,7 @@ class Faults(Process):
         fleet.lease_store.heal()
         fleet.network.heal()
         for server in (*fleet.synchronizers, *fleet.shards):
-            server.disk_full_until = 0.0
+            server.heal_disk()
             server.on_point = None
         for learner in fleet.learners:
             learner.slow_until = 0.0

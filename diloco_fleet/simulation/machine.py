@@ -27,6 +27,8 @@ class Machine(Process):
 
     Attributes:
         disk_full_until: virtual time until which every write that needs room fails.
+        disk_hangs_until: virtual time before which no job that uses the disk ends.
+        disk_delay_s: how much longer each such job takes.
     """
 
     def __init__(self, environment: Environment, address: str) -> None:
@@ -34,6 +36,21 @@ class Machine(Process):
         self.environment = environment
         self.address = address
         self.disk_full_until = 0.0
+        self.disk_hangs_until = 0.0
+        self.disk_delay_s = 0.0
+
+    @property
+    def disk_hangs(self) -> bool:
+        """Whether the disk hangs now."""
+        return self.scheduler.now < self.disk_hangs_until
+
+    def heal_disk(self) -> None:
+        """Ends all faults of the disk."""
+        self.disk_full_until = self.disk_hangs_until = self.disk_delay_s = 0.0
+
+    def disk_runner(self, *, is_instant: bool = False) -> SimulatedRunner:
+        """Returns a worker thread of the current run, whose jobs wait for the disk."""
+        return SimulatedRunner(self.loop, self.environment, is_instant=is_instant, machine=self)
 
     def access_disk(self, name: str, access: Callable[[], T]) -> T:
         """Accesses the disk between the fault points ``name:before`` and ``name:after``.
@@ -76,15 +93,27 @@ class SimulatedRunner(Runner):
     As in a thread pool, a job that is cancelled while it is queued never runs, and a job that has
     started runs to its end.
 
+    Args:
+        loop: the process run that it belongs to.
+        environment: its surroundings.
+        is_instant: whether its jobs usually take no time.
+        machine: the machine whose disk its jobs use, if they use one.
+
     Attributes:
         hangs_until: virtual time before which no job ends.
     """
 
     def __init__(
-        self, loop: ProcessLoop, environment: Environment, *, is_instant: bool = False
+        self,
+        loop: ProcessLoop,
+        environment: Environment,
+        *,
+        is_instant: bool = False,
+        machine: Machine | None = None,
     ) -> None:
         self.hangs_until = 0.0
         self._loop = loop
+        self._machine = machine
         self._environment = environment
         self._is_instant = is_instant or environment.is_instant
         self._jobs: deque[tuple[asyncio.Future[Any], Callable[[], object]]] = deque()
@@ -103,7 +132,9 @@ class SimulatedRunner(Runner):
     def _start_next(self) -> None:
         environment = self._environment
         draw = self._environment.rng.random()
-        if environment.is_faulty and draw < (0.005 if self._is_instant else 0.02):
+        if self._machine is not None and self._machine.disk_delay_s:
+            self._loop.call_later(self._machine.disk_delay_s + 0.005 * draw, self._finish)
+        elif environment.is_faulty and draw < (0.005 if self._is_instant else 0.02):
             self._loop.call_later(environment.rng.uniform(0.05, 0.6), self._finish)
         elif self._is_instant:
             self._loop.call_soon(self._finish)
@@ -111,7 +142,8 @@ class SimulatedRunner(Runner):
             self._loop.call_later(0.0005 + 0.005 * draw, self._finish)
 
     def _finish(self) -> None:
-        if self._loop.time() < self.hangs_until:
+        disk_hangs = self._machine is not None and self._machine.disk_hangs
+        if disk_hangs or self._loop.time() < self.hangs_until:
             self._loop.call_later(0.1, self._finish)
             return
         complete(*self._jobs[0])

@@ -48,7 +48,8 @@ class SimulatedShard(Machine):
         """Wires a shard, as `synchronizer_server.node.shard.ShardProcess` does."""
         environment = self.environment
         loop = self.loop
-        tensors, store, reads, background = (SimulatedRunner(loop, environment) for _ in range(4))
+        tensors = SimulatedRunner(loop, environment)
+        store, reads, background = (self.disk_runner() for _ in range(3))
         self._shard = shard = _ObservedShard(
             self,
             Workers(

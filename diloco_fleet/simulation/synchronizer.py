@@ -194,7 +194,7 @@ class SimulatedSynchronizer(Machine):
             store=self.store,
             membership=cast("Membership", membership),
             tensors_runner=SimulatedRunner(loop, environment),
-            store_runner=SimulatedRunner(loop, environment),
+            store_runner=self.disk_runner(),
             clock=loop.time,
             refusals=Refusals(loop.time),
             shards=shards,
@@ -220,7 +220,7 @@ class SimulatedSynchronizer(Machine):
             identity=self.identity,
             peers=self._peers,
             resources=resources,
-            runner=SimulatedRunner(loop, environment, is_instant=True),
+            runner=self.disk_runner(is_instant=True),
         )
         self.leadership = election.leadership
         observe(loop, election.leadership._do, self._on_election_effects)
@@ -423,10 +423,13 @@ class _Store(MemoryStore):
     def _begin_checkpoint(self, job: Callable[[], None]) -> None:
         self._checkpoints.append(job)
         delay_s = self._rng.uniform(0.0, self._rng.choice((0.05, 0.5, 3.0)))
+        delay_s += self._process.disk_delay_s
         self._process.loop.call_later(delay_s, self._finish_checkpoint, job)
 
     def _finish_checkpoint(self, job: Callable[[], None]) -> None:
-        if job in self._checkpoints:
+        if self._process.disk_hangs:
+            self._process.loop.call_later(0.1, self._finish_checkpoint, job)
+        elif job in self._checkpoints:
             self._checkpoints.remove(job)
             job()
 
