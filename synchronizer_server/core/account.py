@@ -110,13 +110,14 @@ class Account:
 
     Attributes:
         num_trained: tokens trained by all learners.
+        restored_term: as above.
     """
 
     def __init__(self, pace: Pace, roster: Roster, restored_term: int = 0) -> None:
         self.num_trained = 0
         self._pace = pace
         self._roster = roster
-        self._restored_term = restored_term
+        self.restored_term = restored_term
         self._learners: dict[str, LearnerAccount] = {}
 
     def of(self, learner_id: str) -> LearnerAccount:
@@ -136,7 +137,7 @@ class Account:
         """Takes a new incarnation. The next rounds settle what an earlier one left pending."""
         own = self._learners.setdefault(event.learner_id, LearnerAccount())
         # The steps that a restore has undone are no longer part of the run.
-        is_rejoin = event.previous is not None and event.previous.term >= self._restored_term
+        is_rejoin = event.previous is not None and event.previous.term >= self.restored_term
         own.continues = is_rejoin and (own.has_reported or own.continues)
         own.has_reported = False
         if not ((event.claims or event.sources) and rules.returns_discarded_data):

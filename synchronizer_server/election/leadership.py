@@ -168,6 +168,11 @@ class Leadership:
         return self._clock() - self._waiting_since
 
     @property
+    def sees_live_leader(self) -> bool:
+        """Whether the lease store's last answer named a holder of the lease."""
+        return self._live_term != 0
+
+    @property
     def lease_store_answers(self) -> bool:
         """False while the lease store does not answer."""
         return self._changes.reason("Redis") in {None, _REACHABLE}

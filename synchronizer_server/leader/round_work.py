@@ -198,7 +198,8 @@ class RoundWork:
         began = clock()
         write_tape = None if self._deps.tape is None else self._deps.tape.cut()
         try:
-            persisted = await self._deps.committer.persist(effect.summary, write_tape)
+            with self._timings.writing(began):
+                persisted = await self._deps.committer.persist(effect.summary, write_tape)
         except DilocoError as error:
             if self._should_fail_over(error):
                 raise
@@ -312,7 +313,8 @@ class RoundWork:
     async def persist_seed(self) -> None:
         """Persists and replicates the seed. The core retries after a failure."""
         try:
-            persisted = await self._deps.committer.persist_seed()
+            with self._timings.writing(self._deps.clock()):
+                persisted = await self._deps.committer.persist_seed()
         except DilocoError as error:
             self._handle(self._persist_failed(0, error))
             return

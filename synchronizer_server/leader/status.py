@@ -14,7 +14,9 @@ from synchronizer_server.core.data.records import DataTotals
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Round
+from synchronizer_server.core.waits import Waiting
 from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.health.verdict import health_to, judge_engine
 from synchronizer_server.leader.sites.monitor import learners_by_site
 from synchronizer_server.leader.sites.relay_links import RelayLink
 from synchronizer_server.leader.sites.routing import Site
@@ -37,6 +39,7 @@ def status_message(
     """
     state = engine.core.state
     now = engine.deps.clock()
+    waits = engine.core.waits(now)
     return pb.GetStatusResponse(
         run_id=state.settings.run_id,
         claim=engine.claim(),
@@ -47,7 +50,7 @@ def status_message(
         num_tokens=state.num_tokens,
         seconds_left=_seconds_left(engine, now),
         quorum=state.quorum,
-        waits=_waits(engine, now),
+        waits=_waits(engine, waits, now),
         rounds=[_round(r) for r in state.rounds],
         learners=_learners(engine, now, labels, releases or {}),
         versions=held_to(dict(enumerate(engine.updates.versions()))),
@@ -67,13 +70,14 @@ def status_message(
         warnings=engine.deps.warnings.to_messages(),
         sites=_sites(engine),
         curves=engine.curves.sketch(),
+        health=health_to(judge_engine(engine, [wait for wait, _ in waits], now)),
     )
 
 
-def _waits(engine: Engine, now: float) -> list[pb.Wait]:
+def _waits(engine: Engine, of_core: Sequence[tuple[Waiting, float]], now: float) -> list[pb.Wait]:
     waits = [
         pb.Wait(subject=w.subject, reason=w.reason, detail=w.detail, seconds=seconds)
-        for w, seconds in engine.core.waits(now)
+        for w, seconds in of_core
     ]
     return waits + _forced_promotion_waits(engine.deps.replicas, now - engine.started_at)
 

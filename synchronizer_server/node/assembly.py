@@ -75,6 +75,7 @@ class Resources:
         uploads: sends snapshots to object storage; None if they stay on disk.
         scrub: checks the store's files and repairs them from memory; None if it has no files.
         num_loaded: counts the fragments and ranges that the store and the shards have loaded.
+        store_hang: describes a job of the store's runner that hangs; empty if none does.
         tape: how the tape is recorded; None for no tape.
         record_settings: writes the run's settings into the store. Called once the store has
             loaded, so that a damaged one is left as it is.
@@ -106,6 +107,7 @@ class Resources:
     uploads: SnapshotUploads | None = None
     scrub: Callable[[], Awaitable[None]] | None = None
     num_loaded: Callable[[], int] = lambda: 0
+    store_hang: Callable[[], str] = lambda: ""
     tape: TapeOptions | None = None
     record_settings: Callable[[], None] = lambda: None
     on_other_settings: Callable[[RunSettings], None] | None = None

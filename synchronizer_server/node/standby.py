@@ -21,6 +21,8 @@ from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from synchronizer_server.core.election import Role
+from synchronizer_server.core.health.verdict import PATIENCE_S, Verdict, judge_standby
+from synchronizer_server.leader.health.verdict import health_to
 from synchronizer_server.node.assembly import Loaded, Resources
 from synchronizer_server.node.election_setup import Election
 from synchronizer_server.replication.follower import Follower
@@ -259,4 +261,18 @@ class StandbyCopy:
             versions=held_to(dict(enumerate(record.versions))) if record is not None else [],
             newest_protocol_version=ours().newest_on_wire,
             shards=shard_statuses(self._resources.shards),
+            health=health_to(self._judge()),
+        )
+
+    def _judge(self) -> Verdict:
+        leadership = self._election.leadership
+        core = leadership.core
+        silent_s = self.silent_s() if self._follower.streaming else None
+        is_heard = silent_s is not None and silent_s < self._run.lease_timeout_s
+        return judge_standby(
+            leader=core.highest.text if is_heard or leadership.sees_live_leader else "",
+            why_waiting=core.why_waiting,
+            is_elected=core.role is Role.LEADING,
+            is_new=self._follower.record is None and leadership.waiting_seconds() < PATIENCE_S,
+            store_hang=self._resources.store_hang(),
         )

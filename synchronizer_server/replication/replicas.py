@@ -114,12 +114,16 @@ class Replicas:
         return self._leadership.lease_seconds()
 
     @property
+    def lease_store_answers(self) -> bool:
+        """False while the lease store does not answer."""
+        return self._leadership.lease_store_answers
+
+    @property
     def forced_promotion(self) -> str:
         """Describes an unconfirmed forced promotion; empty if this process leads by the lease."""
         if not self._leadership.core.is_forced:
             return ""
-        answers = self._leadership.lease_store_answers
-        waits = "has not confirmed it yet" if answers else "does not answer"
+        waits = "has not confirmed it yet" if self.lease_store_answers else "does not answer"
         return f"leading by forced promotion; Redis {waits}"
 
     def _notify(self, standby_id: str, is_in: bool) -> None:

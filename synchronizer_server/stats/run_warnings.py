@@ -98,6 +98,10 @@ class RunWarnings:
         else:
             self.resolve(reason, subject)
 
+    def open_reasons(self) -> frozenset[str]:
+        """Returns the reason codes of the warnings that are not resolved."""
+        return frozenset(str(key[0]) for key, x in self._warnings.items() if not x.is_resolved)
+
     def to_messages(self) -> list[admin_pb2.RunWarning]:
         """Returns the list, oldest first."""
         now = self._clock()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+from collections import deque
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -18,6 +20,7 @@ _BUCKETS_S: Final = (
     *(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5),
     *(1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0),
 )
+_RECENT_ROUNDS: Final = 9
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,6 +68,8 @@ class Timings:
         sync: time from requesting pushes to publishing.
         newest: the newest round that was published.
         published_at: when that was, seconds of the monotonic clock.
+        recent_syncs_s: the ``sync`` of the last few rounds, seconds.
+        writing_since: when the current write of a round or the seed began; None without one.
         store_failure: why the last write to the store failed; None if it succeeded.
         membership_failure: why the last membership call failed; None if it succeeded.
     """
@@ -80,8 +85,19 @@ class Timings:
     sync: Histogram = field(default_factory=lambda: metric_table.SYNC.histogram(_BUCKETS_S))
     newest: RoundSummary | None = None
     published_at: float | None = None
+    recent_syncs_s: deque[float] = field(default_factory=lambda: deque(maxlen=_RECENT_ROUNDS))
+    writing_since: float | None = None
     store_failure: Reason | None = None
     membership_failure: Reason | None = None
+
+    @contextlib.contextmanager
+    def writing(self, now: float) -> Iterator[None]:
+        """Marks the write of a round or the seed to the store, so that a hang can be named."""
+        self.writing_since = now
+        try:
+            yield
+        finally:
+            self.writing_since = None
 
     def record_grace(self, round_: Round | None) -> None:
         """Records the grace time of a round that is about to merge. A rollback has none."""
@@ -93,6 +109,7 @@ class Timings:
         if not summary.rolled_back:
             self.quorum.observe(summary.quorum_s)
         self.sync.observe(sync_s)
+        self.recent_syncs_s.append(sync_s)
         self.newest = summary
         self.published_at = now
 
