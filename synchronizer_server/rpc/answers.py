@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import traceback
 from collections.abc import AsyncIterator, Awaitable
 from typing import Any, NoReturn, TypeVar
 
@@ -28,13 +27,24 @@ async def refuse(context: Context, error: Exception) -> NoReturn:
     elif not isinstance(error, DilocoError):
         logger.error("an RPC failed", exc_info=error)
         answer = DilocoError(Reason.INTERNAL, "the synchronizer failed; see its log")
-    # The traceback would keep the failed call's messages in memory. It is detached first, because
-    # one error may end many streams, whose frames are still running and must not be cleared.
-    frames = error.__traceback__
-    error.__traceback__ = None
-    traceback.clear_frames(frames)
+    _drop_tracebacks(error)
     assert isinstance(answer, DilocoError), "one of the three"
     await abort(context, answer)
+
+
+def _drop_tracebacks(error: BaseException) -> None:
+    """Lets go of the frames of an error and its causes, which hold the failed call's messages.
+
+    The frames must not be cleared. An error that ends many streams, or that came through a future,
+    also lists frames of other tasks, and clearing a suspended frame closes its coroutine.
+    """
+    seen: set[int] = set()
+    chain = [error]
+    while chain:
+        link = chain.pop()
+        seen.add(id(link))
+        link.__traceback__ = None
+        chain += [x for x in (link.__cause__, link.__context__) if x and id(x) not in seen]
 
 
 async def answer(context: Context, work: Awaitable[T]) -> T:

@@ -222,7 +222,7 @@ async def test_watchers_are_notified_of_a_stop_and_follow_the_next_synchronizer(
 
 
 async def test_one_error_ends_many_streams_cleanly() -> None:
-    """Clearing the traceback for one stream must not disturb another that is still responding."""
+    """Dropping the traceback for one stream must not disturb another that is still responding."""
     complaints: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, told: complaints.append(told))
     async with serving(**alone()) as fleet:
