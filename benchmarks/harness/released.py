@@ -16,7 +16,7 @@ import click
 
 COMMIT: Final = "ec0a359"
 LATEST: Final = "9ed2441e"
-"""The newest release, 0.6.0."""
+"""Release 0.6.0, with which the published benchmarks compare."""
 ROOT: Final = Path(__file__).resolve().parents[2]
 
 _ARCHIVED: Final = (

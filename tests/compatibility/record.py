@@ -4,8 +4,9 @@
 
 The parts are ``surface`` and ``files``, from 0.2.0 on ``shards`` and ``chart``, from 0.3.0 on
 ``sharded-snapshot``, ``index`` and ``islands``, from 0.4.0 on ``tapes``, ``branch`` and
-``states``, from 0.5.0 on ``scripts``, and from 0.6.0 on ``default``. The parts ``files``,
-``shards``, ``index`` and ``branch`` are large, and end with 0.4.0; they run only if they are named.
+``states``, from 0.5.0 on ``scripts``, from 0.6.0 on ``default``, and from 0.7.0 on ``mixture``. The
+parts ``files``, ``shards``, ``index`` and ``branch`` are large, and end with 0.4.0; they run only
+if they are named. From 0.7.0 on, ``surface`` also needs jax in that environment.
 
 Run it only to record more than is recorded already. It extracts the release's commit from the git
 history and calls itself again with that source first on the path.
@@ -41,6 +42,7 @@ PUBLIC = {
     "learner_client.integrations.callback": "LearnerCallback",
     "learner_client.integrations.dcp": "save_checkpoint load_checkpoint",
     "learner_client.integrations.huggingface": "DilocoCallback",
+    "learner_client.integrations.jax": "JaxEvaluator JaxLearner load_published",
     "learner_client.integrations.lightning": "DilocoCallback",
     "learner_client.integrations.loading": "FleetBatchSampler ShardedStream",
     "learner_client.integrations.pytorch_lightning": "DilocoCallback",
@@ -225,6 +227,13 @@ def record_default(_source: Source, target: Path) -> None:
     record(target / "default.tar.xz")
 
 
+def record_mixture(_source: Source, target: Path) -> None:
+    """A run whose records have extensions and named sources, and its discarded snapshot."""
+    from tests.compatibility.record_mixture import record
+
+    record(target / "mixture.tar.xz")
+
+
 def record_tapes(source: Source, target: Path) -> None:
     """Real runs on leased data, of learners with three speeds and of two sites with relays."""
     shutil.copy(ROOT / "LICENSE", ".")
@@ -351,6 +360,7 @@ _PARTS = {
     "states": record_states,
     "scripts": record_scripts,
     "default": record_default,
+    "mixture": record_mixture,
 }
 _LARGE_PARTS = ("files", "shards", "index", "branch")
 

@@ -49,8 +49,9 @@ def export_digest(source) -> str:
 
 async def record_snapshot(folder: Path) -> dict[str, object]:
     """The readings come from the shards and their stores, not from the snapshot."""
+    run = shard_kit.settings_for(recipe="classic")  # Flattened values would not compress.
     with tempfile.TemporaryDirectory() as store:
-        async with shard_kit.scripted(Path(store), 2, snapshots=folder) as fleet:
+        async with shard_kit.scripted(Path(store), 2, run, snapshots=folder) as fleet:
             await fleet.rounds(4)
             name = (await fleet.snapshot()).complete
             vectors = vector_digests(await states_of(fleet.replica))

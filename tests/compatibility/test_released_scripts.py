@@ -9,9 +9,9 @@ import pytest
 
 from decoupled_diloco.values.work import Work
 from tests.compatibility import record_scripts as scripts
-from tests.compatibility.versions import recorded, releases_from, unpack
+from tests.compatibility.versions import NEWEST, in_ci, recorded, unpack
 
-RELEASES = releases_from("0.5.0")
+RELEASES = in_ci("0.5.0", NEWEST, first="0.5.0")
 
 
 def assert_completes_the_epoch(release, script, record: str, folder: Path) -> None:

@@ -21,6 +21,7 @@ from tests.compatibility.versions import RELEASES, surface_of
 SURFACES = {release: surface_of(release) for release in RELEASES}
 LIBRARIES = {
     "learner_client.integrations.huggingface": "transformers",
+    "learner_client.integrations.jax": "jax",
     "learner_client.integrations.lightning": "lightning",
     "learner_client.integrations.pytorch_lightning": "lightning",
 }
@@ -45,7 +46,7 @@ def check_call(value: object, recorded: str) -> None:
 )
 def test_public_names_exist_and_take_the_same_arguments(release, path):
     if path in LIBRARIES:
-        pytest.importorskip(LIBRARIES[path], reason="make test-integrations checks this module")
+        pytest.importorskip(LIBRARIES[path], reason="make test-integrations or test-jax checks it")
     if path == "learner_client.integrations.dcp" and torch.__version__ < "2.9":
         pytest.skip("the extra dcp needs torch 2.9")
     module = importlib.import_module(path)

@@ -25,6 +25,7 @@ RELEASES = {
     "0.4.0": "a54f390",
     "0.5.0": "e8aff2eb",
     "0.6.0": "9ed2441e",
+    "0.7.0": "bcb9e700",
 }
 """The commit of each release."""
 OLDEST, *_, NEWEST = RELEASES

@@ -20,22 +20,24 @@ RELEASED = {
     "checkpoints": ["resuming-data"],
     "configuration": ["run"],
     "helm": ["values", "tls", "growing-a-volume"],
-    "integrations": [],
+    "integrations": ["deepspeed", "fabric-and-litgpt"],
     "islands": ["your-own-parallelism", "memory-in-flight"],
+    "launching": ["skypilot"],
     "models": ["vision", "training-data"],
     "operations": [
         "how-learners-are-judged",
         *(f"diloco{name.lower()}" for name in RELEASED_ALERTS.split()),
     ],
     "outer-optimizers": ["a-small-hub", "damping"],
+    "protocol": [],
     "proxies": ["a-grpc-proxy"],
     "redis": ["addresses", "failover-of-redis"],
-    "scale-out": ["synchronizer-shards"],
+    "scale-out": ["synchronizer-shards", "a-shard-at-each-site"],
     "sites": ["start-a-relay"],
     "tapes": ["replaying-from-python"],
     "training-loop": ["optimizers-that-copy-the-weights", "a-runs-length"],
 }
-"""The pages that the alerts, messages, help texts and charts of 0.1.0 to 0.6.0 name, each with the
+"""The pages that the alerts, messages, help texts and charts of 0.1.0 to 0.7.0 name, each with the
 sections that their readers come for. Installed copies cannot be changed, so only add to this."""
 
 SHIPPED = """

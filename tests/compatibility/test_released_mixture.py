@@ -1,0 +1,49 @@
+"""A release's run on named sources keeps its places in them, and its discarded snapshots."""
+
+from __future__ import annotations
+
+import pytest
+
+from diloco_fleet.replay.decisions import replay_decisions
+from synchronizer_server.tape.reader import Tape
+from tests.compatibility.record_mixture import SOURCES, next_samples, restore, sources_in
+from tests.compatibility.versions import recorded, releases_from, unpack
+
+
+@pytest.fixture(params=releases_from("0.7.0"))
+def readings(request, tmp_path) -> dict:
+    return unpack(recorded(request.param) / "mixture.tar.xz", tmp_path)
+
+
+def test_its_record_keeps_the_sources_in_its_extensions(readings, tmp_path):
+    assert sources_in(tmp_path) == readings["sources"]
+    assert {name: x[0] for name, x in readings["sources"].items() if x[2]} == SOURCES
+
+
+def test_its_tape_gives_the_same_decisions(readings, tmp_path):
+    records = list(Tape(tmp_path / "tape"))
+    decisions = replay_decisions(records)
+    assert decisions.num_terms == 2
+    assert decisions.num_rounds == sum(x.HasField("round") for x in records) > 0
+
+
+def test_latest_passes_over_its_discarded_snapshot(readings, tmp_path):
+    result = restore(tmp_path, "latest")
+    assert str(result.manifest.name) == readings["kept"]
+    assert list(map(str, result.discarded)) == [readings["discarded"]]
+
+
+def test_its_discarded_snapshot_is_restored_by_name(readings, tmp_path):
+    assert restore(tmp_path, readings["discarded"]).was_discarded
+
+
+@pytest.mark.asyncio
+async def test_it_continues_with_the_samples_that_its_release_takes(readings, tmp_path):
+    assert await next_samples(tmp_path) == readings["continued"]
+
+
+@pytest.mark.asyncio
+@pytest.mark.release
+async def test_its_snapshot_continues_with_the_samples_that_its_release_takes(readings, tmp_path):
+    restore(tmp_path, "latest")
+    assert await next_samples(tmp_path) == readings["restored"]
