@@ -18,6 +18,7 @@ from decoupled_diloco.protocol import UNNEGOTIATED
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import duration, wait_text
 from diloco_fleet.admin.status import LEADING, Seen, find_leader
+from diloco_fleet.compat.health import health_of
 from diloco_fleet.report.records import Evaluation
 from diloco_fleet.view.curve_lines import split_curves
 from diloco_fleet.view.data_view import data_lines
@@ -118,9 +119,9 @@ def render(scene: Scene) -> RenderableType:
         waiting = Text("waiting for the synchronizer to answer", style="dim")
         return Group(_headline(scene), waiting, process_table(scene.processes or {}))
     parts: list[RenderableType] = [_headline(scene), _progress(status, scene.eta_s)]
-    # A standby knows no learners, and an old answer says nothing about the present.
-    if status.role in ("", LEADING) and not scene.missed:
-        parts.append(render_health(status, has_standby=len(scene.synchronizers) > 1))
+    health = health_of(status, has_standby=len(scene.synchronizers) > 1)
+    if health is not None and not scene.missed:  # An old answer says nothing about the present.
+        parts.append(render_health(health))
     losses, further_curves = split_curves(status.curves)
     parts.append(losses)
     if scene.evaluation is not None and not status.curves.evaluations:

@@ -67,6 +67,8 @@ def note_lines(scene: Scene) -> list[str]:
         lines.append(f"in quarantine: {', '.join(quarantined)}")
     if scene.missed:
         lines.append(f"synchronizer unreachable for {duration(scene.away_s)}")
+    elif status.health.state == "stalled":
+        lines.append(f"not merging: {status.health.message}")
     # The progress line already tells of the wait for the first learner.
     waits = (x for x in status.waits if (x.subject, x.reason) != ("seed", "learners"))
     lines += [wait_text(x) for x in waits if x.seconds >= 1.0]

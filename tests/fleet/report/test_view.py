@@ -292,7 +292,28 @@ def test_a_fleet_without_learners_is_starting() -> None:
     assert "starting: waiting for a learner (6 s)" in drawn(starting)
 
 
-def test_the_third_line_says_whether_the_run_is_healthy() -> None:
+@pytest.mark.parametrize(
+    ("role", "state", "title"),
+    [
+        ("leading", "healthy", "healthy"),
+        ("leading", "stalled", "needs attention"),
+        ("following", "stalled", "needs attention"),
+        ("leading", "of-a-later-release", "of-a-later-release"),
+    ],
+)
+def test_the_third_line_is_the_verdict_of_the_synchronizer(
+    role: str, state: str, title: str
+) -> None:
+    seen = status()
+    seen.role = role
+    seen.health.CopyFrom(admin_pb2.RunHealth(state=state, message="the [b]cause\x1b"))
+    assert drawn(scene(status=seen)).splitlines()[2] == f"{title}: the [b]cause\\x1b"
+    assert "cause" not in drawn(scene(status=seen, away_s=5.0))
+    notes = note_lines(scene(status=seen))
+    assert any("cause" in line for line in notes) == (state == "stalled")
+
+
+def test_the_status_of_an_older_leader_is_judged_by_its_waits() -> None:
     seen = status()
     seen.warnings.add(reason="LOSS_SPIKE")
     assert drawn(scene(status=seen)).splitlines()[2] == (
@@ -302,8 +323,12 @@ def test_the_third_line_says_whether_the_run_is_healthy() -> None:
     seen.warnings[0].resolved = True
     seen.learners[1].state = "live"
     seen.pace.step_seconds = 20.0  # The wait of 12 s is then normal.
+    assert drawn(scene(status=seen)).splitlines()[2].startswith("starting: 3 of 3 ")
+    seen.totals.rounds = 20
     assert drawn(scene(status=seen)).splitlines()[2].startswith("healthy: 3 of 3 ")
     assert "healthy" not in drawn(scene(status=seen, away_s=5.0))
+    seen.waits.add(subject="round 9", reason="merging", seconds=300.0)
+    assert "needs attention" in drawn(scene(status=seen)).splitlines()[2]
     seen.shards.add(connected=False)
     assert "shard 0 is down" in drawn(scene(status=seen)).splitlines()[2]
 
