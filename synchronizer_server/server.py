@@ -72,6 +72,7 @@ from synchronizer_server.shards.resharding import Resharding
 from synchronizer_server.shards.syncing import DeferredSync
 from synchronizer_server.stats.loop_delay import LoopDelay
 from synchronizer_server.stats.run_warnings import RunWarnings
+from synchronizer_server.stats.store_watch import INTERVAL_S, StoreWatch
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.paths import SNAPSHOTS
@@ -79,6 +80,7 @@ from synchronizer_server.store.remote_snapshots import STAGING, RemoteSnapshots
 from synchronizer_server.store.scrubbing import Scrubber
 from synchronizer_server.store.stored_settings import check_settings, record_settings
 from synchronizer_server.tape.recording import TapeOptions
+from synchronizer_server.tasks import first_of
 
 logger = logging.getLogger(__name__)
 
@@ -106,6 +108,8 @@ class Server:
         is_alone = settings.durability == "standby" and not settings.peers
         self._durability = "disk" if is_alone else settings.durability
         self._stopping = asyncio.Event()
+        self._store_runner = ThreadRunner("store")
+        self._store_watch = StoreWatch(self._store_runner, settings.store, time.monotonic)
         self._replication_runner = ThreadRunner("replication")
         self._snapshot_runner = ThreadRunner("snapshots")
         self._upload_runner = ThreadRunner("uploads")
@@ -151,7 +155,7 @@ class Server:
             num_retained=self._run.retained_updates,
             checkpoint_every=settings.checkpoint_every,
         )
-        store_runner = ThreadRunner("store")
+        store_runner = self._store_runner
         scrubber = Scrubber(
             store.checks, reader=self._check_runner, writer=store_runner, report=self._report_damage
         )
@@ -178,6 +182,7 @@ class Server:
             uploads=uploads,
             scrub=scrubber.scrub,
             num_loaded=lambda: store.num_loaded + (shards.num_loaded if shards else 0),
+            store_hang=self._store_watch.describe_hang,
             tape=_tape_options(settings),
             record_settings=lambda: store.originals.update(
                 record_settings(settings.store, self._run)
@@ -357,7 +362,8 @@ class Server:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
         works = (
-            self._fail_health_on_stop(ports),
+            self._report_health(ports),
+            self._store_watch.run(node.write_limit_s),
             _answer_during_load(ports, page, resources),
             delay.run(),
             scrubber.run(),
@@ -375,10 +381,23 @@ class Server:
         await scrubber.scrub_at_stop()  # Last, because no failover may wait for it.
         return EXIT_OK if node.finished else EXIT_TERMINATED
 
-    async def _fail_health_on_stop(self, ports: Ports) -> None:
-        """Fails health checks as soon as the process stops, before rounds in flight finish."""
-        await self._stopping.wait()
+    async def _report_health(self, ports: Ports) -> None:
+        """Fails gRPC's health checks while the store hangs, and as soon as the process stops."""
+        await first_of(self._stopping.wait(), self._report_hangs(ports))
         await ports.set_health(serving=False)
+
+    async def _report_hangs(self, ports: Ports) -> None:
+        was_hanging = False
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            hang = self._store_watch.describe_hang()
+            if hang and not was_hanging:
+                logger.error("%s; check the disk of %s", hang, self._settings.store)
+                await ports.set_health(serving=False)
+            elif was_hanging and not hang:
+                logger.info("the store works again")
+                await ports.set_health(serving=True)
+            was_hanging = bool(hang)
 
     def _ports(self, board: Switchboard) -> Ports:
         if self._settings.key_file is not None:
@@ -408,6 +427,7 @@ class Server:
             address=settings.advertise or str(Address(host, port)),
             peers=settings.peer_addresses,
             store=settings.store,
+            free_bytes=lambda: self._store_watch.free_bytes,
             durability=settings.durability,
             redis=self._redis,
             leadership=None if election is None else election.leadership,

@@ -78,6 +78,7 @@ class Pages:
             which prevents DNS rebinding.
         is_serving: returns False once the process is stopping.
         why_not_ready: see `Source`.
+        store_hang: see `Source`.
         on_stream: called with a request that becomes an event stream.
         limits: limits on clients.
     """
@@ -90,6 +91,7 @@ class Pages:
         *,
         is_serving: Callable[[], bool],
         why_not_ready: Callable[[], str],
+        store_hang: Callable[[], str],
         on_stream: Callable[[web.Request], None],
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
@@ -98,6 +100,7 @@ class Pages:
         self._is_local = is_loopback(address)
         self._is_serving = is_serving
         self._why_not_ready = why_not_ready
+        self._store_hang = store_hang
         self.on_stream = on_stream
         self._limits = limits
         self._failure = ""
@@ -164,16 +167,21 @@ class Pages:
         body, content_type = await self._metrics.get()
         return web.Response(body=body, headers={"Content-Type": content_type})
 
-    async def _health(self, _: web.Request) -> web.Response:
-        if self._is_serving():
-            return web.Response(text="serving\n")
-        return web.Response(text="stopping\n", status=503)
+    async def _health(self, request: web.Request) -> web.Response:
+        """Fails while the store hangs. A liveness probe excludes that, as no restart mends a disk.
 
-    async def _readiness(self, request: web.Request) -> web.Response:
+        The exclusion is a query instead of a route, so that a manifest also fits older images.
+        """
+        checks_store = "store" not in request.query.getall("exclude", ())
+        return self._answer_probe(self._store_hang() if checks_store else "")
+
+    async def _readiness(self, _: web.Request) -> web.Response:
         """Reports ready if this process leads or can take over. Rolling restarts rely on it."""
-        if self._is_serving() and (why_not := self._why_not_ready()):
-            return web.Response(text=f"{why_not}\n", status=503)
-        return await self._health(request)
+        return self._answer_probe(self._store_hang() or self._why_not_ready())
+
+    def _answer_probe(self, problem: str) -> web.Response:
+        problem = problem if self._is_serving() else "stopping"
+        return web.Response(text=f"{problem or 'serving'}\n", status=503 if problem else 200)
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
         """Streams every frame to a viewer until either side closes."""

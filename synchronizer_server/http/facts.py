@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +14,7 @@ from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.storage.curve_files import rows_of
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.curves import Curves, rank_name
+from synchronizer_server.core.health.verdict import STORE_HANGS
 from synchronizer_server.election.leadership import Leadership
 from synchronizer_server.http.history import History
 from synchronizer_server.http.metrics import Exposition, Source
@@ -37,6 +37,7 @@ class Sources:
         address: the advertised host:port of this synchronizer.
         peers: addresses of the other synchronizers.
         store: directory of the store.
+        free_bytes: returns its last known free space. Asking a disk that hangs would stop the page.
         durability: the store's durability setting.
         redis: the Redis client; None if membership is in memory.
         leadership: this process's side of the election; None without peers.
@@ -48,6 +49,7 @@ class Sources:
     address: str
     peers: tuple[str, ...]
     store: Path
+    free_bytes: Callable[[], int | None]
     durability: str
     redis: RedisClient | None
     leadership: Leadership | None
@@ -57,8 +59,7 @@ def sample(sources: Sources) -> Callable[[], bytes]:
     """Samples the current state. Call it in the event loop.
 
     Returns:
-        A function that encodes the sample as one line of JSON. Call it in a thread: it queries the
-        file system.
+        A function that encodes the sample as one line of JSON. Call it in a thread.
     """
     source = sources.source
     now = wall()
@@ -68,15 +69,10 @@ def sample(sources: Sources) -> Callable[[], bytes]:
     curves = Curves() if engine is None else engine.curves.current
     leader = _leader(sources, status)
     redis = None if sources.redis is None else _redis(sources.redis, source, engine)
-    store_state = "unknown"
-    store_failure = ""
+    store = _store(sources, status, engine)
     published_s = None
-    if engine is not None:
-        timings = engine.timings
-        store_failure = str(timings.store_failure or "")
-        store_state = "failing" if store_failure else "working"
-        if timings.published_at is not None:
-            published_s = engine.deps.clock() - timings.published_at
+    if engine is not None and engine.timings.published_at is not None:
+        published_s = engine.deps.clock() - engine.timings.published_at
 
     def encode() -> bytes:
         values = {
@@ -87,7 +83,7 @@ def sample(sources: Sources) -> Callable[[], bytes]:
             "leader": leader,
             "status": to_plain(status),
             "redis": redis,
-            "store": _store(sources, store_state, store_failure),
+            "store": store,
             "published_s": published_s,  # None before this term's first round
             "shares": remembered.shares,
             "losses": [(x.global_step, x.value) for x in curves.losses],
@@ -122,15 +118,15 @@ def _redis(redis: RedisClient, source: Source, engine: Engine | None) -> dict[st
     return {"address": redis.where, "state": state, "detail": detail}
 
 
-def _store(sources: Sources, state: str, failure: str) -> dict[str, Any]:
-    try:
-        num_free: int | None = shutil.disk_usage(sources.store).free
-    except OSError:
-        num_free = None
+def _store(
+    sources: Sources, status: admin_pb2.GetStatusResponse, engine: Engine | None
+) -> dict[str, Any]:
+    failure = "" if engine is None else str(engine.timings.store_failure or "")
+    state = "unknown" if engine is None else "failing" if failure else "working"
     return {
         "directory": str(sources.store),
         "durability": sources.durability,
-        "state": state,
+        "state": "hanging" if status.health.reason == STORE_HANGS else state,
         "reason": failure,
-        "bytes_free": num_free,
+        "bytes_free": sources.free_bytes(),
     }

@@ -66,6 +66,7 @@ class StatusPage:
             parse_address(address),
             is_serving=is_serving,
             why_not_ready=sources.source.why_not_ready,
+            store_hang=sources.source.store_hang,
             on_stream=self._on_stream,
             limits=limits,
         )

@@ -22,6 +22,7 @@ from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.telemetry.metrics import Sheet
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core.effects import Outcome
+from synchronizer_server.core.health.verdict import STORE_HANGS
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.node.election_setup import Election
@@ -68,6 +69,7 @@ class Source:
         engine: returns the leader's engine, also during shutdown; None if nothing is served.
         lease_store_answers: returns whether the lease store answers; None without one.
         why_not_ready: returns why this process can neither lead nor take over; empty if it can.
+        store_hang: describes a job of its store that hangs; empty if none does.
         refusals: counts of refused calls.
         loop_delay: the event loop's delay; None if it is not measured.
         security: supplies the certificates whose expiry is exported.
@@ -78,6 +80,7 @@ class Source:
     engine: Callable[[], Engine | None] = lambda: None
     lease_store_answers: Callable[[], bool | None] = lambda: None
     why_not_ready: Callable[[], str] = lambda: ""
+    store_hang: Callable[[], str] = lambda: ""
     refusals: Refusals = field(default_factory=Refusals)
     loop_delay: LoopDelay | None = None
     security: Security = PLAINTEXT
@@ -118,6 +121,7 @@ def source_of(
             None if election is None else election.leadership.lease_store_answers
         ),
         why_not_ready=node.why_not_ready,
+        store_hang=node.store_hang,
         refusals=node.refusals,
         loop_delay=loop_delay,
         security=node.security,
@@ -162,6 +166,8 @@ class Metrics:
         if engine is not None:
             before = engine.timings.before
             _put_engine(sheet, engine)
+            is_down = engine.timings.store_failure or status.health.reason == STORE_HANGS
+            sheet.put("diloco_store_up", not is_down)
         sheet.put("diloco_leader", engine is not None and not engine.closed)
 
         def finish() -> Exposition:
@@ -214,6 +220,8 @@ def _put_process(sheet: Sheet, status: pb.GetStatusResponse) -> None:
     state = status.state or STATES[0]
     for name in STATES:
         sheet.put("diloco_run_state", name == state, state=name)
+    if status.HasField("health"):
+        sheet.put("diloco_health", 1, state=status.health.state, reason=status.health.reason)
     if status.role == "leading" or status.record_term:
         sheet.put("diloco_global_step", status.global_step)
         sheet.put("diloco_global_step_target", status.total_global_steps)
@@ -370,9 +378,9 @@ def _put_data(sheet: Sheet, data: pb.DataStatus, before: Baseline) -> None:
 
 
 def _put_engine(sheet: Sheet, engine: Engine) -> None:
+    """Adds the counters, histograms and health values that the status message lacks."""
     if losses := engine.curves.current.losses:
         sheet.put("diloco_training_loss", losses[-1].value)
-    """Adds the counters, histograms and health values that the status message lacks."""
     totals = engine.totals
     timings = engine.timings
     state = engine.core.state
@@ -389,7 +397,6 @@ def _put_engine(sheet: Sheet, engine: Engine) -> None:
     sheet.put("diloco_sums_lost_total", engine.fragments.num_sums_lost)
     sheet.put("diloco_inflight_bytes", engine.pending_pushes.staged_bytes)
     sheet.put("diloco_inflight_limit_bytes", engine.deps.max_staged_bytes)
-    sheet.put("diloco_store_up", timings.store_failure is None)
     sheet.put("diloco_membership_up", timings.membership_failure is None)
     if state.num_fragments:
         sheet.put("diloco_pace_seconds", state.pace.opening_interval_s(), part="opening")

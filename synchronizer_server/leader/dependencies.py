@@ -45,6 +45,7 @@ class Dependencies:
         scratch: the folder of the copies that are kept for readers; None keeps them in memory.
         uploads: sends snapshots to object storage; None if they stay on disk.
         scrub: checks and repairs the store; None if it cannot be damaged.
+        store_hang: describes a job of the store's runner that hangs; empty if none does.
         on_claim: receives a leadership claim and returns whether it is signed; None without peers.
         addresses: addresses of all synchronizers, this one first; empty without peers.
         tape: records the tape (the event log for replay); None if recording is off.
@@ -68,6 +69,7 @@ class Dependencies:
     scratch: Path | None = None
     uploads: SnapshotUploads | None = None
     scrub: Callable[[], Awaitable[None]] | None = None
+    store_hang: Callable[[], str] = lambda: ""
     on_claim: Callable[[Claim], bool] | None = None
     addresses: tuple[str, ...] = ()
     tape: TapeSession | None = None

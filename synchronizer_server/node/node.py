@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from typing import Final, NoReturn
 
@@ -18,6 +19,7 @@ from synchronizer_server.core.election import Role
 from synchronizer_server.election.leadership import STOPPING, Leadership
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.fragments import Fragments
+from synchronizer_server.leader.health.verdict import leader_write_limit_s
 from synchronizer_server.leader.heartbeats import run_heartbeats
 from synchronizer_server.node.assembly import Assembled, Resources, assemble
 from synchronizer_server.node.election_setup import Election
@@ -104,6 +106,17 @@ class Node:
         if self.assembled is not None:
             return ""
         return "does not serve the run yet" if self._copy is None else self._copy.why_not_ready
+
+    def store_hang(self) -> str:
+        """Describes a job of the store that hangs; empty if none does."""
+        return self._resources.store_hang()
+
+    def write_limit_s(self) -> float:
+        """Returns how long the store's current jobs may take; no limit applies to loading a run."""
+        if self.assembled is None:
+            return math.inf if self._copy is None else self._copy.write_limit_s()
+        engine = self.assembled.engine
+        return math.inf if engine.layout is None else leader_write_limit_s(engine)
 
     async def run(
         self,
@@ -239,6 +252,7 @@ class Node:
         )
         engine = assembled.engine
         deps = engine.deps
+        deps.store_hang = self._resources.store_hang
         if election is not None and deps.replicas is not None:
             deps.on_claim = election.leadership.on_claim
             deps.addresses = (election.address, *election.peers)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
@@ -22,6 +23,7 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from synchronizer_server.core.election import Role
 from synchronizer_server.core.health.verdict import PATIENCE_S, Verdict, judge_standby
+from synchronizer_server.core.health.writes import write_limit_s
 from synchronizer_server.leader.health.verdict import health_to
 from synchronizer_server.node.assembly import Loaded, Resources
 from synchronizer_server.node.election_setup import Election
@@ -232,6 +234,14 @@ class StandbyCopy:
         if self._follower.in_sync or self._run.replication == "off":
             return ""
         return "its store is not in sync with the leader's yet"
+
+    def write_limit_s(self) -> float:
+        """Returns how long a write of the leader's records may take, in seconds."""
+        follower = self._follower
+        if not follower.streaming or follower.layout is None:
+            return math.inf
+        layout = follower.layout if self._resources.shards is None else None
+        return write_limit_s(layout, is_whole_model=follower.record is None or not follower.in_sync)
 
     def status(self) -> pb.GetStatusResponse:
         """Returns the status of this process while it does not lead."""

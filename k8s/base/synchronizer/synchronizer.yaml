@@ -137,12 +137,12 @@ spec:
           ports:
             - {name: grpc, containerPort: 50051}
             - {name: http, containerPort: 8080}
-          # Liveness passes from the first second, even while a large store is loading. Neither
-          # probe checks Redis, since a Redis outage is no reason for a restart. The leader and an
-          # in-sync standby are Ready. A drain or an update waits for that before it takes the other
-          # pod.
+          # Liveness passes from the first second, even while a large store is loading. It checks
+          # neither Redis nor the disk, since a restart mends neither. The leader and an in-sync
+          # standby are Ready, unless their disk hangs. A drain or an update waits for that before it
+          # takes the other pod.
           startupProbe:
-            httpGet: {path: /healthz, port: http}
+            httpGet: {path: "/healthz?exclude=store", port: http}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 120 # 10 minutes, for images that load slowly
@@ -152,7 +152,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 3
           livenessProbe:
-            httpGet: {path: /healthz, port: http}
+            httpGet: {path: "/healthz?exclude=store", port: http}
             periodSeconds: 20
             timeoutSeconds: 10
             failureThreshold: 6

@@ -23,6 +23,8 @@ from synchronizer_server.core.waits import Waiting
 PATIENCE_S: Final = 10.0
 """No shorter wait is a stall, however fast the fleet is."""
 
+STORE_HANGS: Final = "store_hangs"
+
 _USUAL_ROUNDS: Final = 4.0
 """A round is late once it has taken this many times a step and a usual commit."""
 
@@ -128,7 +130,7 @@ def judge_standby(
         store_hang: describes a write to its store that hangs; empty if none does.
     """
     if store_hang:
-        return Verdict(State.STALLED, "store_hangs", store_hang)
+        return Verdict(State.STALLED, STORE_HANGS, store_hang)
     if is_elected:
         return Verdict(State.STARTING, "beginning", why_waiting)
     if leader:
@@ -189,7 +191,7 @@ def _shown_state(learner: Learner, seen: Observed) -> str:
 
 def _store_cause(state: CoreState, seen: Observed) -> _Cause | None:
     if seen.store_hang:
-        return _Cause("store_hangs", seen.store_hang)
+        return _Cause(STORE_HANGS, seen.store_hang)
     if seen.store_failure:
         return _Cause("store_failing", f"writes to the store fail with {seen.store_failure}")
     if state.seed_forbidden and not state.seeded:

@@ -1,33 +1,37 @@
-// The row of health indicators below the title.
+// The synchronizer's verdict below the title, and a row with the state of each part.
 
 import { byId, fill, make, setText, setTone } from "./dom.js";
 import { count } from "./format.js";
 import { isUp } from "./shards.js";
 
-// An active run needs a quorum of live learners.
-export const isActive = (status) => ["seeding", "running"].includes(status.state);
+const TONES = { healthy: "good", degraded: "warning", stalled: "bad" };
+const ABOUT_LEARNERS = ["learners", "no_learners", "quorum"];
 
 export const live = (status) => status.learners.filter((learner) => learner.state === "live");
-
-function tooFew(status) {
-  return isActive(status) && live(status).length < status.quorum;
-}
 
 export const isHealthy = (learner) =>
   learner.state === "live" && !learner.quarantine && !learner.stalled_seconds;
 
-// Green only if every learner that should be training is.
-export function learnersTone(status) {
-  if (!isActive(status)) return "";
-  if (tooFew(status)) return "bad";
-  const isWhole = status.learners.every((x) => isHealthy(x) || x.state === "drained");
-  return isWhole ? "good" : "warning";
+// The learners take the verdict's tone if it is about them, or if all is well.
+export function learnersTone({ health }) {
+  return health && (!health.reason || ABOUT_LEARNERS.includes(health.reason))
+    ? TONES[health.state]
+    : "";
+}
+
+function showVerdict({ health }) {
+  const line = byId("verdict");
+  line.hidden = !health;
+  if (!health) return;
+  setText(line.firstChild, health.state);
+  setText(line.lastChild, health.message);
+  setTone(line, TONES[health.state]);
 }
 
 function leader(seen, status) {
   if (status.role === "leading") return ["leader", `term ${count(status.claim?.term ?? 0)}`, "good"];
-  if (seen.leader) return ["follows", `term ${count(seen.leader.term)}`, "good"];
-  return ["leader", "unknown", "bad"];
+  if (!seen.leader || status.health?.reason === "no_leader") return ["leader", "unknown", "bad"];
+  return ["follows", `term ${count(seen.leader.term)}`, "good"];
 }
 
 function learners(status) {
@@ -67,25 +71,12 @@ function redis({ redis }) {
   return ["Redis", redis.state, { working: "good", failing: "bad" }[redis.state]];
 }
 
-// Wait reasons that block merging, unlike the normal wait for the next step.
-const HOLDS = ["quorum", "replica", "lease", "persist", "store_lost", "shards"];
-const PATIENCE_S = 10;
-const PATIENCE_STEPS = 4; // a round normally waits for the end of a step, however long
-
-function held(status) {
-  const patience = Math.max(PATIENCE_S, PATIENCE_STEPS * (status.pace?.step_seconds ?? 0));
-  const found = status.waits.filter(
-    (wait) => HOLDS.includes(wait.reason) && wait.seconds > patience,
-  );
-  if (!found.length || !isActive(status)) return null;
-  return ["merging", `waits for ${found[0].reason}`, "bad"];
-}
-
 export function showHealth(seen, status) {
+  showVerdict(status);
   const leads = status.role === "leading";
   const signs = [
     leader(seen, status),
-    ...(leads ? [learners(status), held(status), warnings(status), standby(seen, status)] : []),
+    ...(leads ? [learners(status), warnings(status), standby(seen, status)] : []),
     shards(status),
     store(seen),
     redis(seen),

@@ -52,7 +52,7 @@ function showHead(seen, status) {
   const badge = byId("state");
   badge.hidden = !status.state;
   setText(badge, status.state);
-  setTone(badge, RUN_TONES[status.state] ?? WARNING);
+  setTone(badge, status.health?.state === "stalled" ? BAD : (RUN_TONES[status.state] ?? WARNING));
   setText(byId("leader"), leaderText(seen, status));
 }
 
@@ -62,7 +62,7 @@ function leaderText(seen, status) {
     return `This synchronizer (${seen.address}) leads in term ${leader?.term}.`;
   }
   const own = `This synchronizer (${seen.address}) ${status.role ? "is a standby" : "is starting"}`;
-  if (!leader) return `${own}; no leader is known.`;
+  if (!leader || status.health?.reason === "no_leader") return `${own}; no leader is known.`;
   const where = leader.address ? ` at ${leader.address}` : "";
   return `${own}; ${leader.leader_id} leads in term ${leader.term}${where}; its page lists the learners.`;
 }
@@ -283,7 +283,7 @@ function synchronizersNote(seen, status, numStandbys) {
 
 function showStorage(seen) {
   const { redis, store } = seen;
-  const tones = { working: GOOD, failing: BAD };
+  const tones = { working: GOOD, failing: BAD, hanging: BAD };
   figures(byId("storage"), [
     ["Redis", redis ? redis.state : "none, membership is in memory", tones[redis?.state]],
     ...(redis?.detail ? [["Redis error", cut(redis.detail), BAD]] : []),

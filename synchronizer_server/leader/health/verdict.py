@@ -27,7 +27,7 @@ def judge_engine(engine: Engine, waits: Sequence[Waiting], now: float) -> Verdic
         usual_sync_s=median_low(timings.recent_syncs_s or [0.0]),
         waits=waits,
         store_failure=str(timings.store_failure or ""),
-        store_hang=describe_hanging_commit(engine),
+        store_hang=_describe_hanging_commit(engine, now) or engine.deps.store_hang(),
         stalled={x.learner_id for x in state.roster.live() if stalls.stalled_s(x.learner_id, now)},
         warnings=engine.deps.warnings.open_reasons(),
         lacks_standby=replicas is not None and not replicas.core.members,
@@ -37,11 +37,11 @@ def judge_engine(engine: Engine, waits: Sequence[Waiting], now: float) -> Verdic
     return judge_leader(state, seen)
 
 
-def describe_hanging_commit(engine: Engine) -> str:
+def _describe_hanging_commit(engine: Engine, now: float) -> str:
     """Describes a round or a seed whose write to the store hangs; empty if none does."""
     if (since := engine.timings.writing_since) is None:
         return ""
-    return describe_hang(engine.deps.clock() - since, leader_write_limit_s(engine))
+    return describe_hang(now - since, leader_write_limit_s(engine))
 
 
 def leader_write_limit_s(engine: Engine) -> float:

@@ -12,6 +12,7 @@ from typing import Any
 import aiohttp
 
 from benchmarks.harness.polling import until
+from decoupled_diloco.machine import free_disk
 from synchronizer_server.http.application import Limits
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
@@ -106,7 +107,7 @@ def no_metrics() -> Callable[[], Exposition]:
 def sources_of(source: Switchboard | Source, history: History, store: Path, **more: Any) -> Sources:
     values: dict[str, Any] = {
         "address": "127.0.0.1:50051", "peers": (), "durability": "disk", "redis": None,
-        "leadership": None, "metrics": no_metrics,
+        "leadership": None, "metrics": no_metrics, "free_bytes": lambda: free_disk(store),
     }  # fmt: skip
     if isinstance(source, Switchboard):
         source = Source(status=source.status)

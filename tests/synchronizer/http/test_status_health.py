@@ -111,6 +111,19 @@ async def test_a_standby_is_ready_while_it_may_take_over(tmp_path: Path) -> None
         assert second.node.why_not_ready() == ""
 
 
+async def test_a_standby_says_when_it_knows_no_leader(tmp_path: Path) -> None:
+    async with running_nodes(tmp_path) as lease_store:
+        first, second = (lease_store.process(name)[0] for name in ("first", "second"))
+        lease_store.names(first)
+        lease_store.start(first)
+        await until(lambda: first.leads)
+        lease_store.start(second)
+        await until(lambda: second.board.status().health.state == "following")
+        first.stopping.set()
+        await until(lambda: second.board.status().health.reason == "no_leader")
+        assert mentions(second.board.status().health.message, "knows no leader")
+
+
 async def test_a_stopping_process_reports_its_totals_until_the_end(tmp_path: Path) -> None:
     async with running_nodes(tmp_path) as lease_store:
         process, _ = lease_store.process("alone")

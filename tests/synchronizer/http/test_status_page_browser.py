@@ -206,8 +206,11 @@ async def test_the_page_shows_warnings_and_does_not_overstate(tmp_path: Path, ta
         await tab.open(viewer.page.url)
         await tab.until(shows("#warning-list", HOSTILE))
         await tab.until(shows("#signs [data-tone=bad]", "1 of 2 live"))
+        await tab.until(shows("#verdict[data-tone=bad]", "without b (disconnected)"))
+        keep("stalled", await tab.picture())
         await fleet.admin.SetQuorum(admin_pb2.SetQuorumRequest(request_id="1", quorum=1))
         await tab.until(shows("#signs [data-tone=warning]", "1 of 2 live"))
+        assert await tab.ask(shows("#verdict[data-tone=warning]", "warnings: FRESH_STATE"))
         per_fragment = (await fleet.status()).totals.tokens_merged // 4
         await tab.until(shows("#figures", f"tokens merged{per_fragment}measured"))
         assert "9.0" not in await tab.text("#learners td:nth-of-type(4)")
