@@ -121,6 +121,85 @@ tests:
               runbook_url: docs/operations.md#diloconorounds
       - {eval_time: 9m, alertname: DilocoNoRounds, exp_alerts: []}
 
+  - name: two leaders crash in turn at the same round, and neither lives long
+    interval: 10s
+    input_series:
+      - {series: 'diloco_global_step{job="synchronizer", instance="a"}', values: "0+10x3 30 _ 30 _ 30 _ 30 _ 30 _ 30 _"}
+      - {series: 'diloco_global_step{job="synchronizer", instance="b"}', values: "0+10x3 _ 30 _ 30 _ 30 _ 30 _ 30 _ 30"}
+      - {series: 'diloco_term{job="synchronizer", instance="a"}', values: "1x3 2 0 4 0 6 0 8 0 10 0 12 0"}
+      - {series: 'diloco_term{job="synchronizer", instance="b"}', values: "1x3 0 3 0 5 0 7 0 9 0 11 0 13"}
+      - {series: 'diloco_health{job="synchronizer", instance="a", state="healthy", reason=""}', values: "1x3 stale"}
+      - {series: 'diloco_health{job="synchronizer", instance="a", state="stalled", reason="restarts"}', values: "_x6 1 stale 1 stale 1 stale 1 stale 1 stale"}
+      - {series: 'diloco_health{job="synchronizer", instance="b", state="stalled", reason="no_leader"}', values: "_x7 1 stale _ _ 1 stale"}
+    alert_rule_test:
+      - {eval_time: 70s, alertname: DilocoRunStalled, exp_alerts: []}
+      - {eval_time: 70s, alertname: DilocoFrequentTerms, exp_alerts: []}
+      - eval_time: 2m
+        alertname: DilocoRunStalled
+        exp_alerts:
+          - exp_labels: {severity: critical, job: synchronizer}
+            exp_annotations:
+              summary: The global step has not changed for a minute, under any leader.
+              runbook_url: docs/operations.md#dilocorunstalled
+      - eval_time: 2m
+        alertname: DilocoFrequentTerms
+        exp_alerts:
+          - exp_labels: {severity: warning, job: synchronizer}
+            exp_annotations:
+              summary: At least 9 terms have begun within 15 minutes.
+              runbook_url: docs/operations.md#dilocofrequentterms
+
+  - name: rounds are five minutes apart, and a standby that is cut off knows no leader
+    interval: 10s
+    input_series:
+      - {series: 'diloco_global_step{job="synchronizer", instance="a"}', values: "7x29 8x29"}
+      - {series: 'diloco_round_age_seconds{job="synchronizer", instance="a"}', values: "0+10x29 0+10x29"}
+      - {series: 'diloco_pace_seconds{job="synchronizer", instance="a", part="opening"}', values: "5x60"}
+      - {series: 'diloco_run_state{job="synchronizer", instance="a", state="running"}', values: "1x60"}
+      - {series: 'diloco_wait_seconds{job="synchronizer", instance="a", subject="round", reason="quorum"}', values: "0+10x29 0+10x29"}
+      - {series: 'diloco_health{job="synchronizer", instance="a", state="degraded", reason="no_standby"}', values: "1x60"}
+      - {series: 'diloco_health{job="synchronizer", instance="b", state="stalled", reason="no_leader"}', values: "1x60"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: DilocoRunStalled, exp_alerts: []}
+      - {eval_time: 4m, alertname: DilocoNoRounds, exp_alerts: []}
+      - {eval_time: 4m, alertname: DilocoQuorumNotMet, exp_alerts: []}
+
+  - name: a forced promotion is one term, and its first round may take minutes
+    interval: 10s
+    input_series:
+      - {series: 'diloco_global_step{job="synchronizer", instance="b"}', values: "7x60"}
+      - {series: 'diloco_term{job="synchronizer", instance="b"}', values: "1x6 1000500x53"}
+      - {series: 'diloco_health{job="synchronizer", instance="a", state="healthy", reason=""}', values: "1x5 stale"}
+      - {series: 'diloco_health{job="synchronizer", instance="b", state="stalled", reason="no_leader"}', values: "_x6 1 stale"}
+      - {series: 'diloco_health{job="synchronizer", instance="b", state="starting", reason="steps"}', values: "_x7 1x53"}
+    alert_rule_test:
+      - {eval_time: 130s, alertname: DilocoRunStalled, exp_alerts: []}
+      - {eval_time: 140s, alertname: DilocoRunStalled, exp_alerts: []}
+      - {eval_time: 5m, alertname: DilocoRunStalled, exp_alerts: []}
+      - {eval_time: 5m, alertname: DilocoFrequentTerms, exp_alerts: []}
+
+  - name: a hub that has just started knows no leader at first
+    interval: 10s
+    input_series:
+      - {series: 'diloco_global_step{job="synchronizer", instance="a"}', values: "7x30"}
+      - {series: 'diloco_health{job="synchronizer", instance="a", state="stalled", reason="no_leader"}', values: "1 stale"}
+    alert_rule_test:
+      - {eval_time: 50s, alertname: DilocoRunStalled, exp_alerts: []}
+      - {eval_time: 80s, alertname: DilocoRunStalled, exp_alerts: []}
+
+  - name: the store of a former leader hangs
+    interval: 10s
+    input_series:
+      - {series: 'diloco_health{job="synchronizer", instance="b", state="stalled", reason="store_hangs"}', values: "1x10"}
+    alert_rule_test:
+      - eval_time: 30s
+        alertname: DilocoStoreHangs
+        exp_alerts:
+          - exp_labels: {severity: critical, job: synchronizer, instance: b, state: stalled, reason: store_hangs}
+            exp_annotations:
+              summary: A write to the store of b does not return.
+              runbook_url: docs/operations.md#dilocostorehangs
+
   - name: learners are live and half of them contribute
     interval: 10s
     input_series:

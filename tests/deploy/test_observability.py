@@ -23,6 +23,8 @@ from learner_client.config.settings import LearnerSettings
 from learner_client.core.connection import State
 from learner_client.monitoring.metrics import TABLE as LEARNER
 from synchronizer_server.core.effects import Outcome
+from synchronizer_server.core.health.verdict import STORE_HANGS
+from synchronizer_server.core.health.verdict import State as Health
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.http.metrics import STATES
 from synchronizer_server.stats.metric_table import TABLE as SYNCHRONIZER
@@ -69,8 +71,15 @@ WAIT_REASONS = """
     beginning by_word shards
 """
 LABEL_VALUES = {
-    "state": {*STATES, *map(str, LearnerState), *map(str, State), "free", "leased"},
-    "reason": {*map(str, Reason), *WAIT_REASONS.split(), "join", "data"},
+    "state": {
+        *STATES,
+        *map(str, LearnerState),
+        *map(str, State),
+        *map(str, Health),
+        "free",
+        "leased",
+    },
+    "reason": {*map(str, Reason), *WAIT_REASONS.split(), "join", "data", STORE_HANGS},
     "outcome": set(map(str, Outcome)),
     "subject": {"round", "seed", "snapshot", "data", "recovery", "leadership"},
     "part": {"step", "quorum", "sync", "grace", "opening"},

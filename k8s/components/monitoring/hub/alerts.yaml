@@ -39,14 +39,38 @@ spec:
             diloco_round_age_seconds > on (job, instance)
             clamp_min(20 * diloco_pace_seconds{part="opening"}, 60)
             and on (job, instance) diloco_run_state{state="running"} == 1
+            unless on (job, instance) diloco_health{state=~"healthy|degraded"}
           for: 30s
           labels: {severity: critical}
           annotations:
             summary: "No round for {{ $value | humanizeDuration }}."
             runbook_url: docs/operations.md#diloconorounds
 
+        # These two have no instance, so they stay pending while leaders and processes change.
+        - alert: DilocoRunStalled
+          expr: >-
+            max by (job) (changes(diloco_global_step[1m])) == 0
+            and on (job) count_over_time(diloco_global_step[1m] offset 1m)
+            and on (job) max_over_time(diloco_health{state="stalled"}[1m])
+            unless on (job) max_over_time(diloco_health{state=~"healthy|degraded"}[1m])
+            unless on (job) diloco_run_state{state="complete"} == 1
+          for: 15s
+          labels: {severity: critical}
+          annotations:
+            summary: The global step has not changed for a minute, under any leader.
+            runbook_url: docs/operations.md#dilocorunstalled
+
+        - alert: DilocoFrequentTerms
+          expr: changes(max by (job) (diloco_term > 0)[15m:5s]) >= 5
+          labels: {severity: warning}
+          annotations:
+            summary: "At least {{ $value }} terms have begun within 15 minutes."
+            runbook_url: docs/operations.md#dilocofrequentterms
+
         - alert: DilocoQuorumNotMet
-          expr: diloco_wait_seconds{subject="round", reason="quorum"} > 60
+          expr: >-
+            diloco_wait_seconds{subject="round", reason="quorum"} > 60
+            unless on (job, instance) diloco_health{state=~"healthy|degraded"}
           for: 30s
           labels: {severity: critical}
           annotations:
@@ -156,6 +180,14 @@ spec:
           annotations:
             summary: Writes to the store are failing, so merging is paused.
             runbook_url: docs/operations.md#dilocostorefailing
+
+        - alert: DilocoStoreHangs
+          expr: diloco_health{reason="store_hangs"}
+          for: 10s
+          labels: {severity: critical}
+          annotations:
+            summary: "A write to the store of {{ $labels.instance }} does not return."
+            runbook_url: docs/operations.md#dilocostorehangs
 
         - alert: DilocoShardMissing
           expr: diloco_shard_up == 0
