@@ -5,6 +5,8 @@ from __future__ import annotations
 import click
 
 from decoupled_diloco.recipes import RECIPES
+from diloco_fleet.simulation.lasting.cases import Case
+from diloco_fleet.simulation.lasting.run import run_case
 from diloco_fleet.simulation.run import run_seed
 
 
@@ -13,16 +15,41 @@ from diloco_fleet.simulation.run import run_seed
 @click.option("--lost-hub", is_flag=True, help="partition the hub and force a promotion")
 @click.option("--shards", is_flag=True, help="give each synchronizer shards, with their faults")
 @click.option("--relays", is_flag=True, help="put learners in sites with relays, and their faults")
+@click.option(
+    "--lasting",
+    type=Case.parse,
+    metavar="CASE",
+    help="instead of drawn faults, have those of a case, such as plain/1/leader:frozen, for good",
+)
 @click.argument("seeds", nargs=-1, required=True, type=int)
 def main(
-    seeds: tuple[int, ...], recipe: str | None, *, lost_hub: bool, shards: bool, relays: bool
+    seeds: tuple[int, ...],
+    recipe: str | None,
+    lasting: Case | None,
+    *,
+    lost_hub: bool,
+    shards: bool,
+    relays: bool,
 ) -> None:
     """Simulates the fleet of each seed and prints its outcome; stops at a broken invariant."""
+    if lasting is not None:
+        if recipe or lost_hub or shards or relays:
+            raise click.UsageError("a case names its own fleet; give --lasting no other option")
+        _run_lasting(lasting, seeds)
+        return
     for seed in seeds:
         outcome = run_seed(
             seed, recipe=recipe, is_hub_lost=lost_hub, has_shards=shards, has_relays=relays
         )
         click.echo(outcome)
+
+
+def _run_lasting(case: Case, seeds: tuple[int, ...]) -> None:
+    for seed in seeds:
+        outcome = run_case(case, seed)
+        click.echo(outcome)
+        if outcome.problems:
+            raise click.ClickException(f"the fleet has failed, and ended so:\n{outcome.end_state}")
 
 
 if __name__ == "__main__":

@@ -23,6 +23,7 @@ from diloco_fleet.simulation.loop import Process
 from diloco_fleet.simulation.rpc import stream_of
 from learner_client import Learner, Runtime
 from learner_client.core.learner_core import PullRequest, Stamp
+from learner_client.data.leased_data import LeasedData
 from learner_client.model.captures import HostCapture, PushWork
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Update
@@ -32,6 +33,7 @@ Push = Sequence[pb.PushRequest]
 """The messages of one push: its header, then its chunks."""
 
 _NUM_DELTAS: Final = 64
+_BATCH: Final = 2
 
 
 class SimulatedLearner(Process):
@@ -49,6 +51,7 @@ class SimulatedLearner(Process):
         site: its site; empty without one.
         num_steps: the inner steps of all its runs.
         slow_until, slowdown: until that virtual time, steps take that many times longer.
+        data: the leased data of its latest run, if the run leases its data.
         held: the newest published copy of each fragment that its latest run received.
         sent: the outer gradients that its latest run pushed.
         exchange: the state that its latest run shares with the background worker.
@@ -74,6 +77,7 @@ class SimulatedLearner(Process):
         self._has_entered = False
         self.slow_until = 0.0
         self.slowdown = 1.0
+        self.data: LeasedData | None = None
         self.held: dict[int, Update] = {}
         self.sent: list[Push] = []
         self.exchange: Exchange | None = None
@@ -106,10 +110,11 @@ class SimulatedLearner(Process):
         try:
             await learner.__aenter__()  # never left: a simulated learner does not say goodbye
             self._has_entered = True
+            self.data = learner.data if environment.settings.data_mode == "leases" else None
             while exchange.failure is None:
                 slowdown = self.slowdown if self.scheduler.now < self.slow_until else 1.0
                 await asyncio.sleep(self.step_s * rng.uniform(0.9, 1.1) * slowdown)
-                if environment.is_training:
+                if environment.is_training and (self.data is None or self.data.take(_BATCH)):
                     model.train()
                     learner.step(num_tokens=num_tokens)
                     self.num_steps += 1

@@ -26,6 +26,7 @@ _Command = Callable[[MemoryLeaseServer], Coroutine[Any, Any, object]]
 REPLICATED: Final = frozenset({"read", "acquire", "renew", "set_in_sync", "release", "set_quorum"})
 """The calls that wait for a replica."""
 
+_READS: Final = frozenset({"read", "is_seeded", "read_back"})
 _WAIT_SHARE: Final = 0.75
 
 
@@ -40,6 +41,7 @@ class LeaseStore(Process):
         data: what the current primary holds.
         primary: that node with its replicas, of which it has none at first.
         extra_delay_s: returns, for a caller and a command name, how long that call is delayed.
+        refuses_writes: whether it answers only reads, as Redis does once it cannot save its data.
         num_erased: how often it lost its data.
         num_restored: how often it was restored from a backup.
     """
@@ -50,6 +52,7 @@ class LeaseStore(Process):
         self.primary = Primary(self.data, network)
         self._deposed: dict[str, tuple[Primary, float]] = {}
         self.extra_delay_s: Callable[[Process, str], float] = lambda _caller, _name: 0.0
+        self.refuses_writes = False
         self.num_erased = self.num_restored = 0
         self._network = network
         self._timeout_s = timeout_s
@@ -99,6 +102,7 @@ class LeaseStore(Process):
         caller.point(f"{name}:before")
         if caller.is_alive:
             delay_s = self._network.latency_s() + self.extra_delay_s(caller.process, name)
+            delay_s += self._network.links[caller.process.name, self.name].latency_s
             arrives_at = caller.sends_at + delay_s
             self.scheduler.call_at(arrives_at, self._arrive, caller, name, command, answer)
         caller.point(f"{name}:after")
@@ -113,9 +117,13 @@ class LeaseStore(Process):
     def _arrive(
         self, caller: ProcessLoop, name: str, command: _Command, answer: asyncio.Future[Any]
     ) -> None:
-        if self._network.loses(caller.process.name, self.name):
+        network = self._network
+        ends = (caller.process.name, self.name)
+        # Once a call has timed out, the client needs a new connection, and so both directions.
+        is_disconnected = self.scheduler.now > network.silent_since(*ends) + self._timeout_s
+        if is_disconnected or network.swallows(*ends) or network.loses(*ends):
             return
-        if self.is_alive:
+        if self.is_alive and (name in _READS or not self.refuses_writes):
             self.loop.call_soon(self._execute, caller, name, command, answer)
         else:
             self.scheduler.call_later(
@@ -131,8 +139,11 @@ class LeaseStore(Process):
         complete(outcome, lambda: _run_to_end(command(node.data)))
 
         def send(result: Callable[[], object]) -> None:
-            if not self._network.loses(self.name, caller.process.name):
-                self.scheduler.call_later(self._network.latency_s(), complete, answer, result)
+            network = self._network
+            ends = (self.name, caller.process.name)
+            if not network.swallows(*ends) and not network.loses(*ends):
+                delay_s = network.latency_s() + network.links[ends].latency_s
+                self.scheduler.call_later(delay_s, complete, answer, result)
 
         offset = node.replicate()
         if node.has_replicas and name in REPLICATED and outcome.exception() is None:

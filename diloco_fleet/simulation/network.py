@@ -1,10 +1,32 @@
-"""The links between simulated processes: latency, loss and partitions."""
+"""The links between simulated processes: latency, bandwidth, loss and partitions."""
 
 from __future__ import annotations
 
+import asyncio
+import math
 import random
+from collections import defaultdict
+from dataclasses import dataclass
 
 from diloco_fleet.simulation.loop import Scheduler
+
+
+@dataclass(slots=True)
+class Link:
+    """One direction between two hosts.
+
+    Attributes:
+        bytes_per_s: its bandwidth. Only tensors use it up, because in a real run they dwarf all
+            other messages, which also have connections of their own.
+        latency_s: added to the drawn latency of every message.
+        busy_until: virtual time at which it has carried the tensors that wait for it.
+        silent_since: virtual time from which it swallows every packet, without any error.
+    """
+
+    bytes_per_s: float = math.inf
+    latency_s: float = 0.0
+    busy_until: float = 0.0
+    silent_since: float = math.inf
 
 
 class Network:
@@ -15,6 +37,7 @@ class Network:
         rng: draws latencies and losses.
 
     Attributes:
+        links: by the names of the sending and the receiving host.
         loss: share of messages that are lost.
         delayed: share of messages that take seconds.
         slow_transfers: share of the messages of pushes and updates that take seconds.
@@ -24,6 +47,7 @@ class Network:
     def __init__(self, scheduler: Scheduler, rng: random.Random) -> None:
         self.scheduler = scheduler
         self.rng = rng
+        self.links: defaultdict[tuple[str, str], Link] = defaultdict(Link)
         self.loss = self.delayed = self.slow_transfers = self.push_loss = 0.0
         self._cut_until: dict[tuple[str, str], float] = {}
 
@@ -40,9 +64,30 @@ class Network:
         """Returns whether two hosts are partitioned now."""
         return self._cut_until.get((a, b), 0.0) > self.scheduler.now
 
+    def swallows(self, sender: str, receiver: str) -> bool:
+        """Returns whether this direction is silent now."""
+        return self.links[sender, receiver].silent_since <= self.scheduler.now
+
+    def silent_since(self, a: str, b: str) -> float:
+        """Returns since when either direction is silent; infinity if both work."""
+        return min(self.links[a, b].silent_since, self.links[b, a].silent_since)
+
     def loses(self, a: str, b: str) -> bool:
         """Draws whether a message between two hosts is lost."""
         return self.is_cut(a, b) or self.happens(self.loss)
+
+    async def transmit(self, sender: str, receiver: str, num_bytes: int) -> None:
+        """Holds a sender back until the link has carried its bytes, after those of earlier ones."""
+        link = self.links[sender, receiver]
+        scheduler = self.scheduler
+        if not (duration_s := num_bytes / link.bytes_per_s):
+            return
+        link.busy_until = done_at = max(link.busy_until, scheduler.now) + duration_s
+        try:
+            await asyncio.sleep(done_at - scheduler.now)
+        except asyncio.CancelledError:
+            link.busy_until -= min(duration_s, done_at - scheduler.now)
+            raise
 
     def happens(self, probability: float) -> bool:
         """Draws an event of this probability."""

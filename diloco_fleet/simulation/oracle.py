@@ -156,6 +156,14 @@ class Oracle:
             return False
         return not (self.has_overlapping_faults and store.num_erased)
 
+    def has_every_published_round(self, store_id: str) -> bool:
+        """Returns whether a store could go on without losing a round that a learner may hold."""
+        lineages = self.lineages
+        records = lineages.ancestry(self._newest_published)
+        # The first record of a term adds no tensors, so its parent is as good.
+        needed = next((key for key, x in records if x.record.fragment is not None), None)
+        return needed is None or lineages.leads_to(needed, lineages.tips.get(store_id))
+
     # -- terms and stores ------------------------------------------------------------------------
 
     def on_term_won(self, term: int, highest_stored_term: int) -> None:

@@ -3,12 +3,17 @@
 The generated stubs and the shipped servicers run on it unchanged. Messages are serialized, and
 those of one direction arrive in order. A call whose link is partitioned breaks: messages in flight
 are lost, and each side notices after a delay of its own.
+
+A silent link is worse. It stands for a proxy that still acknowledges TCP, so only gRPC's pings
+reveal it, with the timeouts of the shipped channels. If one direction works, it goes on carrying
+the messages of open connections, but no new connection comes about.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
+import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Mapping
 from contextvars import ContextVar
@@ -20,6 +25,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
+from decoupled_diloco.rpc.channel import CONNECT_TIMEOUT_S, Options, channel_options, server_options
 from decoupled_diloco.v1.shard_pb2 import ReadResponse
 from decoupled_diloco.v1.synchronizer_pb2 import PushRequest, WatchResponse
 from diloco_fleet.simulation.context import MemoryContext, Metadata
@@ -82,20 +88,36 @@ class Rpc:
         self.servers: dict[str, Server] = {}
         self.calls: dict[Call, None] = {}
 
-    def open_channel(self, address: str, *_: object, **__: object) -> grpc.aio.Channel:
+    def open_channel(
+        self, address: str, purpose: str = "bulk", *_: object, **__: object
+    ) -> grpc.aio.Channel:
         """Replaces `decoupled_diloco.rpc.channel.open_channel` for the running process."""
         loop = asyncio.get_running_loop()
         assert isinstance(loop, ProcessLoop), "only simulated processes open channels"
-        return cast("grpc.aio.Channel", Channel(self, loop, address.partition(":")[0]))
+        return cast("grpc.aio.Channel", Channel(self, loop, address.partition(":")[0], purpose))
+
+    def silence(self, sender: str, receiver: str) -> None:
+        """Makes one direction of a link swallow every packet, for good."""
+        link = self.network.links[sender, receiver]
+        link.silent_since = min(link.silent_since, self.network.scheduler.now)
+        for call in list(self.calls):
+            call.time_out_if_silent()
 
 
 class Channel:
-    """A channel from one process run to one host."""
+    """A channel from one process run to one host.
 
-    def __init__(self, rpc: Rpc, loop: ProcessLoop, host: str) -> None:
+    Attributes:
+        purpose: decides its keepalive, as in `channel_options`.
+        connects_at: virtual time of its first call.
+    """
+
+    def __init__(self, rpc: Rpc, loop: ProcessLoop, host: str, purpose: str = "bulk") -> None:
         self.rpc = rpc
         self.loop = loop
         self.host = host
+        self.purpose = purpose
+        self.connects_at = math.inf
         self.calls: dict[Call, None] = {}
         self.is_closed = False
 
@@ -136,7 +158,10 @@ class _Inbox:
 class _Direction:
     """Carries the frames of one direction of a call, in order."""
 
-    def __init__(self, call: Call, deliver: Callable[[_Frame], None]) -> None:
+    def __init__(
+        self, call: Call, ends: tuple[str, str], deliver: Callable[[_Frame], None]
+    ) -> None:
+        self.ends = ends
         self._call = call
         self._deliver = deliver
         self._arrives_at = 0.0
@@ -152,6 +177,7 @@ class _Direction:
             return
         network = self._call.network
         delay_s = network.latency_s() + (network.transfer_s() if is_transfer else 0.0)
+        delay_s += network.links[self.ends].latency_s
         self._packet = [frame]
         self._packet_leaves_at = leaves_at
         self._arrives_at = max(self._arrives_at, leaves_at + delay_s)
@@ -165,7 +191,9 @@ class _Direction:
     def _arrive(self, packet: list[_Frame]) -> None:
         if packet is self._packet:  # Without latency, further frames may leave at the same time.
             self._packet_leaves_at = -1.0
-        if self._call.passes_packet():
+        if self._call.network.swallows(*self.ends):
+            self._call.time_out_if_silent()
+        elif self._call.passes_packet():
             for frame in packet:
                 self._deliver(frame)
 
@@ -199,18 +227,20 @@ class Call:
         self._server: ProcessLoop | None = None
         self._requests = _Inbox()
         self._responses = _Inbox()
-        self._up = _Direction(self, self._on_server_frame)
-        self._down = _Direction(self, self._on_client_frame)
+        self._up = _Direction(self, (client.process.name, channel.host), self._on_server_frame)
+        self._down = _Direction(self, (channel.host, client.process.name), self._on_client_frame)
         self._handler: asyncio.Task[None] | None = None
         self._sender: asyncio.Task[None] | None = None
         self._deadline: Handle | None = None
-        self._is_done = self._is_broken = False
+        self._is_done = self._is_broken = self._is_timing_out = False
         self._is_push = method.endswith("/Push")
         self._is_lossy = self._is_push or timeout is not None
         channel.calls[self] = channel.rpc.calls[self] = None
         if not client.is_alive:
             return
         client.on_kill[self] = lambda: self._up.send(_Signal.CANCEL, client.sends_at)
+        channel.connects_at = min(channel.connects_at, client.time())
+        self.time_out_if_silent()
         self._up.send(_Signal.OPEN, client.sends_at)
         if timeout is not None:
             self._deadline = client.call_later(timeout, self._abandon, _EXPIRED)
@@ -225,11 +255,33 @@ class Call:
     def passes_packet(self) -> bool:
         """Decides whether a packet arrives now; if it does not, the call breaks."""
         network = self.network
-        ends = (self._client.process.name, self._channel.host)
+        ends = self._up.ends
         is_lost = network.loses(*ends) if self._is_lossy else network.is_cut(*ends)
         if is_lost or (self._is_push and network.happens(network.push_loss)):
             self.break_off()
         return not self._is_broken
+
+    def time_out_if_silent(self) -> None:
+        """If either direction is silent, has each side end the call when its keepalive would."""
+        since = self.network.silent_since(*self._up.ends)
+        if since == math.inf or self._is_timing_out:
+            return
+        self._is_timing_out = True
+        channel = self._channel
+        scheduler = self.network.scheduler
+        if channel.connects_at < since:
+            fails_at = since + _keepalive_s(channel_options(f"{channel.host}:0", channel.purpose))
+            self._is_broken |= fails_at <= scheduler.now
+        else:
+            fails_at = channel.connects_at + CONNECT_TIMEOUT_S
+            self._is_broken = True
+        self._client.call_at(fails_at, self._abandon, _RESET)
+        scheduler.call_at(since + _keepalive_s(server_options()), self._time_out_at_server)
+
+    def _time_out_at_server(self) -> None:
+        if self._server is not None:
+            self._server.call_soon(self._on_server_frame, _Signal.CANCEL)
+            self._down.send(_RESET, self._server.sends_at)
 
     def is_to(self, host: str, method: str) -> bool:
         """Returns whether it calls a host's method of this short name."""
@@ -258,6 +310,12 @@ class Call:
             is_transfer = isinstance(message, _TRANSFERS) and message.HasField("chunk")
             direction.send(message.SerializeToString(), loop.sends_at, is_transfer=is_transfer)
             _pass_point(loop, message, "after")
+
+    async def _transmit(self, loop: ProcessLoop, direction: _Direction, message: Message) -> None:
+        """Sends a message of a stream, once the link has had the time for its tensors."""
+        if chunk := getattr(message, "chunk", None):
+            await self.network.transmit(*direction.ends, len(chunk.data))
+        self._send(loop, direction, message)
 
     # -- the client ------------------------------------------------------------------------------
 
@@ -309,7 +367,7 @@ class Call:
         """
         if self._is_done:
             raise asyncio.InvalidStateError("RPC already finished.")
-        self._send(self._client, self._up, request)
+        await self._transmit(self._client, self._up, request)
 
     def cancel(self) -> None:
         """Abandons the call. The server may still execute it, even much later."""
@@ -328,7 +386,7 @@ class Call:
         async for request in requests:
             if self._is_done:
                 return  # like gRPC, this takes one more request from a call that has ended
-            self._send(self._client, self._up, request)
+            await self._transmit(self._client, self._up, request)
         if self._client.is_alive:
             self._up.send(_Signal.HALF_CLOSE, self._client.sends_at)
 
@@ -386,7 +444,7 @@ class Call:
                 return  # the caller died before its request left
             if handler.response_streaming:
                 async for response in method(request, context):
-                    self._send(loop, self._down, response)
+                    await self._transmit(loop, self._down, response)
             else:
                 self._send(loop, self._down, await method(request, context))
         except Exception as error:
@@ -423,6 +481,12 @@ async def stream_of(messages: Iterable[M]) -> AsyncIterator[M]:
     """Yields messages asynchronously."""
     for message in messages:
         yield message
+
+
+def _keepalive_s(options: Options) -> float:
+    """Returns how long the end of a connection with these options takes at most to miss a ping."""
+    values: dict[str, Any] = dict(options)
+    return float(values["grpc.keepalive_time_ms"] + values["grpc.http2.ping_timeout_ms"]) / 1000
 
 
 def _pass_point(loop: ProcessLoop, message: Message, moment: str) -> None:

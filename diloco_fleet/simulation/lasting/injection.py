@@ -1,0 +1,112 @@
+"""Builds the fleet of a case, and gives it its faults."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import random
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.lasting.cases import Case, Fault, Harm, Party
+from diloco_fleet.simulation.loop import Process
+from diloco_fleet.simulation.machine import Machine
+
+STEP_S: Final = 1.0
+"""The duration of an inner step, and so of a round in a healthy fleet."""
+
+_FOREVER_S: Final = 1e9
+_SLOW_LATENCY_S: Final = 0.3
+_SLOW_FRAGMENT_S: Final = 2 * STEP_S
+"""How long a slow link takes for an average fragment in int4."""
+_SLOW_DISK_S: Final = STEP_S
+"""How long a slow disk takes for each job."""
+_STOPS: Final = {Harm.SLOW: (0.45, 0.05), Harm.STALLING: (4.0, 2.0)}
+"""The seconds for which a process stands still, and then runs. A slow one is short of CPU quota."""
+
+Cast = Mapping[Party, Sequence[Process]]
+"""The processes of each party."""
+
+
+def new_fleet(case: Case, rng: random.Random) -> Fleet:
+    """Returns a fleet with the default recipe, the default timeouts and leased data."""
+    hub = case.hub
+    sites = ("", "east", "east") if hub.has_relay else ("", "")
+    settings = RunSettings.from_recipe(
+        run_id="simulated",
+        num_learners=len(sites),
+        quorum=1 if case.num_sites == 1 else len(sites),
+        data_mode="leases",
+    )
+    fleet = Fleet(settings, 1 + hub.has_standby, rng, 2 * hub.has_shards, sites=sites)
+    for learner in fleet.learners:
+        learner.step_s = STEP_S
+        learner.is_hostile = False
+        learner.knows_shards = True
+    return fleet
+
+
+def cast_of(fleet: Fleet) -> Cast:
+    """Names the processes of a healthy fleet by their present roles."""
+    leader = fleet.leader()
+    assert leader is not None, "a healthy fleet has a leader"
+    standbys = [x for x in fleet.synchronizers if x is not leader]
+    return {
+        Party.LEADER: [leader],
+        Party.STANDBY: standbys,
+        Party.REDIS: [fleet.lease_store],
+        Party.WEST: fleet.learners[:1],
+        Party.EAST: fleet.learners[1:],
+        Party.LEADER_SHARD: leader.shards[:1],
+        Party.OTHER_SHARD: leader.shards[1:],
+        Party.STANDBY_SHARD: [x.shards[0] for x in standbys if x.shards],
+        Party.RELAY: fleet.relays,
+    }
+
+
+def inject(fleet: Fleet, cast: Cast, fault: Fault) -> None:
+    """Begins a fault, which never ends."""
+    if fault.peer is None:
+        for process in cast[fault.party]:
+            _harm_process(fleet, process, fault.harm)
+        return
+    for a, b in itertools.product(cast[fault.party], cast[fault.peer]):
+        _harm_link(fleet, a, b, fault.harm)
+        if fault.is_mutual:
+            _harm_link(fleet, b, a, fault.harm)
+
+
+def _harm_link(fleet: Fleet, sender: Process, receiver: Process, harm: Harm) -> None:
+    if harm is Harm.CUT:
+        fleet.environment.rpc.silence(sender.name, receiver.name)
+        return
+    fragments = fleet.environment.layout.fragments
+    fragment_bytes = sum(x.num_elements for x in fragments) / len(fragments) / 2
+    link = fleet.network.links[sender.name, receiver.name]
+    link.bytes_per_s = fragment_bytes / _SLOW_FRAGMENT_S
+    link.latency_s = _SLOW_LATENCY_S
+
+
+def _harm_process(fleet: Fleet, process: Process, harm: Harm) -> None:
+    if harm is Harm.FROZEN:
+        process.freeze(_FOREVER_S)
+        for other in fleet.processes:  # It answers no ping either.
+            _harm_link(fleet, process, other, Harm.CUT)
+            _harm_link(fleet, other, process, Harm.CUT)
+    elif harm in _STOPS:
+        _stop_and_go(process, *_STOPS[harm])
+    elif not isinstance(process, Machine):
+        fleet.lease_store.refuses_writes = True
+    elif harm is Harm.DISK_FULL:
+        process.disk_full_until = math.inf
+    elif harm is Harm.DISK_HUNG:
+        process.disk_hangs_until = math.inf
+    else:
+        process.disk_delay_s = _SLOW_DISK_S
+
+
+def _stop_and_go(process: Process, stop_s: float, go_s: float) -> None:
+    process.freeze(stop_s)
+    process.scheduler.call_later(stop_s + go_s, _stop_and_go, process, stop_s, go_s)

@@ -1,0 +1,73 @@
+"""Under faults that never heal, a fleet merges if it safely can, and otherwise says why not."""
+
+from __future__ import annotations
+
+import pytest
+from click.testing import CliRunner
+
+from diloco_fleet.simulation.__main__ import main
+from diloco_fleet.simulation.lasting.cases import Case, Party, all_cases
+from diloco_fleet.simulation.lasting.run import run_case
+from diloco_fleet.simulation.lasting.survival import Need, unmet_needs
+
+BOTH = (Party.LEADER, Party.STANDBY)
+
+
+def test_every_case_has_a_name_of_its_own_that_repeats_it():
+    cases = all_cases()
+    assert [Case.parse(str(x)) for x in cases] == cases
+    assert len({(x.hub, x.num_sites, frozenset(x.faults)) for x in cases}) == len(cases)
+
+
+def test_every_set_of_cut_links_is_enumerated_up_to_a_swap_of_the_sites():
+    swap = {Party.EAST: Party.WEST, Party.WEST: Party.EAST}
+    found = set()
+    for case in all_cases():
+        if case.hub == "plain" and all(x.harm == "cut" for x in case.faults):
+            links = [x.parties for x in case.faults]
+            found.add(frozenset(map(frozenset, links)))
+            found.add(frozenset(frozenset(swap.get(x, x) for x in link) for link in links))
+    assert len(found) == 2**7
+
+
+@pytest.mark.parametrize(
+    ("name", "up_to_date", "leader_lacks", "standby_lacks"),
+    [
+        ("plain/1/leader:slow", BOTH, [], []),
+        ("plain/1/leader:disk_full", BOTH, [Need.DISK], []),
+        ("plain/1/leader:frozen", [Party.LEADER], [Need.PROCESS], [Need.ROUNDS]),
+        ("plain/1/redis:frozen", BOTH, [], [Need.REDIS]),
+        ("plain/1/redis:frozen,standby-to-leader:cut", BOTH, [Need.REDIS], [Need.REDIS]),
+        ("plain/1/east-to-leader:cut", BOTH, [], []),
+        ("plain/2/east-to-leader:cut", [Party.LEADER], [Need.QUORUM], []),
+        ("shards/1/other_shard:disk_hung", BOTH, [Need.SHARD], []),
+        ("shards/1/leader_shard-to-other_shard:cut", BOTH, [], []),
+        ("relay/2/relay:frozen", BOTH, [], []),
+    ],
+)
+def test_the_oracle_knows_what_each_synchronizer_lacks(
+    name, up_to_date, leader_lacks, standby_lacks
+):
+    lacks = unmet_needs(Case.parse(name), up_to_date)
+    assert lacks == {Party.LEADER: set(leader_lacks), Party.STANDBY: set(standby_lacks)}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "remedy"),
+    [
+        (["leader:frozen"], "expected HUB/1/FAULTS"),
+        (["plain/1/relay:frozen"], "choose another hub"),
+        (["plain/1/east:disk_full"], "choose from frozen, slow, stalling"),
+        (["plain/1/", "--shards"], "no other option"),
+    ],
+)
+def test_the_command_refuses_a_case_that_cannot_be(arguments, remedy):
+    result = CliRunner().invoke(main, ["--lasting", *arguments, "0"])
+    assert result.exit_code == 2
+    assert remedy in result.output
+
+
+def test_a_fleet_that_cannot_merge_names_the_cause():
+    outcome = run_case(Case.parse("plain/1/redis:frozen,leader-to-standby:cut"))
+    assert outcome.obstacles == "the leader lacks Redis, the standby lacks Redis"
+    assert not outcome.problems, outcome.end_state
