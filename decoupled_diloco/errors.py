@@ -342,6 +342,26 @@ class Reason(StrEnum):
 
     Remedy: Loop until `learner.finished`.
     """
+    STANDBY_SLOW = "STANDBY_SLOW"
+    """Waiting for a standby slows the rounds.
+
+    Remedy: Check its link, its disk and its shards, or set `slow_standby` to `drop`.
+    """
+    STANDBY_DROPPED = "STANDBY_DROPPED"
+    """A slow standby is kept out of the in-sync set, so it cannot take over.
+
+    Remedy: Check its link, its disk and its shards. It returns once it keeps up.
+    """
+    SHARD_SLOW = "SHARD_SLOW"
+    """Waiting for one synchronizer shard slows the rounds.
+
+    Remedy: Check its disk, its cores and its link.
+    """
+    SHARD_STALLED = "SHARD_STALLED"
+    """A synchronizer shard answers heartbeats, but does not finish its work.
+
+    Remedy: Repair its disk, and restart it.
+    """
     FLATTENING_SKIPPED = "FLATTENING_SKIPPED"
     """The hub is too small for flattening, so rounds take Nesterov's plain step.
 
@@ -530,6 +550,10 @@ CATALOGUE: Final[dict[Reason, Handling]] = {
     Reason.TOKENS_EXCEEDED: _DROPPED,
     Reason.FRAGMENTS_UNMERGED: _DROPPED,
     Reason.ENDED_EARLY: _REFUSED,
+    Reason.STANDBY_SLOW: _DROPPED,
+    Reason.STANDBY_DROPPED: _DROPPED,
+    Reason.SHARD_SLOW: _DROPPED,
+    Reason.SHARD_STALLED: _DROPPED,
     Reason.FLATTENING_SKIPPED: _DROPPED,
     Reason.FLATTENING_SLOWS: _DROPPED,
     Reason.RELAY_LOST: _DROPPED,

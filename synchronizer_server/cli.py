@@ -38,6 +38,7 @@ _ONLY_OF_SERVE: Final = (
     "snapshots", "durability", "redis", "redis_password_file", "redis_ca", "redis_cert",
     "redis_key", "journal", "tape", "tape_dir", "tape_max_mb", "http_address", "http_insecure",
     "drain_s", "redis_min_replicas", "redis_sentinel_password_file", "shard_addresses",
+    "slow_standby",
 )  # fmt: skip
 _NOT_OF_SHARDS: Final = (*_ONLY_OF_SERVE, "peers", "key_file", "max_staged_mb", "max_peer_mb")
 _NOT_OF_OWNERS: Final = (*_ONLY_OF_SERVE, "store", "checkpoint_every")

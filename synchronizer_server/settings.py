@@ -56,6 +56,13 @@ class ServerSettings(SecuritySettings):
         Group.STANDBYS,
         secret=True,
     )
+    slow_standby: str = choice(
+        "wait",
+        "what the leader does about a standby that slows the rounds. wait: keeps it in sync, and "
+        "warns; drop: merges without it until it keeps up, so that it cannot take over meanwhile",
+        Group.STANDBYS,
+        of=("wait", "drop"),
+    )
     redis_min_replicas: int | None = setting(
         None,
         "Redis replicas that must acknowledge the leader lease and the in-sync set [default: 1 "

@@ -160,7 +160,7 @@ groups:
           runbook_url: docs/operations.md#dilocolossspike
 
       - alert: DilocoRunWarning
-        expr: diloco_warning_age_seconds{reason!~"STALLED|LOSS_SPIKE"} < 900
+        expr: diloco_warning_age_seconds{reason!~"STALLED|LOSS_SPIKE|SHARD_SLOW|SHARD_STALLED|STANDBY_SLOW|STANDBY_DROPPED"} < 900
         labels: {severity: warning}
         annotations:
           summary: "The run has a new {{ $labels.reason }} warning."
@@ -190,6 +190,22 @@ groups:
           summary: "Shard {{ $labels.shard }} at {{ $labels.address }} is down or failing, so {{ $labels.instance }} cannot merge."
           runbook_url: docs/operations.md#dilocoshardmissing
 
+      - alert: DilocoShardStalled
+        expr: diloco_shard_stalled_seconds > 0
+        for: 10s
+        labels: {severity: critical}
+        annotations:
+          summary: "Shard {{ $labels.shard }} at {{ $labels.address }} does not finish its work, so {{ $labels.instance }} cannot store rounds."
+          runbook_url: docs/operations.md#dilocoshardstalled
+
+      - alert: DilocoShardSlow
+        expr: diloco_shard_slowdown > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Shard {{ $labels.shard }} at {{ $labels.address }} costs the rounds {{ $value | humanizePercentage }} of their pace."
+          runbook_url: docs/operations.md#dilocoshardslow
+
       - alert: DilocoRedisUnreachable
         expr: diloco_membership_up == 0 or diloco_lease_keeper_up == 0
         for: 30s
@@ -205,6 +221,22 @@ groups:
         annotations:
           summary: No standby has every published round.
           runbook_url: docs/operations.md#diloconostandbyinsync
+
+      - alert: DilocoStandbySlow
+        expr: diloco_standby_slowdown > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Standby {{ $labels.standby }} costs the rounds {{ $value | humanizePercentage }} of their pace."
+          runbook_url: docs/operations.md#dilocostandbyslow
+
+      - alert: DilocoStandbyDropped
+        expr: diloco_standby_dropped == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Standby {{ $labels.standby }} was dropped for being slow, and cannot take over."
+          runbook_url: docs/operations.md#dilocostandbydropped
 
       - alert: DilocoUnsafeRounds
         expr: diloco_unsafe_rounds > 10

@@ -40,8 +40,8 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
         "known_tokens", "log_format", "max_peer_mb", "max_peer_streams", "max_staged_mb",
         "peer_message_rate", "peers", "redis", "redis_ca", "redis_cert", "redis_key",
         "redis_min_replicas", "redis_password_file", "redis_sentinel_password_file",
-        "shard_addresses", "snapshots", "store", "stream_timeout_s", "tape", "tape_dir",
-        "tape_max_mb", "threads", "tls_ca", "tls_cert", "tls_key", "token_file",
+        "shard_addresses", "slow_standby", "snapshots", "store", "stream_timeout_s", "tape",
+        "tape_dir", "tape_max_mb", "threads", "tls_ca", "tls_cert", "tls_key", "token_file",
     ),
     "learner": (
         "address", "automatic", "check_batches", "checkpoint_every_s", "checkpoints", "command",

@@ -761,6 +761,8 @@ class ReplicaStatus(_message.Message):
     IN_SYNC_FIELD_NUMBER: _builtins.int
     ACKED_GLOBAL_STEP_FIELD_NUMBER: _builtins.int
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
+    SLOWDOWN_FIELD_NUMBER: _builtins.int
+    DROPPED_FIELD_NUMBER: _builtins.int
     standby_id: _builtins.str
     """Id of the standby."""
     connected: _builtins.bool
@@ -771,6 +773,10 @@ class ReplicaStatus(_message.Message):
     """Last global step that it acknowledged."""
     protocol_version: _builtins.int
     """Protocol version negotiated with it; 0 while it is not connected."""
+    slowdown: _builtins.float
+    """The share of their pace that the rounds lose by waiting for it; 0 unless it is slow."""
+    dropped: _builtins.bool
+    """True while it is kept out of the in-sync set for being slow."""
     def __init__(
         self,
         *,
@@ -779,10 +785,12 @@ class ReplicaStatus(_message.Message):
         in_sync: _builtins.bool = ...,
         acked_global_step: _builtins.int = ...,
         protocol_version: _builtins.int = ...,
+        slowdown: _builtins.float = ...,
+        dropped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_global_step", b"acked_global_step", "connected", b"connected", "in_sync", b"in_sync", "protocol_version", b"protocol_version", "standby_id", b"standby_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_global_step", b"acked_global_step", "connected", b"connected", "dropped", b"dropped", "in_sync", b"in_sync", "protocol_version", b"protocol_version", "slowdown", b"slowdown", "standby_id", b"standby_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1663,6 +1671,8 @@ class ShardStatus(_message.Message):
     NUM_ROUNDS_FIELD_NUMBER: _builtins.int
     NUM_RELAYED_FIELD_NUMBER: _builtins.int
     INFO_FIELD_NUMBER: _builtins.int
+    SLOWDOWN_FIELD_NUMBER: _builtins.int
+    STALLED_SECONDS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """host:port at which its synchronizer reaches it."""
     connected: _builtins.bool
@@ -1677,6 +1687,10 @@ class ShardStatus(_message.Message):
     """Rounds that it has logged for this synchronizer process."""
     num_relayed: _builtins.int
     """Ranges of pushes that reached it through the leader."""
+    slowdown: _builtins.float
+    """The share of their pace that the rounds lose by waiting for it; 0 unless it is slow."""
+    stalled_seconds: _builtins.float
+    """How long it has owed a result although it answers; 0 unless that is far too long."""
     @_builtins.property
     def info(self) -> _shard_pb2.ShardInfo:
         """Its latest report."""
@@ -1692,10 +1706,12 @@ class ShardStatus(_message.Message):
         num_rounds: _builtins.int = ...,
         num_relayed: _builtins.int = ...,
         info: _shard_pb2.ShardInfo | None = ...,
+        slowdown: _builtins.float = ...,
+        stalled_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["info", b"info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "connected", b"connected", "info", b"info", "message", b"message", "num_parameters", b"num_parameters", "num_relayed", b"num_relayed", "num_rounds", b"num_rounds", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "connected", b"connected", "info", b"info", "message", b"message", "num_parameters", b"num_parameters", "num_relayed", b"num_relayed", "num_rounds", b"num_rounds", "reason", b"reason", "slowdown", b"slowdown", "stalled_seconds", b"stalled_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

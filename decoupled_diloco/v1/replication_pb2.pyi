@@ -77,6 +77,7 @@ class ReplicateHello(_message.Message):
     KEEPS_POSITIONS_FIELD_NUMBER: _builtins.int
     KEEPS_CURVES_FIELD_NUMBER: _builtins.int
     MAX_CURVE_NAMES_FIELD_NUMBER: _builtins.int
+    MAX_ENTRIES_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to follow."""
     standby_id: _builtins.str
@@ -105,6 +106,8 @@ class ReplicateHello(_message.Message):
     """True if the standby keeps the run's curves; others are not sent any."""
     max_curve_names: _builtins.int
     """The most names of evaluations that the standby reads; 0 stands for 32."""
+    max_entries: _builtins.int
+    """The most log entries of one fragment that it takes with a record; 0 stands for 12."""
     @_builtins.property
     def held(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
         """The fragment versions that it holds."""
@@ -131,10 +134,11 @@ class ReplicateHello(_message.Message):
         keeps_positions: _builtins.bool = ...,
         keeps_curves: _builtins.bool = ...,
         max_curve_names: _builtins.int = ...,
+        max_entries: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_log", b"applies_log", "claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "keeps_curves", b"keeps_curves", "keeps_positions", b"keeps_positions", "max_curve_names", b"max_curve_names", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "num_shards", b"num_shards", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id", "transfer_id", b"transfer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_log", b"applies_log", "claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "keeps_curves", b"keeps_curves", "keeps_positions", b"keeps_positions", "max_curve_names", b"max_curve_names", "max_entries", b"max_entries", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "num_shards", b"num_shards", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id", "transfer_id", b"transfer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -39,6 +39,7 @@ class StandbySupport:
         max_curve_names: the most names of evaluations that it reads. Release 0.6.0 takes 32.
         applies_log: whether it takes log entries. Otherwise it needs whole states, and records
             with SHA-256 digests.
+        max_entries: the most log entries of one fragment in a record. Release 0.7.0 takes 12.
         knows_auto_strategy: whether it takes the strategy that the leader chooses for ``auto``.
     """
 
@@ -48,6 +49,7 @@ class StandbySupport:
     keeps_curves: bool
     max_curve_names: int
     applies_log: bool
+    max_entries: int
     knows_auto_strategy: bool
 
     @classmethod
@@ -63,6 +65,7 @@ class StandbySupport:
             keeps_curves=hello.keeps_curves,
             max_curve_names=hello.max_curve_names or 32,
             applies_log=hello.applies_log,
+            max_entries=hello.max_entries or 12,
             knows_auto_strategy=hello.keeps_buffers,  # Both came with release 0.2.0.
         )
 

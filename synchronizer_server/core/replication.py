@@ -16,9 +16,12 @@ set is written only after our store has begun the term, so the others can still 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
+
+from synchronizer_server.core.standby_pace import StandbyPace
 
 LEAST_BYTES_PER_S: Final = 1e6
 """A standby earns time for a record at this rate, so a slower one cannot hold rounds for long."""
@@ -35,6 +38,9 @@ class Standby:
         owes_since: since when it owes an acknowledgement, seconds; None where it owes none.
         progressed_at: when it last reported progress on the record that it owes, seconds.
         received_bytes: the bytes of that record that it has received.
+        awaited_until: until when the waiting round has waited for it, seconds; infinite while it
+            still does, and None if it never did.
+        pace: how it keeps up.
     """
 
     standby_id: str
@@ -43,6 +49,8 @@ class Standby:
     owes_since: float | None = None
     progressed_at: float = 0.0
     received_bytes: int = 0
+    awaited_until: float | None = None
+    pace: StandbyPace = field(default_factory=StandbyPace)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +115,8 @@ class ReplicationCore:
         expects_standby: True if a standby is configured or has ever connected.
         ack_timeout_s: time without an acknowledgement or progress after which a standby leaves the
             in-sync set.
+        drops_slow: whether a standby that slows the rounds leaves that set too.
+        round_s: the planned time between two rounds, seconds; 0 while it is unknown.
         position: last global step that is persisted here.
         published: last global step that was released.
         standbys: by id.
@@ -123,6 +133,8 @@ class ReplicationCore:
     store_id: str
     expects_standby: bool
     ack_timeout_s: float
+    drops_slow: bool = False
+    round_s: float = 0.0
     position: int
     published: int
     standbys: dict[str, Standby] = field(default_factory=dict)
@@ -163,8 +175,10 @@ class ReplicationCore:
     def on_connected(self, standby_id: str, *, lease_held: bool, now: float) -> list[Effect]:
         """Registers a standby whose stream opened and that is now catching up."""
         self.expects_standby = True
+        pace = self.standbys[standby_id].pace if standby_id in self.standbys else StandbyPace()
+        pace.stop_waiting()
         self._forget_lost()
-        self.standbys[standby_id] = Standby(standby_id=standby_id)
+        self.standbys[standby_id] = Standby(standby_id=standby_id, pace=pace)
         self.notified.pop(standby_id, None)
         return self.advance(lease_held=lease_held, now=now)
 
@@ -175,6 +189,11 @@ class ReplicationCore:
         standby = self.standbys.get(standby_id)
         if standby is not None and standby.connected and global_step <= self.position:
             standby.acked = max(standby.acked, global_step)
+            if standby.awaited_until is not None and standby.acked == self.position:
+                standby.awaited_until = min(standby.awaited_until, now)
+            if standby_id not in self.members and self.mode != "off" and not self.is_forced:
+                standby.pace.on_acked(self.position, self.position - standby.acked, now)
+                standby.owes_since = None  # each of the records that it lacks has its own time
         return self.advance(lease_held=lease_held, now=now)
 
     def on_progressed(self, standby_id: str, received_bytes: int, *, now: float) -> None:
@@ -213,6 +232,9 @@ class ReplicationCore:
         self.position = global_step
         self._waiting = global_step
         self._waiting_since = now
+        for standby in self.standbys.values():
+            is_listed = standby.standby_id in self.may_be_in_sync and self.mode != "off"
+            standby.awaited_until = math.inf if is_listed or standby.pace.is_awaited else None
         return self.advance(lease_held=lease_held, now=now)
 
     def on_written(
@@ -248,6 +270,7 @@ class ReplicationCore:
             return []
         effects: list[Effect] = []
         self._note_debts(now)
+        self._end_waits(now)
         wanted = self._wanted(now)
         if self._should_write(wanted, now):
             self.members |= wanted - {self.store_id}
@@ -310,11 +333,21 @@ class ReplicationCore:
                 standby.owes_since = standby.progressed_at = now
                 standby.received_bytes = 0
 
+    def _end_waits(self, now: float) -> None:
+        """Stops awaiting the standbys that have entered the set, or have failed to."""
+        for standby in (x for x in self.standbys.values() if x.pace.is_awaited):
+            is_overdue = standby.owes_since is not None and now >= self._due_at(standby)
+            if is_overdue or not standby.connected:
+                standby.pace.give_up(now)
+            elif standby.standby_id in self.members or self.is_forced:
+                standby.pace.stop_waiting()
+
     def _due_at(self, standby: Standby) -> float:
         """When a standby that owes an acknowledgement has been silent or slow for too long."""
         assert standby.owes_since is not None, "it owes an acknowledgement"
-        earned_until = standby.owes_since + standby.received_bytes / LEAST_BYTES_PER_S
-        return min(standby.progressed_at, earned_until) + self.ack_timeout_s
+        # Until the next round is due, even a slow link costs no pace.
+        earned_s = max(standby.received_bytes / LEAST_BYTES_PER_S, self.round_s)
+        return min(standby.progressed_at, standby.owes_since + earned_s) + self.ack_timeout_s
 
     def _wanted(self, now: float) -> frozenset[str]:
         """The stores that keep up and therefore belong in the in-sync set."""
@@ -326,7 +359,7 @@ class ReplicationCore:
         is_in = standby.standby_id in self.members
         if is_in and self._lacks_shards:
             return True
-        if not standby.connected:
+        if not standby.connected or standby.pace.dropped_for is not None:
             return False
         if self.mode == "off":
             return standby.acked >= 0
@@ -370,10 +403,12 @@ class ReplicationCore:
         acked = {s.standby_id for s in self.standbys.values() if s.acked >= self._waiting}
         missing = sorted(self.may_be_in_sync - acked)
         hold = self._why_held(missing, acked=bool(acked), lease_held=lease_held)
-        if hold is not None and not self._gives_up(now):
-            changed = hold.reason != self._hold
-            self._hold = hold.reason
-            return [hold] if changed else []
+        wait = self._why_awaited(acked) if hold is None or self._gives_up(now) else hold
+        if wait is not None:
+            changed = wait.reason != self._hold
+            self._hold = wait.reason
+            return [wait] if changed else []
+        self._time_standbys(lease_held=lease_held, now=now)
         safe = hold is None and (self.mode != "off" or not missing)
         release = Release(self._waiting, safe, bool(acked))
         self.published = self._waiting
@@ -382,6 +417,20 @@ class ReplicationCore:
         effects: list[Effect] = [Hold("", "")] if self._hold else []
         self._hold = ""
         return [*effects, release]
+
+    def _why_awaited(self, acked: set[str]) -> Hold | None:
+        """Returns why a round that could be published waits for a standby outside the set."""
+        awaited = {s.standby_id for s in self.standbys.values() if s.pace.is_awaited}
+        names = ", ".join(sorted(awaited - acked))
+        return Hold("replica", f"{names} is finishing its catch-up") if names else None
+
+    def _time_standbys(self, *, lease_held: bool, now: float) -> None:
+        """Records how long the waiting round has waited for each standby."""
+        drops_slow = self.drops_slow and lease_held  # Without Redis, no standby can leave the set.
+        for standby in self.standbys.values():
+            until = standby.awaited_until
+            wait_s = 0.0 if until is None else min(until, now) - self._waiting_since
+            standby.pace.on_released(wait_s, round_s=self.round_s, drops_slow=drops_slow, now=now)
 
     def _gives_up(self, now: float) -> bool:
         """Whether to publish the waiting round although that is not safe."""

@@ -249,6 +249,10 @@ def _put_shards(sheet: Sheet, shards: Sequence[pb.ShardStatus]) -> None:
         info = shard.info
         is_up = shard.connected and not shard.reason
         sheet.put("diloco_shard_up", is_up, shard=name, address=shard.address)
+        sheet.put("diloco_shard_slowdown", shard.slowdown, shard=name, address=shard.address)
+        sheet.put(
+            "diloco_shard_stalled_seconds", shard.stalled_seconds, shard=name, address=shard.address
+        )
         sheet.put("diloco_shard_parameters", shard.num_parameters, shard=name)
         sheet.put("diloco_shard_rounds_total", shard.num_rounds, shard=name)
         sheet.put("diloco_shard_relayed_total", shard.num_relayed, shard=name)
@@ -365,6 +369,8 @@ def _put_replication(sheet: Sheet, status: pb.GetStatusResponse) -> None:
         sheet.put("diloco_standby_connected", replica.connected, standby=name)
         sheet.put("diloco_standby_in_sync", replica.in_sync, standby=name)
         sheet.put("diloco_standby_lag_rounds", lag, standby=name)
+        sheet.put("diloco_standby_slowdown", replica.slowdown, standby=name)
+        sheet.put("diloco_standby_dropped", replica.dropped, standby=name)
 
 
 def _put_data(sheet: Sheet, data: pb.DataStatus, before: Baseline) -> None:

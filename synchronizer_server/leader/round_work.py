@@ -26,6 +26,7 @@ from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.frozen_pieces import FrozenPieces
+from synchronizer_server.leader.laggards import warn_of_laggards
 from synchronizer_server.leader.positions import DataPositions
 from synchronizer_server.leader.sites.routing import Sites
 from synchronizer_server.leader.source_totals import count_by_source, describe_sources
@@ -217,8 +218,10 @@ class RoundWork:
     async def _replicate(self, persisted: Persisted) -> None:
         """Waits until a persisted record may be published."""
         replicas = self._deps.replicas
-        lacks_standby = replicas is not None and not await replicas.publishable(persisted)
+        round_s = self._deps.core.state.pace.round_s()
+        lacks_standby = replicas is not None and not await replicas.publishable(persisted, round_s)
         await self._fragments.commit(persisted.record, lacks_standby=lacks_standby)
+        warn_of_laggards(self._deps)
 
     def _should_fail_over(self, error: DilocoError) -> bool:
         """Whether the store was removed and a standby can take over.

@@ -46,6 +46,7 @@ from synchronizer_server.fragments.rebasing import update_from
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Handle, Spawn
+from synchronizer_server.leader.laggards import warn_of_laggards
 from synchronizer_server.leader.shard_pushes import ShardPushes, relay_range
 from synchronizer_server.leader.shard_updates import relay_fetch, whole_update
 from synchronizer_server.merge.flattening import may_skip_flattening
@@ -185,6 +186,7 @@ class ShardedFragments:
         while True:
             try:
                 async with self._shards.connect() as group:
+                    group.lateness.on_change = partial(warn_of_laggards, self._deps)
                     await self._resume(group)
                     error = await asyncio.shield(group.lost)
             except DilocoError as caught:
@@ -228,8 +230,7 @@ class ShardedFragments:
             group.check_unused()
         else:
             self._describe(group)
-            await group.commit(cut.record.versions, self._pinned)
-            await self._check_peers(group)
+            await self._commit(group, cut.record)
         if group.lost.done():
             return
         self._describe(group)
@@ -429,12 +430,22 @@ class ShardedFragments:
         while True:
             group = await self.serving()
             try:
-                await group.commit(record.versions, self._pinned, lacks_standby=lacks_standby)
-                await self._check_peers(group)
+                await self._commit(group, record, lacks_standby=lacks_standby)
             except DilocoError as error:
                 group.fail(error)
             else:
+                group.lateness.on_round(self._deps.core.state.pace.round_s())
                 return
+
+    async def _commit(
+        self, group: Group, record: RoundRecord, *, lacks_standby: bool = False
+    ) -> None:
+        replicas = self._deps.replicas
+        keeps_log = replicas is not None and replicas.leader.acked_by_all < record.global_step
+        await group.commit(
+            record.versions, self._pinned, lacks_standby=lacks_standby, keeps_log=keeps_log
+        )
+        await self._check_peers(group)
 
     # -- readers ----------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.waits import Waiting
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.health.verdict import health_to, judge_engine
+from synchronizer_server.leader.laggards import name_shards
 from synchronizer_server.leader.sites.monitor import learners_by_site
 from synchronizer_server.leader.sites.relay_links import RelayLink
 from synchronizer_server.leader.sites.routing import Site
@@ -39,7 +40,7 @@ def status_message(
     """
     state = engine.core.state
     now = engine.deps.clock()
-    waits = engine.core.waits(now)
+    waits = [(name_shards(engine.deps, x), seconds) for x, seconds in engine.core.waits(now)]
     return pb.GetStatusResponse(
         run_id=state.settings.run_id,
         claim=engine.claim(),
@@ -145,6 +146,8 @@ def _replication(replicas: Replicas) -> pb.ReplicationStatus:
                 in_sync=standby_id in core.members,
                 acked_global_step=max(standby.acked, 0),
                 protocol_version=replicas.leader.protocols.get(standby_id, 0),
+                slowdown=slow.lost_share if (slow := standby.pace.slowdown) else 0.0,
+                dropped=standby.pace.dropped_for is not None,
             )
             for standby_id, standby in sorted(core.standbys.items())
         ],

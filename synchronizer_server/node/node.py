@@ -281,6 +281,7 @@ class Node:
             clock=self._resources.clock,
             refusals=self._resources.refusals,
             shard_addresses=self._resources.shards.addresses if self._resources.shards else (),
+            drops_slow=self._settings.slow_standby == "drop",
         )
 
     async def _end(self, assembled: Assembled, election: Election | None) -> None:

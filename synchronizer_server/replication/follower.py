@@ -65,7 +65,7 @@ from synchronizer_server.replication.messages import (
 )
 from synchronizer_server.replication.outbox import MAX_RECORDS
 from synchronizer_server.replication.progress import ProgressReporter
-from synchronizer_server.replication.staging import RecordStager, Transfer
+from synchronizer_server.replication.staging import MAX_ENTRIES, RecordStager, Transfer
 from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RoundStore, RunDescription
@@ -385,6 +385,7 @@ class Follower:
             keeps_curves=True,
             max_curve_names=MAX_NAMES,
             applies_log=True,
+            max_entries=MAX_ENTRIES,
             num_shards=self._fragments.num_shards,
             transfer_id=self._stripes.transfer_id,
         )

@@ -32,6 +32,7 @@ from synchronizer_server.replication.messages import (
 )
 from synchronizer_server.replication.outbox import Outbox
 from synchronizer_server.replication.shipping import Messages, Shipper
+from synchronizer_server.replication.trail import LogTrail
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
@@ -87,6 +88,7 @@ class ReplicationLeader:
         self._runner = runner
         self._description: RunDescription | None = None
         self._newest: Persisted | None = None
+        self._trail = LogTrail()
         self._damaged: set[int] = set()
         self._buffers: BufferSet | None = None
         self._positions: Positions | None = None
@@ -116,8 +118,14 @@ class ReplicationLeader:
         newest = Persisted(cut=persisted.cut, fragments={**known, **persisted.fragments})
         assert len(newest.fragments) == len(newest.record.versions), "all fragments are known"
         self._newest = newest
+        self._trail.add(persisted, self.acked_by_all)
         for outbox in self._outboxes.values():
             outbox.offer(persisted)
+
+    @property
+    def acked_by_all(self) -> int:
+        """The last global step that all connected standbys have; -1 while none is connected."""
+        return min((x.acked_step for x in self._outboxes.values()), default=-1)
 
     def send_buffers(self, buffers: BufferSet) -> None:
         """Queues the newest buffers for every standby that keeps them; never waits."""
@@ -148,6 +156,7 @@ class ReplicationLeader:
         for outbox in self._outboxes.values():
             outbox.close(error)
         self._outboxes.clear()
+        self._trail = LogTrail()
 
     # -- one stream -------------------------------------------------------------------------------
 
@@ -279,13 +288,12 @@ class ReplicationLeader:
         self, outbox: Outbox, handshake: Handshake, support: StandbySupport
     ) -> AsyncGenerator[pb.ReplicateResponse, None]:
         described = self._description
-        protocol = support.protocol
         describe_run = functools.partial(
             run_message,
             self._claim,
             settings=self._settings,
             proof=handshake.leader_signature(self._key),
-            protocol=protocol,
+            protocol=support.protocol,
             shard_addresses=self._shard_addresses,
         )
         yield describe_run(description=described)
@@ -294,8 +302,8 @@ class ReplicationLeader:
             self._runner,
             self._known,
             self._damaged,
-            protocol=protocol,
-            applies_log=support.applies_log,
+            trail=self._trail,
+            support=support,
         )
         sent_buffers = None
         sent_files: dict[str, object] = {}

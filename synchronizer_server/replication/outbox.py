@@ -50,6 +50,9 @@ class Outbox:
         held: version that the standby holds of each fragment.
         behind: whether it begins with the newest cut.
         applies_log: whether the standby takes log entries instead of states.
+
+    Attributes:
+        acked_step: the global step of the last record that it acknowledged; -1 before the first.
     """
 
     def __init__(
@@ -57,6 +60,7 @@ class Outbox:
     ) -> None:
         self.applies_log = applies_log
         self.standby_id = standby_id
+        self.acked_step = -1
         self._held = dict(held)
         self._behind = behind
         self._waiting: deque[Shipment] = deque()
@@ -144,6 +148,7 @@ class Outbox:
                 f"an acknowledgement of round {ack.global_step} of term {ack.term}; expected {due}"
             )
         self._unacked.popleft()
+        self.acked_step = ack.global_step
         self.wake()
 
     def tell(self, *, in_sync: bool) -> None:

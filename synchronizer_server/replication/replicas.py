@@ -32,6 +32,7 @@ class Replicas:
         clock: monotonic seconds.
         refusals: records refused calls.
         shard_addresses: the leader's shards, if it has any.
+        drops_slow: whether a standby that slows the rounds leaves the in-sync set.
     """
 
     def __init__(
@@ -46,6 +47,7 @@ class Replicas:
         clock: Callable[[], float],
         refusals: Refusals,
         shard_addresses: Sequence[str] = (),
+        drops_slow: bool = False,
     ) -> None:
         self._settings = settings
         self._leadership = leadership
@@ -54,6 +56,7 @@ class Replicas:
             store_id=store_id,
             expects_standby=True,
             ack_timeout_s=settings.lease_timeout_s,
+            drops_slow=drops_slow,
             position=-1,
             published=-1,
         )
@@ -86,12 +89,17 @@ class Replicas:
         self.core.position = self.core.published = first.record.global_step
         self.leader.send(first)
 
-    async def publishable(self, persisted: Persisted) -> bool:
+    async def publishable(self, persisted: Persisted, round_s: float) -> bool:
         """Sends a record that is persisted here, and waits until it may be published.
+
+        Args:
+            persisted: the record.
+            round_s: the planned time between two rounds, seconds; 0 while it is unknown.
 
         Returns:
             Whether another process has persisted it.
         """
+        self.core.round_s = round_s
         self.leader.send(persisted)
         release = await self.barrier.released(persisted.record.global_step)
         return release.acked

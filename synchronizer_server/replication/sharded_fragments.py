@@ -17,6 +17,7 @@ from synchronizer_server.replication.fragments import StandbyFragments, Stored
 from synchronizer_server.replication.staging import Transfer
 from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
+from synchronizer_server.shards.lateness import shard_warnings
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.run_layout import with_settled_interval
 from synchronizer_server.tasks import first_of
@@ -50,6 +51,7 @@ class ShardedStandbyFragments(StandbyFragments):
         self.num_shards = len(shards)
         self._sources: Sequence[str] = ()
         self._changes = ChangeLogger(logger)
+        self._late: set[tuple[Reason, str]] = set()
         on_problem(_CONNECTING)
 
     async def serve(self, stored: Stored, follow: Callable[[], Awaitable[None]]) -> None:
@@ -59,6 +61,7 @@ class ShardedStandbyFragments(StandbyFragments):
                 async with self._shards.connect() as group:
                     self._group = group
                     group.on_lost = lambda error: self._on_problem(error.message)
+                    group.lateness.on_change = self._log_laggards
                     await self._verify(stored)
                     self._changes.log("shards", "connected")
                     await first_of(follow(), asyncio.shield(group.lost))
@@ -70,6 +73,13 @@ class ShardedStandbyFragments(StandbyFragments):
             self._on_problem(error.message)
             self._changes.log("shards", str(error.reason), error.message)
             await asyncio.sleep(RETRY_S)
+
+    def _log_laggards(self) -> None:
+        """Logs the shards that have become slow or stalled. Only a leader has run warnings."""
+        found = shard_warnings(self._shards.views)
+        for reason, subject in sorted(found.keys() - self._late):
+            logger.warning("%s: %s", reason, found[reason, subject])
+        self._late = set(found)
 
     async def _verify(self, stored: Stored) -> None:
         """Loads the standby's own record. A shard that has lost it can still be refilled."""
@@ -116,6 +126,7 @@ class ShardedStandbyFragments(StandbyFragments):
     async def commit(self, record: RoundRecord) -> None:
         """See `StandbyFragments`."""
         await self._group.commit(record.versions)
+        self._group.lateness.on_round(0.0)
         self._on_problem("")
 
     def hand_over(self, record: RoundRecord, warm: WarmStates) -> dict[int, FragmentState]:

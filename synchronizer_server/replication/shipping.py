@@ -16,6 +16,7 @@ from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.fragment_log import FileId
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.values.versions import DigestKind, Version
+from synchronizer_server.compat.peers import StandbySupport
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.messages import (
     TENSOR_NAMES,
@@ -25,6 +26,7 @@ from synchronizer_server.replication.messages import (
     record_message,
 )
 from synchronizer_server.replication.outbox import Shipment
+from synchronizer_server.replication.trail import LogTrail
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.log_policy import max_catch_up_bytes
 
@@ -51,9 +53,8 @@ class Shipper:
         newest: returns the newest record with the states of all fragments.
         damaged: the fragments whose files could not be read in this term, shared by all streams.
             They are sent from memory.
-        protocol: the protocol version of the standby's stream.
-        applies_log: whether it takes log entries. Otherwise it needs whole states, and records
-            with SHA-256 digests.
+        trail: the log entries that are kept for standbys, up to the newest record.
+        support: the standby's abilities.
     """
 
     def __init__(
@@ -63,15 +64,16 @@ class Shipper:
         newest: Callable[[], Persisted],
         damaged: set[int],
         *,
-        protocol: int,
-        applies_log: bool,
+        trail: LogTrail,
+        support: StandbySupport,
     ) -> None:
         self._claim = claim
         self._runner = runner
         self._newest = newest
         self._damaged = damaged
-        self._protocol = protocol
-        self._applies_log = applies_log
+        self._trail = trail
+        self._support = support
+        self._protocol = support.protocol
         self._translated: dict[int, Version] = {}
 
     def messages(self, shipment: Shipment) -> Messages:
@@ -81,16 +83,24 @@ class Shipper:
             DilocoError: UNAVAILABLE if a file cannot be read. The next stream does without it.
         """
         states = shipment.states if shipment.held is None else self._newest().fragments
-        if not self._applies_log:
+        if not self._support.applies_log:
             return self._with_states(shipment, dict(states))
-        if shipment.held is not None:
-            states = {p: states[p] for p in self._damaged.intersection(shipment.fragments)}
-        return self._with_log(dataclasses.replace(shipment, states=states))
+        if shipment.held is None:
+            return self._with_log(shipment, LogTrail())
+        states = {p: states[p] for p in self._damaged.intersection(shipment.fragments)}
+        return self._with_log(dataclasses.replace(shipment, states=states), self._trail.copy())
 
-    async def _with_log(self, shipment: Shipment) -> Messages:
+    async def _with_log(self, shipment: Shipment, trail: LogTrail) -> Messages:
         """Sends the shortest form of each fragment, and holds only one of them at a time."""
-        plans = [await self._plan(shipment, fragment) for fragment in shipment.fragments]
+        plans = [await self._plan(shipment, p, trail.files(p)) for p in shipment.fragments]
         count = sum(len(plan.entries) + len(plan.names) for plan in plans)
+        if shipment.held is not None:
+            logger.debug(
+                "a standby catches up to round %d with %d log entries and %d whole fragments",
+                shipment.cut.record.global_step,
+                sum(len(plan.entries) for plan in plans),
+                sum(bool(plan.names) for plan in plans),
+            )
         yield record_message(self._claim, shipment.cut.record, count, is_compact=True)
         reach(FaultPoint.MID_REPLICATE)
         for fragment, plan in zip(shipment.fragments, plans, strict=True):
@@ -111,14 +121,15 @@ class Shipper:
                 f"the leader cannot read the files of fragment {fragment}; it is sent again",
             ) from error
 
-    async def _plan(self, shipment: Shipment, fragment: int) -> _Plan:
+    async def _plan(self, shipment: Shipment, fragment: int, kept: list[FileId]) -> _Plan:
         if fragment in shipment.entries:
             return _Plan(entries=(shipment.entries[fragment],))
         held = (shipment.held or {}).get(fragment)
         if held is not None and fragment not in self._damaged:
-            most = max_catch_up_bytes(len(self._newest().fragments[fragment].published))
-            find = partial(shipment.cut.entries_since, fragment, held, most)
-            if entries := await self._read(fragment, find):
+            most = max_catch_up_bytes(self._newest().fragments[fragment])
+            find = partial(shipment.cut.entries_since, fragment, held, most, kept)
+            entries = await self._read(fragment, find)
+            if 0 < len(entries) <= self._support.max_entries:
                 return _Plan(entries=entries)
         state = self._in_memory(shipment, fragment)
         return _Plan(names=TENSOR_NAMES[:1] if state and state.is_fresh else TENSOR_NAMES)

@@ -13,7 +13,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, Sum
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.outer.state import are_extra_names
+from decoupled_diloco.outer.state import MAX_EXTRA, are_extra_names
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.wire import malformed
@@ -29,8 +29,8 @@ from synchronizer_server.store.record_json import record_from_json
 
 LOSSLESS: Final = ("fp32", "fp32+zstd")
 
-_MAX_ENTRIES: Final = 12
-"""More log entries of a fragment would be larger than its state."""
+MAX_ENTRIES: Final = 4 * (len(TENSOR_NAMES) + MAX_EXTRA)
+"""More log entries of a fragment would be larger than its state, under any outer optimizer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,7 +113,7 @@ class RecordStager:
             raise malformed(f"a record that cannot be read: {error.message}") from error
         self._check_record(message, record)
         count = message.num_tensors
-        most = _MAX_ENTRIES if message.is_compact else len(TENSOR_NAMES)
+        most = MAX_ENTRIES if message.is_compact else len(TENSOR_NAMES)
         if count > most * self._layout.num_fragments or (count % most and not message.is_compact):
             raise malformed(f"a record with {count} tensors")
         self._record = record

@@ -42,6 +42,7 @@ from synchronizer_server.merge.flattening import may_skip_flattening
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.description import describe_run
+from synchronizer_server.shards.lateness import Lateness
 from synchronizer_server.shards.links import Result, ShardLink, ShardView, checked
 from synchronizer_server.shards.syncing import DeferredSync
 from synchronizer_server.shards.transfer import (
@@ -85,6 +86,7 @@ class Shards:
 
     Attributes:
         views: the state of each shard, for the status.
+        lateness: times the commands of the current connection; None without one.
     """
 
     def __init__(
@@ -103,6 +105,7 @@ class Shards:
         self._deferred = deferred
         self.addresses = tuple(addresses)
         self.views = [ShardView(*item) for item in enumerate(addresses)]
+        self.lateness: Lateness | None = None
         self._run_id = settings.run_id
         self._process_id = process_id
         self._store_id = store_id
@@ -142,7 +145,8 @@ class Shards:
             DilocoError: naming the first shard that does not answer.
         """
         links = [ShardLink(x, self._dial, self._timeout_s) for x in self.views]
-        group = Group(links, self._run_id, self._deferred)
+        self.lateness = Lateness(self.views, self._timeout_s)
+        group = Group(links, self._run_id, self._deferred, self.lateness)
         tasks = [asyncio.ensure_future(group.serve(link)) for link in group.links]
         try:
             await self._greet(group)
@@ -150,11 +154,13 @@ class Shards:
         finally:
             group.on_lost = lambda _: None
             group.fail(DilocoError(Reason.UNAVAILABLE, "the connection to the shards is closed"))
+            self.lateness = None
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             for link in group.links:
                 link.view.info.num_loaded = 0
+                link.view.slowdown = None
                 await link.close_channels()
 
     def _dial(self, address: str, purpose: str) -> grpc.aio.Channel:
@@ -216,6 +222,7 @@ class Group:
 
     Attributes:
         links: by shard.
+        lateness: times the commands that a round or a load waits for.
         has_rounds: whether a shard's store held merged rounds when it connected.
         foreign: the shards whose rounds then belonged to another synchronizer's store.
         lost: completes with the error that ended the group.
@@ -223,7 +230,10 @@ class Group:
         on_copied: called with the number of bytes that a shard has newly copied from another.
     """
 
-    def __init__(self, links: list[ShardLink], run_id: str, deferred: DeferredSync | None) -> None:
+    def __init__(
+        self, links: list[ShardLink], run_id: str, deferred: DeferredSync | None, lateness: Lateness
+    ) -> None:
+        self.lateness = lateness
         self._deferred = deferred
         self._num_unsynced: int | None = None  # unknown before the first sync
         self.links = links
@@ -276,6 +286,8 @@ class Group:
         if self._layout is not None and self._layout.fingerprint == layout.fingerprint:
             return
         self._layout = layout
+        ranges = (x for p in range(layout.num_fragments) for x in self.ranges(p))
+        self.lateness.largest_range = max(x.num_elements for x in ranges)
         if may_skip_flattening(settings) and not self.can_flatten(settings):
             # An older shard would flatten every round, or refuse the run. The step is the same.
             settings = dataclasses.replace(settings, outer_optimizer="nesterov")
@@ -333,6 +345,7 @@ class Group:
         if message.HasField("squares"):
             self._gather_squares(shard, message.squares)
             return
+        self.lateness.on_heartbeat(shard)
         total = message.info.bytes_copied
         before = self._copied.get(shard, total)
         self._copied[shard] = total
@@ -349,6 +362,11 @@ class Group:
             if not (waiting := {x for x in waiting if not x.done()}):
                 return {shard: result.result() for shard, result in results.items()}
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+
+    async def _timed_results(self, results: Mapping[int, Result]) -> dict[int, pb.ControlResponse]:
+        """Like `_results`, for a phase of a commit, in which a shard may be slow or stall."""
+        with self.lateness.watching(results):
+            return await self._results(results)
 
     def _failure(self, shard: int, response: pb.ControlResponse) -> DilocoError:
         if self.lost.done():
@@ -425,10 +443,10 @@ class Group:
         self, order: pb.PrepareRange, asked: Mapping[int, Result]
     ) -> Prepared | None:
         try:
-            results = await self._results(asked)
+            results = await self._timed_results(asked)
             if len({x.is_skipped for x in results.values()}) > 1:
                 order.skip = True  # a step is skipped for the whole fragment or not at all
-                results = await self._results(self._ask_to_prepare(order, {}))
+                results = await self._timed_results(self._ask_to_prepare(order, {}))
         except DilocoError as error:
             self.fail(error)
             return None
@@ -439,6 +457,7 @@ class Group:
         is_whole = any(x.is_whole for x in results.values())
         update_bytes = sum(x.update_bytes for x in results.values())
         flattening_s = max(x.flattening_seconds for x in results.values())
+        self.lateness.flattening_s = max(self.lateness.flattening_s, flattening_s)
         return Prepared(digest, update_bytes, is_whole, flattening_s)
 
     async def load(self, versions: Sequence[Version], sources: Sequence[str]) -> None:
@@ -451,6 +470,7 @@ class Group:
         pinned: Sequence[Version] = (),
         *,
         lacks_standby: bool = False,
+        keeps_log: bool = False,
     ) -> None:
         """Makes the versions of the newest record current. Once it is synced, older ones may go.
 
@@ -460,6 +480,7 @@ class Group:
             versions: the record's versions. Only those that are new to the group are sent.
             pinned: an earlier record's versions, which must remain readable.
             lacks_standby: see `Fragments.commit`.
+            keeps_log: whether a standby may need log entries that a checkpoint has replaced.
         """
         if (deferred := self._deferred) is not None:
             count = self._num_unsynced
@@ -471,8 +492,9 @@ class Group:
             syncs = pb.LoadVersions(syncs=True)
             asked = {x.view.number: x.ask(pb.ControlRequest(load=syncs)) for x in self.links}
             await deferred.sync_record()
-            await self._results(asked)
-        order = pb.LoadVersions(is_committed=True, pinned=held_to(dict(enumerate(pinned))))
+            await self._timed_results(asked)
+        pins = held_to(dict(enumerate(pinned)))
+        order = pb.LoadVersions(is_committed=True, pinned=pins, keeps_log=keeps_log)
         await self._load(versions, self._committed, order, ())
         self._recorded = dict(self._committed)
         self._num_unsynced = 0
@@ -498,7 +520,7 @@ class Group:
             request.load.versions.extend(held_to(own))
             request.load.source = sources[shard] if sources else ""
             asked[shard] = self.links[shard].ask(request)
-        results = await self._results(asked)
+        results = await self._timed_results(asked)
         for fragment, version in wanted.items():
             slabs = (results[x.shard].slab_digests[fragment] for x in self.ranges(fragment))
             if digest_of_slabs(slabs) != version.digest:

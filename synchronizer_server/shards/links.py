@@ -18,6 +18,7 @@ from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import shard_pb2_grpc, synchronizer_pb2_grpc
 from synchronizer_server.compat.peers import ShardSupport
+from synchronizer_server.core.slowness import Slowdown
 from synchronizer_server.shards.session import BEATS_PER_TIMEOUT
 
 Result = asyncio.Future[pb.ControlResponse]
@@ -45,6 +46,8 @@ class ShardView:
         num_relayed: ranges of pushes that reached it through this synchronizer.
         damage: the damaged file that it last reported; empty if its files are intact.
         on_damage: called with ``damage`` when that changes.
+        slowdown: how much it slows the rounds; None if it does not.
+        stalled_s: how long it has owed a result, seconds; 0 unless that is far too long.
     """
 
     number: int
@@ -58,6 +61,8 @@ class ShardView:
     num_relayed: int = 0
     damage: str = ""
     on_damage: Callable[[str], None] = lambda _: None
+    slowdown: Slowdown | None = None
+    stalled_s: float = 0.0
 
     def blame(self, error: DilocoError) -> DilocoError:
         """Records a failure, and returns it with the name of the shard."""

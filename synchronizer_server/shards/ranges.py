@@ -182,17 +182,23 @@ class Ranges:
         return rebuilt.state
 
     async def commit(
-        self, fragment: int, pinned: Mapping[int, Version], *, is_durable: bool
+        self, fragment: int, pinned: Mapping[int, Version], *, is_durable: bool, keeps_log: bool
     ) -> None:
-        """Notes that a record names the current version. If it is durable, older files may go."""
+        """Notes that a record names the current version. If it is durable, older files may go.
+
+        With ``keeps_log``, the log entries with which a standby could catch up stay.
+        """
         version = self.version(fragment)
         state = self.state(fragment)
         target = self._file(fragment, version)
         store = self._store
         pins = [Position.of(pinned[fragment])] if fragment in pinned else []
+        log_bytes = max_catch_up_bytes(state) if keeps_log else 0
 
         def outdate() -> int:
-            if is_durable and (unneeded := store.take_unneeded(target, self.num_retained, pins)):
+            if is_durable and (
+                unneeded := store.take_unneeded(target, self.num_retained, pins, log_bytes)
+            ):
                 self._workers.background(partial(store.remove, unneeded))
             return store.log_length(target)
 
@@ -378,7 +384,8 @@ class Ranges:
         Raises:
             DilocoError: as `RangeStore`, if the version is no longer retained or is damaged.
         """
-        max_bytes = max_catch_up_bytes(self.num_elements(fragment))
+        self._range_of(fragment)
+        max_bytes = max_catch_up_bytes(self.state(fragment))
         target = self._file(fragment, version)
         reads = self._workers.reads
         entries: list[RangeFile] = []

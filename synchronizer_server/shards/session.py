@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
@@ -55,6 +56,8 @@ BEATS_PER_TIMEOUT: Final = 4
 _MIN_TIMEOUT_S: Final = 0.01
 _DESCRIPTION_S: Final = 5.0
 """Longest wait of a push for the description of the run."""
+_COPIES_AT_ONCE: Final = 2
+"""One range crosses the link while another is requested, applied or written."""
 
 
 def not_connected() -> DilocoError:
@@ -370,8 +373,6 @@ class Session(Obeying):
     async def _load(self, ranges: Ranges, order: pb.LoadVersions) -> pb.ControlResponse:
         store = self._shard.store
         count = ranges.layout.num_fragments
-        digests = {}
-        copy = partial(self._copy, ranges, order.source) if order.source else None
         versions = held_from(order.versions, count)
         pinned = held_from(order.pinned, count)
         is_recorded = order.is_committed or order.is_recorded
@@ -379,17 +380,13 @@ class Session(Obeying):
         async with self._loading:
             if is_round:
                 reach(FaultPoint.BEFORE_PUBLISH)
-            for fragment, version in versions.items():
-                try:
-                    digests[fragment] = (await ranges.load(fragment, version, copy)).slab_digests()
-                except DilocoError as error:
-                    raise self._explained(error) from error
-                if not self.has_committed:
-                    self.num_loaded += 1
+            digests = await self._load_all(ranges, versions, order.source)
             if order.syncs:
                 await self._shard.workers.store.submit(store.sync)
             for fragment in versions if is_recorded else ():
-                await ranges.commit(fragment, pinned, is_durable=order.is_committed)
+                await ranges.commit(
+                    fragment, pinned, is_durable=order.is_committed, keeps_log=order.keeps_log
+                )
             if is_round:
                 reach(FaultPoint.AFTER_PUBLISH)
             elif order.is_committed:
@@ -399,6 +396,36 @@ class Session(Obeying):
                 await self._shard.workers.store.submit(store.check_room)
                 self.has_committed = True
         return pb.ControlResponse(slab_digests=digests)
+
+    async def _load_all(
+        self, ranges: Ranges, versions: Mapping[int, Version], source: str
+    ) -> dict[int, bytes]:
+        """Makes versions current, and returns their slab digests.
+
+        A copy that is in flight when another fails still ends, so the next attempt builds on it.
+        """
+        copy = partial(self._copy, ranges, source) if source else None
+        due = deque(versions.items())
+        digests = {}
+        errors: list[DilocoError] = []
+
+        async def load_in_turn() -> None:
+            while due and not errors:
+                fragment, version = due.popleft()
+                try:
+                    digests[fragment] = (await ranges.load(fragment, version, copy)).slab_digests()
+                except DilocoError as error:
+                    errors.append(error)
+                else:
+                    self.num_loaded += not self.has_committed
+
+        if source and len(due) > 1:
+            await asyncio.gather(*(load_in_turn() for _ in range(_COPIES_AT_ONCE)))
+        else:
+            await load_in_turn()
+        if errors:
+            raise self._explained(errors[0]) from errors[0]
+        return digests
 
     def _explained(self, error: DilocoError) -> DilocoError:
         """Says what the store holds instead, if it has nothing of this shard."""

@@ -18,6 +18,8 @@ def shard_statuses(shards: Shards | None) -> list[pb.ShardStatus]:
             num_rounds=view.num_rounds,
             num_relayed=view.num_relayed,
             info=view.info,
+            slowdown=0.0 if view.slowdown is None else view.slowdown.lost_share,
+            stalled_seconds=view.stalled_s,
         )
         for view in (() if shards is None else shards.views)
     ]

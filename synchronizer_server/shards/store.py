@@ -56,6 +56,7 @@ class RangeStore:
         self._lock = threading.Lock()
         self._files: defaultdict[tuple[Share, int], set[RangeFile]] = defaultdict(set)
         self._bases: dict[RangeFile, Position] = {}
+        self._entry_bytes: dict[int, int] = {}  # of each fragment's newest entry
         self._failed_bytes = 0
         self.defers_sync = False
         for file in filter(None, map(RangeFile.parse, volume.names())):
@@ -201,6 +202,7 @@ class RangeStore:
             raise
         if base is not None:
             self._bases[file] = base
+            self._entry_bytes[file.fragment] = sum(map(len, parts))
         with self._lock:
             self._files[file.share, file.fragment].add(file)
 
@@ -226,7 +228,7 @@ class RangeStore:
         return len(self.files_leading_to(target)) - 1
 
     def take_unneeded(
-        self, committed: RangeFile, num_retained: int, pinned: Iterable[Position]
+        self, committed: RangeFile, num_retained: int, pinned: Iterable[Position], log_bytes: int
     ) -> list[RangeFile]:
         """Forgets the files that a commit has outdated, and returns them for `remove`.
 
@@ -236,11 +238,15 @@ class RangeStore:
             committed: names the version in the newest durable record.
             num_retained: earlier versions that must remain rebuildable.
             pinned: further versions that must.
+            log_bytes: the newest entries stay up to this size, for a standby that lacks them.
         """
         existing = self._of(committed)
         needed = set(self._ancestry(committed, existing, num_retained))
         for position in pinned:
             needed.update(self._ancestry(committed._replace(position=position), existing, 0))
+        if entry_bytes := self._entry_bytes.get(committed.fragment):
+            entries = sorted((x for x in existing if x.is_entry), reverse=True)
+            needed.update(entries[: log_bytes // entry_bytes])
         return self._forget(x for x in existing - needed if x.position < committed.position)
 
     def take_other_shares(self, share: Share) -> list[RangeFile]:

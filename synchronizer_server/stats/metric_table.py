@@ -199,6 +199,16 @@ _SAFETY: Final = (
     gauge(
         "diloco_standby_lag_rounds", "Rounds that a standby has not acknowledged yet.", "standby"
     ),
+    gauge(
+        "diloco_standby_slowdown",
+        "Share of their pace that the rounds lose to a slow standby; 0 unless it is slow.",
+        "standby",
+    ),
+    gauge(
+        "diloco_standby_dropped",
+        "1 while a standby is kept out of the in-sync set for being slow.",
+        "standby",
+    ),
     gauge("diloco_unsafe_rounds", "Published rounds that a failover would lose now."),
     gauge(
         "diloco_snapshot_age_seconds",
@@ -218,6 +228,18 @@ _SHARDS: Final = (
     gauge(
         "diloco_shard_up",
         "1 while a synchronizer shard answers and has not failed.",
+        "shard",
+        "address",
+    ),
+    gauge(
+        "diloco_shard_slowdown",
+        "Share of their pace that the rounds lose to a slow shard; 0 unless it is slow.",
+        "shard",
+        "address",
+    ),
+    gauge(
+        "diloco_shard_stalled_seconds",
+        "Time for which a shard that answers has not finished its work; 0 unless it is stalled.",
         "shard",
         "address",
     ),

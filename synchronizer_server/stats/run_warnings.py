@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -97,6 +97,20 @@ class RunWarnings:
             self.warn(reason, subject, message)
         else:
             self.resolve(reason, subject)
+
+    def keep_open(
+        self, reasons: Collection[Reason], messages: Mapping[tuple[Reason, str], str]
+    ) -> None:
+        """Makes these the only open warnings of some reasons. One that is open is not repeated."""
+        were_open = [
+            key for key, x in self._warnings.items() if key[0] in reasons and not x.is_resolved
+        ]
+        for key in were_open:
+            if key not in messages:
+                self.resolve(*key)
+        for key, message in messages.items():
+            if key not in were_open:
+                self.warn(*key, message)
 
     def open_reasons(self) -> frozenset[str]:
         """Returns the reason codes of the warnings that are not resolved."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from decoupled_diloco.outer import FragmentState
+
 MAX_UNSYNCED_ROUNDS: Final = 7
 """Published rounds that a power cut may take from shards, unless the durability is ``disk``."""
-
-_STATE_BYTES_PER_ELEMENT: Final = 12
 
 
 def is_checkpoint_due(
@@ -22,6 +22,6 @@ def is_checkpoint_due(
     return log_length > 0 and (is_turn or log_length > every)
 
 
-def max_catch_up_bytes(num_elements: int) -> int:
+def max_catch_up_bytes(state: FragmentState) -> int:
     """Returns the most log bytes with which a standby catches up. Beyond, the state is smaller."""
-    return _STATE_BYTES_PER_ELEMENT * num_elements
+    return sum(vector.nbytes for vector in state.all_named().values())

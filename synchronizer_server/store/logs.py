@@ -62,17 +62,26 @@ class Files(Protocol):
 
 
 @dataclass(frozen=True, eq=False)
+class KeptEntry:
+    """A log entry whose file stays in the store while this object lives."""
+
+    file: FileId
+
+
+@dataclass(frozen=True, eq=False)
 class Cut:
     """A committed record, whose files stay in the store while this object lives. Thread-safe.
 
     Its methods read files. They raise ``STORE_LOST``, ``STORE_CORRUPT`` or ``STORAGE_FAILED``.
     If ``num_shards`` is above 1, the files are in the stores of the shards, and ``logs`` is empty.
+    ``added`` has the log entries that were committed with the record.
     """
 
     record: RoundRecord
     logs: tuple[FragmentLog, ...]
     files: Files
     num_shards: int = 1
+    added: tuple[KeptEntry, ...] = ()
 
     def state(self, fragment: int) -> FragmentState:
         """Rebuilds the state of a fragment."""
@@ -80,9 +89,15 @@ class Cut:
             return ShardedState.of(self.record.versions[fragment], self.num_shards)
         return _replay(self.files, self.logs[fragment], self.record.versions[fragment])
 
-    def entries_since(self, fragment: int, held: Version, max_bytes: int) -> tuple[FileId, ...]:
-        """Returns the entries from ``held`` to this cut; none if they are gone or too large."""
-        entries = tuple(x for x in self.logs[fragment].entries if x.global_step > held.global_step)
+    def entries_since(
+        self, fragment: int, held: Version, max_bytes: int, kept: Sequence[FileId] = ()
+    ) -> tuple[FileId, ...]:
+        """Returns the entries from ``held`` to this cut; none if they are gone or too large.
+
+        ``kept`` may name the fragment's last entries, if they reach back beyond its checkpoint.
+        """
+        known = max(self.logs[fragment].entries, kept, key=len)
+        entries = tuple(x for x in known if x.global_step > held.global_step)
         if not entries:
             return ()
         with storage_errors(Path(entries[0].name)), reading(self.files.open, entries[0]) as file:
@@ -118,6 +133,7 @@ class Logs:
         self._tip: Cut | None = None
         self._recent: list[tuple[tuple[Version, FragmentLog], ...]] = []
         self._cuts: weakref.WeakSet[Cut] = weakref.WeakSet()
+        self._kept: weakref.WeakSet[KeptEntry] = weakref.WeakSet()
         self._writing: FileId | None = None
         self._written: FragmentLog | None = None
         self.created: set[FileId] = set()
@@ -173,6 +189,7 @@ class Logs:
             logs.update((id(log), log) for log in group)
         files = {log.checkpoint for log in logs.values()}
         files.update(*(log.entries for log in logs.values()))
+        files.update(entry.file for entry in self._kept)
         writing = self._writing  # read once, because a failing checkpoint resets it
         return files if writing is None else files | {writing}
 
@@ -226,7 +243,8 @@ class Logs:
         if (num_shards := self.num_shards(fragments)) > 1 or self._tip is None:
             self.start(record, logs, num_shards)
             return
-        self._tip = self.hold(record, logs)
+        added = [KeptEntry(logs[p].entries[-1]) for p in fragments if logs[p].entries]
+        self._tip = self.hold(record, logs, added=added)
         for fragment in fragments:
             newest = (record.versions[fragment], logs[fragment])
             older = self._recent[fragment] if logs[fragment].entries else ()
@@ -256,10 +274,17 @@ class Logs:
         for fragment, newest in enumerate(zip(record.versions, logs, strict=True)):
             self._recent[fragment] = (*self._recent[fragment][:-1], newest)
 
-    def hold(self, record: RoundRecord, logs: Sequence[FragmentLog], num_shards: int = 1) -> Cut:
+    def hold(
+        self,
+        record: RoundRecord,
+        logs: Sequence[FragmentLog],
+        num_shards: int = 1,
+        added: Sequence[KeptEntry] = (),
+    ) -> Cut:
         """Returns a cut whose files are `needed` while it lives."""
-        cut = Cut(record, tuple(logs), self._files, num_shards)
+        cut = Cut(record, tuple(logs), self._files, num_shards, tuple(added))
         self._cuts.add(cut)
+        self._kept.update(added)
         return cut
 
     def _claim(self, file: FileId) -> None:

@@ -57,6 +57,56 @@ tests:
               summary: Shard 1 at s:2 is down or failing, so b cannot merge.
               runbook_url: docs/operations.md#dilocoshardmissing
 
+  - name: one shard hangs, and another is slow
+    interval: 10s
+    input_series:
+      - {series: 'diloco_shard_stalled_seconds{job="synchronizer", instance="a", shard="0", address="s:1"}', values: "0x30"}
+      - {series: 'diloco_shard_stalled_seconds{job="synchronizer", instance="a", shard="1", address="s:2"}', values: "0 6+10x30"}
+      - {series: 'diloco_shard_slowdown{job="synchronizer", instance="a", shard="0", address="s:1"}', values: "0.75x30"}
+      - {series: 'diloco_shard_slowdown{job="synchronizer", instance="a", shard="1", address="s:2"}', values: "0x30"}
+      - {series: 'diloco_warning_age_seconds{job="synchronizer", instance="a", reason="SHARD_STALLED"}', values: "0+10x30"}
+    alert_rule_test:
+      - eval_time: 20s
+        alertname: DilocoShardStalled
+        exp_alerts:
+          - exp_labels: {severity: critical, job: synchronizer, instance: a, shard: "1", address: "s:2"}
+            exp_annotations:
+              summary: Shard 1 at s:2 does not finish its work, so a cannot store rounds.
+              runbook_url: docs/operations.md#dilocoshardstalled
+      - {eval_time: 50s, alertname: DilocoShardSlow, exp_alerts: []}
+      - eval_time: 1m
+        alertname: DilocoShardSlow
+        exp_alerts:
+          - exp_labels: {severity: warning, job: synchronizer, instance: a, shard: "0", address: "s:1"}
+            exp_annotations:
+              summary: Shard 0 at s:1 costs the rounds 75% of their pace.
+              runbook_url: docs/operations.md#dilocoshardslow
+      - {eval_time: 1m, alertname: DilocoRunWarning, exp_alerts: []}
+
+  - name: one standby is slow, and another was dropped
+    interval: 10s
+    input_series:
+      - {series: 'diloco_standby_slowdown{job="synchronizer", instance="a", standby="b"}', values: "0.86x30"}
+      - {series: 'diloco_standby_slowdown{job="synchronizer", instance="a", standby="c"}', values: "0x30"}
+      - {series: 'diloco_standby_dropped{job="synchronizer", instance="a", standby="b"}', values: "0x30"}
+      - {series: 'diloco_standby_dropped{job="synchronizer", instance="a", standby="c"}', values: "1x30"}
+    alert_rule_test:
+      - {eval_time: 50s, alertname: DilocoStandbySlow, exp_alerts: []}
+      - eval_time: 1m
+        alertname: DilocoStandbySlow
+        exp_alerts:
+          - exp_labels: {severity: warning, job: synchronizer, instance: a, standby: b}
+            exp_annotations:
+              summary: Standby b costs the rounds 86% of their pace.
+              runbook_url: docs/operations.md#dilocostandbyslow
+      - eval_time: 1m
+        alertname: DilocoStandbyDropped
+        exp_alerts:
+          - exp_labels: {severity: warning, job: synchronizer, instance: a, standby: c}
+            exp_annotations:
+              summary: Standby c was dropped for being slow, and cannot take over.
+              runbook_url: docs/operations.md#dilocostandbydropped
+
   - name: nobody leads
     interval: 10s
     input_series:

@@ -339,7 +339,7 @@ SHARD_MUTANTS = (
     Mutant("a_shard_does_not_rebase", f"{SHARDS}.rounds",
            "shift=shift() if shift else None", "shift=0 * momentum if shift else None"),
     Mutant("a_shard_prunes_retained_versions", RANGES,
-           "take_unneeded(target, self.num_retained, pins)", "take_unneeded(target, 0, pins)"),
+           "take_unneeded(target, self.num_retained, pins,", "take_unneeded(target, 0, pins,"),
     Mutant("a_shard_prunes_a_log_without_a_checkpoint", f"{SHARDS}.store",
            "(num_retained <= 0 and checkpoint in existing)", "num_retained <= 0"),
     Mutant("a_shard_prunes_a_logged_round", f"{SHARDS}.store",

@@ -56,8 +56,8 @@ def test_matrices_that_lie_across_shards_are_flattened_whole_under_faults(seeds,
 def test_durability_standby_syncs_every_round_that_no_standby_has(seeds, monkeypatch):
     commit, outcomes = Group.commit, set()
 
-    async def observed(group, *arguments, lacks_standby=False):
-        await commit(group, *arguments, lacks_standby=lacks_standby)
+    async def observed(group, *arguments, lacks_standby=False, **options):
+        await commit(group, *arguments, lacks_standby=lacks_standby, **options)
         outcomes.add(("alone" if lacks_standby else "replicated", group._num_unsynced == 0))
 
     deferred = DeferredSync(needs_standby=True, sync_record=partial(asyncio.sleep, 0.001))

@@ -16,12 +16,14 @@ from decoupled_diloco.outer import GatedAdam, OuterStep
 from decoupled_diloco.rpc.wire import held_to
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.values.versions import digest_of
+from synchronizer_server.compat.peers import StandbySupport
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.replication.messages import GRADIENT, TENSOR_NAMES
 from synchronizer_server.replication.outbox import Outbox
 from synchronizer_server.replication.progress import ProgressReporter
 from synchronizer_server.replication.shipping import Shipper
 from synchronizer_server.replication.staging import RecordStager
+from synchronizer_server.replication.trail import LogTrail
 from synchronizer_server.store.memory import MemoryFiles, MemoryStore
 from synchronizer_server.store.record_json import record_from_json
 from tests.support.synchronizer.inline_runner import InlineRunner
@@ -139,8 +141,9 @@ async def test_catch_up_is_complete_although_the_leader_goes_on_and_prunes(is_em
     lineage.round(3)
     shipped, run = lineage.fork(), stream_of(lineage)[0]
     shipment = Outbox("standby-1", held, behind=True, applies_log=True).take(lineage.whole().cut)
+    support = StandbySupport.of(hello(applies_log=True, protocol_version=2).hello)
     shipper = Shipper(
-        claim_of(1), InlineRunner(), lineage.whole, set(), protocol=2, applies_log=True
+        claim_of(1), InlineRunner(), lineage.whole, set(), trail=LogTrail(), support=support
     )
     messages = shipper.messages(shipment)
     sent, files = [await anext(messages)], set(lineage.files.contents)

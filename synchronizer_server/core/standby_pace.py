@@ -1,0 +1,88 @@
+"""Decides when rounds wait for a standby outside the in-sync set, and when a slow one is dropped.
+
+A standby enters the set at a moment when it has every round. One whose acknowledgements take longer
+than a round never has, although it keeps pace. Once it is near and has stopped gaining, the rounds
+therefore wait for it.
+
+A standby that was dropped for being slow gets a trial in the same way, and returns only if the
+rounds then keep their pace. The in-sync set does not change for a trial. The pause before the next
+attempt doubles with each failure.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from synchronizer_server.core.slowness import Slowdown, SlowMeter
+
+MAX_AWAITED_ROUNDS: Final = 64
+"""The largest lag that the rounds wait for. A link that is too narrow leaves a larger one."""
+
+FIRST_PAUSE_S: Final = 60.0
+LONGEST_PAUSE_S: Final = 16 * FIRST_PAUSE_S
+
+_STEADY_ROUNDS: Final = 8
+"""A lag is steady if it changes by at most one round in so many."""
+
+
+@dataclass(slots=True)
+class StandbyPace:
+    """How one standby keeps up, across its streams.
+
+    Attributes:
+        is_awaited: whether rounds wait for it although it is not in the in-sync set.
+        dropped_for: the slowdown for which it is kept out of that set; None if it may enter.
+    """
+
+    is_awaited: bool = False
+    dropped_for: Slowdown | None = None
+    _meter: SlowMeter = field(default_factory=SlowMeter)
+    _sample: tuple[int, int] | None = None  # the leader's position, and the lag then
+    _paused_until: float = 0.0
+    _pause_s: float = FIRST_PAUSE_S
+
+    @property
+    def slowdown(self) -> Slowdown | None:
+        """How much it slows the rounds; None if it does not, or only during its trials."""
+        return self._meter.slowdown
+
+    def on_acked(self, position: int, lag: int, now: float) -> None:
+        """Takes an acknowledgement from outside the set, ``lag`` rounds behind ``position``."""
+        if self.is_awaited or now < self._paused_until:
+            return
+        is_near = self._is_steady(position, lag) and lag <= MAX_AWAITED_ROUNDS
+        self.is_awaited = is_near or (self.dropped_for is not None and not lag)
+        if self.is_awaited and self.dropped_for is not None:
+            self._meter = SlowMeter()
+
+    def _is_steady(self, position: int, lag: int) -> bool:
+        earlier_position, earlier_lag = self._sample = self._sample or (position, lag)
+        if (num_rounds := position - earlier_position) < _STEADY_ROUNDS:
+            return False
+        self._sample = position, lag
+        return abs(lag - earlier_lag) * _STEADY_ROUNDS <= num_rounds
+
+    def on_released(self, wait_s: float, *, round_s: float, drops_slow: bool, now: float) -> None:
+        """Records how long a round waited for it. See `SlowMeter.add_round`."""
+        if self.dropped_for is not None and not self.is_awaited:
+            return
+        if not self._meter.add_round(wait_s, round_s=round_s, now=now):
+            return
+        if self._meter.slowdown is None:
+            self.dropped_for = None
+        elif drops_slow:
+            self.dropped_for = self._meter.slowdown
+            self._meter = SlowMeter()
+            self.give_up(now)
+
+    def stop_waiting(self) -> None:
+        """Ends the wait, because the standby has entered the set or has left."""
+        self.is_awaited = False
+        self._sample = None
+
+    def give_up(self, now: float) -> None:
+        """Ends the wait as a failure, and pauses before the next one."""
+        self.stop_waiting()
+        self._paused_until = now + self._pause_s
+        self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)

@@ -1,0 +1,47 @@
+"""Names the standbys and shards that hold the rounds back, in warnings and in waits."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from decoupled_diloco.errors import Reason
+from synchronizer_server.core.replication import ReplicationCore
+from synchronizer_server.core.waits import Waiting
+from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.shards.lateness import shard_warnings
+
+
+def warn_of_laggards(deps: Dependencies) -> None:
+    """Raises a warning for each process that has become slow or stalled, and resolves the rest."""
+    found = shard_warnings(deps.shards.views if deps.shards else ())
+    if deps.replicas is not None:
+        found |= _standby_warnings(deps.replicas.core)
+    reasons = Reason.SHARD_STALLED, Reason.SHARD_SLOW, Reason.STANDBY_SLOW, Reason.STANDBY_DROPPED
+    deps.warnings.keep_open(reasons, found)
+
+
+def name_shards(deps: Dependencies, wait: Waiting) -> Waiting:
+    """Adds the shards that owe a result to the wait of a round that is merging or committing."""
+    lateness = deps.shards.lateness if deps.shards else None
+    if lateness is None or wait.reason not in {"merging", "persist"}:
+        return wait
+    names = lateness.describe_awaited()
+    return replace(wait, detail=f"{wait.detail}; waiting for {names}") if names else wait
+
+
+def _standby_warnings(core: ReplicationCore) -> dict[tuple[Reason, str], str]:
+    warnings = {}
+    for standby in (x for x in core.standbys.values() if x.connected):
+        subject = f"standby {standby.standby_id}"
+        if (slowdown := standby.pace.dropped_for) is not None:
+            warnings[Reason.STANDBY_DROPPED, subject] = (
+                f"{subject} cannot take over, because slow_standby = drop keeps it out of the "
+                f"in-sync set: with it, {slowdown}. Check its link, its disk and its shards; it "
+                "returns once it keeps up"
+            )
+        elif (slowdown := standby.pace.slowdown) is not None:
+            warnings[Reason.STANDBY_SLOW, subject] = (
+                f"{subject} is slow: {slowdown}. Check its link, its disk and its shards. To merge "
+                "without it, stop it, or give the synchronizers --slow-standby drop"
+            )
+    return warnings
