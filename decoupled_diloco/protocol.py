@@ -30,6 +30,12 @@ PROTOCOL_VERSION: Final = 2
 UNNEGOTIATED: Final = 1
 """The version assumed for a peer that sends none during negotiation."""
 
+TIMEOUTS_BETWEEN_PROBES: Final = 3
+"""The most lease timeouts for which a learner without updates waits to look for another leader.
+
+A new leader reserves the learners' data leases for longer than this.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class ProtocolRange:

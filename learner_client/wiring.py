@@ -137,6 +137,7 @@ class Components:
             self.search = LeaderSearch(
                 address,
                 name=name,
+                learner_id=self._identity.learner_id,
                 run_id=self._identity.run_id,
                 security=security,
                 transport=options.transport,

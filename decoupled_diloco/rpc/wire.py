@@ -48,10 +48,12 @@ def inner_state_limit(layout: Layout) -> int:
     return 4 * layout.num_parameters * _INNER_STATE_RATIO + _INNER_STATE_NAMES_BYTES
 
 
-def run_request() -> admin_pb2.GetRunRequest:
+def run_request(waiting_learner_id: str = "") -> admin_pb2.GetRunRequest:
     """Returns a request for the run's description, with the protocol versions that we speak."""
     return admin_pb2.GetRunRequest(
-        protocol_version=ours().oldest, newest_protocol_version=ours().newest_on_wire
+        protocol_version=ours().oldest,
+        newest_protocol_version=ours().newest_on_wire,
+        waiting_learner_id=waiting_learner_id,
     )
 
 

@@ -29,24 +29,32 @@ class GetRunRequest(_message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     NEWEST_PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     LISTS_UNSHARED_FIELD_NUMBER: _builtins.int
+    WAITING_LEARNER_ID_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     """Oldest protocol version that the caller supports; its only one if the newest is 0."""
     newest_protocol_version: _builtins.int
     """Newest protocol version that the caller supports; 0 if it supports only the oldest."""
     lists_unshared: _builtins.bool
     """True to have `unshared_parameters` and `export_names_json` filled in."""
+    waiting_learner_id: _builtins.str
+    """The id of a learner that is waiting for a working leader, and empty from any other caller. A
+    standby counts these learners while its leader is stalled. Unset before release 0.8.0.
+    """
     def __init__(
         self,
         *,
         protocol_version: _builtins.int = ...,
         newest_protocol_version: _builtins.int = ...,
         lists_unshared: _builtins.bool = ...,
+        waiting_learner_id: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_waiting_learner_id", b"_waiting_learner_id", "waiting_learner_id", b"waiting_learner_id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lists_unshared", b"lists_unshared", "newest_protocol_version", b"newest_protocol_version", "protocol_version", b"protocol_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_waiting_learner_id", b"_waiting_learner_id", "lists_unshared", b"lists_unshared", "newest_protocol_version", b"newest_protocol_version", "protocol_version", b"protocol_version", "waiting_learner_id", b"waiting_learner_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__waiting_learner_id: _TypeAlias = _typing.Literal["waiting_learner_id"]  # noqa: Y015
+    _WhichOneofArgType__waiting_learner_id: _TypeAlias = _typing.Literal["_waiting_learner_id", b"_waiting_learner_id"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__waiting_learner_id) -> _WhichOneofReturnType__waiting_learner_id | None: ...
 
 Global___GetRunRequest: _TypeAlias = GetRunRequest  # noqa: Y015
 

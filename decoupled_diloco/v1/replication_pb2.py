@@ -26,7 +26,7 @@ from decoupled_diloco.v1 import buffers_pb2 as decoupled__diloco_dot_v1_dot_buff
 from decoupled_diloco.v1 import types_pb2 as decoupled__diloco_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%decoupled_diloco/v1/replication.proto\x12\x13\x64\x65\x63oupled_diloco.v1\x1a!decoupled_diloco/v1/buffers.proto\x1a\x1f\x64\x65\x63oupled_diloco/v1/types.proto\"\x9c\x01\n\x10ReplicateRequest\x12\x34\n\x05hello\x18\x01 \x01(\x0b\x32#.decoupled_diloco.v1.ReplicateHelloH\x00\x12\x30\n\x03\x61\x63k\x18\x02 \x01(\x0b\x32!.decoupled_diloco.v1.ReplicateAckH\x00\x12\x18\n\x0ereceived_bytes\x18\x03 \x01(\x04H\x00\x42\x06\n\x04kind\"\xa8\x03\n\x0eReplicateHello\x12\x0e\n\x06run_id\x18\x01 \x01(\t\x12\x12\n\nstandby_id\x18\x02 \x01(\t\x12\x32\n\x04held\x18\x03 \x03(\x0b\x32$.decoupled_diloco.v1.FragmentVersion\x12\x33\n\x05\x63laim\x18\x04 \x01(\x0b\x32$.decoupled_diloco.v1.LeadershipClaim\x12\r\n\x05nonce\x18\x05 \x01(\x0c\x12\r\n\x05proof\x18\x06 \x01(\x0c\x12\x18\n\x10protocol_version\x18\x07 \x01(\r\x12\x1f\n\x17newest_protocol_version\x18\x08 \x01(\r\x12\x15\n\rkeeps_buffers\x18\t \x01(\x08\x12\x13\n\x0b\x61pplies_log\x18\n \x01(\x08\x12\x12\n\nnum_shards\x18\x0b \x01(\r\x12\x13\n\x0btransfer_id\x18P \x01(\x06\x12\x17\n\x0fkeeps_positions\x18\x0c \x01(\x08\x12\x14\n\x0ckeeps_curves\x18\r \x01(\x08\x12\x17\n\x0fmax_curve_names\x18Z \x01(\r\x12\x13\n\x0bmax_entries\x18x \x01(\r\"1\n\x0cReplicateAck\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x13\n\x0bglobal_step\x18\x02 \x01(\x04\"\x89\x04\n\x11ReplicateResponse\x12\x36\n\x06record\x18\x01 \x01(\x0b\x32$.decoupled_diloco.v1.ReplicateRecordH\x00\x12\x36\n\x06tensor\x18\x02 \x01(\x0b\x32$.decoupled_diloco.v1.ReplicateTensorH\x00\x12+\n\x05\x63hunk\x18\x03 \x01(\x0b\x32\x1a.decoupled_diloco.v1.ChunkH\x00\x12\x30\n\x03run\x18\x04 \x01(\x0b\x32!.decoupled_diloco.v1.ReplicateRunH\x00\x12\x32\n\x05state\x18\x05 \x01(\x0b\x32!.decoupled_diloco.v1.ReplicaStateH\x00\x12<\n\tchallenge\x18\x06 \x01(\x0b\x32\'.decoupled_diloco.v1.ReplicateChallengeH\x00\x12<\n\x07\x62uffers\x18\x07 \x01(\x0b\x32).decoupled_diloco.v1.FetchBuffersResponseH\x00\x12\x37\n\tpositions\x18\x08 \x01(\x0b\x32\".decoupled_diloco.v1.PositionsPartH\x00\x12\x34\n\x06\x63urves\x18\t \x01(\x0b\x32\".decoupled_diloco.v1.PositionsPartH\x00\x42\x06\n\x04kind\".\n\rPositionsPart\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x0f\n\x07is_last\x18\x02 \x01(\x08\"\x93\x01\n\x12ReplicateChallenge\x12\x33\n\x05\x63laim\x18\x01 \x01(\x0b\x32$.decoupled_diloco.v1.LeadershipClaim\x12\r\n\x05nonce\x18\x02 \x01(\x0c\x12\x18\n\x10protocol_version\x18\x03 \x01(\r\x12\x1f\n\x17newest_protocol_version\x18\x04 \x01(\r\"\xe6\x01\n\x0cReplicateRun\x12\x33\n\x05\x63laim\x18\x01 \x01(\x0b\x32$.decoupled_diloco.v1.LeadershipClaim\x12\x18\n\x10\x64\x65scription_json\x18\x02 \x01(\t\x12\x15\n\rsettings_json\x18\x03 \x01(\t\x12\r\n\x05proof\x18\x04 \x01(\x0c\x12\x18\n\x10protocol_version\x18\x05 \x01(\r\x12\x16\n\x0etakes_progress\x18\x06 \x01(\x08\x12\x17\n\x0fshard_addresses\x18\x07 \x03(\t\x12\x16\n\x0eoffers_stripes\x18P \x01(\x08\"\x1f\n\x0cReplicaState\x12\x0f\n\x07in_sync\x18\x01 \x01(\x08\"\xa8\x01\n\x0fReplicateRecord\x12\x33\n\x05\x63laim\x18\x01 \x01(\x0b\x32$.decoupled_diloco.v1.LeadershipClaim\x12\r\n\x05group\x18\x02 \x01(\r\x12\x13\n\x0bglobal_step\x18\x03 \x01(\x04\x12\x13\n\x0brecord_json\x18\x04 \x01(\t\x12\x13\n\x0bnum_tensors\x18\x05 \x01(\r\x12\x12\n\nis_compact\x18\x06 \x01(\x08\"\x8a\x01\n\x0fReplicateTensor\x12\x10\n\x08\x66ragment\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12/\n\x08\x65ncoding\x18\x03 \x01(\x0b\x32\x1d.decoupled_diloco.v1.Encoding\x12\x14\n\x0c\x65ntry_header\x18\x04 \x01(\x0c\x12\x10\n\x08is_fresh\x18\x05 \x01(\x08\x32t\n\x12ReplicationService\x12^\n\tReplicate\x12%.decoupled_diloco.v1.ReplicateRequest\x1a&.decoupled_diloco.v1.ReplicateResponse(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%decoupled_diloco/v1/replication.proto\x12\x13\x64\x65\x63oupled_diloco.v1\x1a!decoupled_diloco/v1/buffers.proto\x1a\x1f\x64\x65\x63oupled_diloco/v1/types.proto\"\xb6\x01\n\x10ReplicateRequest\x12\x34\n\x05hello\x18\x01 \x01(\x0b\x32#.decoupled_diloco.v1.ReplicateHelloH\x00\x12\x30\n\x03\x61\x63k\x18\x02 \x01(\x0b\x32!.decoupled_diloco.v1.ReplicateAckH\x00\x12\x18\n\x0ereceived_bytes\x18\x03 \x01(\x04H\x00\x12\x18\n\x0eoffers_to_lead\x18\x04 \x01(\x08H\x00\x42\x06\n\x04kind\"\xa8\x03\n\x0eReplicateHello\x12\x0e\n\x06run_id\x18\x01 \x01(\t\x12\x12\n\nstandby_id\x18\x02 \x01(\t\x12\x32\n\x04held\x18\x03 \x03(\x0b\x32$.decoupled_diloco.v1.FragmentVersion\x12\x33\n\x05\x63laim\x18\x04 \x01(\x0b\x32$.decoupled_diloco.v1.LeadershipClaim\x12\r\n\x05nonce\x18\x05 \x01(\x0c\x12\r\n\x05proof\x18\x06 \x01(\x0c\x12\x18\n\x10protocol_version\x18\x07 \x01(\r\x12\x1f\n\x17newest_protocol_version\x18\x08 \x01(\r\x12\x15\n\rkeeps_buffers\x18\t \x01(\x08\x12\x13\n\x0b\x61pplies_log\x18\n \x01(\x08\x12\x12\n\nnum_shards\x18\x0b \x01(\r\x12\x13\n\x0btransfer_id\x18P \x01(\x06\x12\x17\n\x0fkeeps_positions\x18\x0c \x01(\x08\x12\x14\n\x0ckeeps_curves\x18\r \x01(\x08\x12\x17\n\x0fmax_curve_names\x18Z \x01(\r\x12\x13\n\x0bmax_entries\x18x \x01(\r\"1\n\x0cReplicateAck\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x13\n\x0bglobal_step\x18\x02 \x01(\x04\"\x89\x04\n\x11ReplicateResponse\x12\x36\n\x06record\x18\x01 \x01(\x0b\x32$.decoupled_diloco.v1.ReplicateRecordH\x00\x12\x36\n\x06tensor\x18\x02 \x01(\x0b\x32$.decoupled_diloco.v1.ReplicateTensorH\x00\x12+\n\x05\x63hunk\x18\x03 \x01(\x0b\x32\x1a.decoupled_diloco.v1.ChunkH\x00\x12\x30\n\x03run\x18\x04 \x01(\x0b\x32!.decoupled_diloco.v1.ReplicateRunH\x00\x12\x32\n\x05state\x18\x05 \x01(\x0b\x32!.decoupled_diloco.v1.ReplicaStateH\x00\x12<\n\tchallenge\x18\x06 \x01(\x0b\x32\'.decoupled_diloco.v1.ReplicateChallengeH\x00\x12<\n\x07\x62uffers\x18\x07 \x01(\x0b\x32).decoupled_diloco.v1.FetchBuffersResponseH\x00\x12\x37\n\tpositions\x18\x08 \x01(\x0b\x32\".decoupled_diloco.v1.PositionsPartH\x00\x12\x34\n\x06\x63urves\x18\t \x01(\x0b\x32\".decoupled_diloco.v1.PositionsPartH\x00\x42\x06\n\x04kind\".\n\rPositionsPart\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x0f\n\x07is_last\x18\x02 \x01(\x08\"\x93\x01\n\x12ReplicateChallenge\x12\x33\n\x05\x63laim\x18\x01 \x01(\x0b\x32$.decoupled_diloco.v1.LeadershipClaim\x12\r\n\x05nonce\x18\x02 \x01(\x0c\x12\x18\n\x10protocol_version\x18\x03 \x01(\r\x12\x1f\n\x17newest_protocol_version\x18\x04 \x01(\r\"\xe6\x01\n\x0cReplicateRun\x12\x33\n\x05\x63laim\x18\x01 \x01(\x0b\x32$.decoupled_diloco.v1.LeadershipClaim\x12\x18\n\x10\x64\x65scription_json\x18\x02 \x01(\t\x12\x15\n\rsettings_json\x18\x03 \x01(\t\x12\r\n\x05proof\x18\x04 \x01(\x0c\x12\x18\n\x10protocol_version\x18\x05 \x01(\r\x12\x16\n\x0etakes_progress\x18\x06 \x01(\x08\x12\x17\n\x0fshard_addresses\x18\x07 \x03(\t\x12\x16\n\x0eoffers_stripes\x18P \x01(\x08\"W\n\x0cReplicaState\x12\x0f\n\x07in_sync\x18\x01 \x01(\x08\x12\x1f\n\x12num_callers_needed\x18\x02 \x01(\rH\x00\x88\x01\x01\x42\x15\n\x13_num_callers_needed\"\xa8\x01\n\x0fReplicateRecord\x12\x33\n\x05\x63laim\x18\x01 \x01(\x0b\x32$.decoupled_diloco.v1.LeadershipClaim\x12\r\n\x05group\x18\x02 \x01(\r\x12\x13\n\x0bglobal_step\x18\x03 \x01(\x04\x12\x13\n\x0brecord_json\x18\x04 \x01(\t\x12\x13\n\x0bnum_tensors\x18\x05 \x01(\r\x12\x12\n\nis_compact\x18\x06 \x01(\x08\"\x8a\x01\n\x0fReplicateTensor\x12\x10\n\x08\x66ragment\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12/\n\x08\x65ncoding\x18\x03 \x01(\x0b\x32\x1d.decoupled_diloco.v1.Encoding\x12\x14\n\x0c\x65ntry_header\x18\x04 \x01(\x0c\x12\x10\n\x08is_fresh\x18\x05 \x01(\x08\x32t\n\x12ReplicationService\x12^\n\tReplicate\x12%.decoupled_diloco.v1.ReplicateRequest\x1a&.decoupled_diloco.v1.ReplicateResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,25 +34,25 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'decoupled_diloco.v1.replica
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_REPLICATEREQUEST']._serialized_start=131
-  _globals['_REPLICATEREQUEST']._serialized_end=287
-  _globals['_REPLICATEHELLO']._serialized_start=290
-  _globals['_REPLICATEHELLO']._serialized_end=714
-  _globals['_REPLICATEACK']._serialized_start=716
-  _globals['_REPLICATEACK']._serialized_end=765
-  _globals['_REPLICATERESPONSE']._serialized_start=768
-  _globals['_REPLICATERESPONSE']._serialized_end=1289
-  _globals['_POSITIONSPART']._serialized_start=1291
-  _globals['_POSITIONSPART']._serialized_end=1337
-  _globals['_REPLICATECHALLENGE']._serialized_start=1340
-  _globals['_REPLICATECHALLENGE']._serialized_end=1487
-  _globals['_REPLICATERUN']._serialized_start=1490
-  _globals['_REPLICATERUN']._serialized_end=1720
-  _globals['_REPLICASTATE']._serialized_start=1722
-  _globals['_REPLICASTATE']._serialized_end=1753
-  _globals['_REPLICATERECORD']._serialized_start=1756
-  _globals['_REPLICATERECORD']._serialized_end=1924
-  _globals['_REPLICATETENSOR']._serialized_start=1927
-  _globals['_REPLICATETENSOR']._serialized_end=2065
-  _globals['_REPLICATIONSERVICE']._serialized_start=2067
-  _globals['_REPLICATIONSERVICE']._serialized_end=2183
+  _globals['_REPLICATEREQUEST']._serialized_end=313
+  _globals['_REPLICATEHELLO']._serialized_start=316
+  _globals['_REPLICATEHELLO']._serialized_end=740
+  _globals['_REPLICATEACK']._serialized_start=742
+  _globals['_REPLICATEACK']._serialized_end=791
+  _globals['_REPLICATERESPONSE']._serialized_start=794
+  _globals['_REPLICATERESPONSE']._serialized_end=1315
+  _globals['_POSITIONSPART']._serialized_start=1317
+  _globals['_POSITIONSPART']._serialized_end=1363
+  _globals['_REPLICATECHALLENGE']._serialized_start=1366
+  _globals['_REPLICATECHALLENGE']._serialized_end=1513
+  _globals['_REPLICATERUN']._serialized_start=1516
+  _globals['_REPLICATERUN']._serialized_end=1746
+  _globals['_REPLICASTATE']._serialized_start=1748
+  _globals['_REPLICASTATE']._serialized_end=1835
+  _globals['_REPLICATERECORD']._serialized_start=1838
+  _globals['_REPLICATERECORD']._serialized_end=2006
+  _globals['_REPLICATETENSOR']._serialized_start=2009
+  _globals['_REPLICATETENSOR']._serialized_end=2147
+  _globals['_REPLICATIONSERVICE']._serialized_start=2149
+  _globals['_REPLICATIONSERVICE']._serialized_end=2265
 # @@protoc_insertion_point(module_scope)

@@ -29,8 +29,11 @@ class ReplicateRequest(_message.Message):
     HELLO_FIELD_NUMBER: _builtins.int
     ACK_FIELD_NUMBER: _builtins.int
     RECEIVED_BYTES_FIELD_NUMBER: _builtins.int
+    OFFERS_TO_LEAD_FIELD_NUMBER: _builtins.int
     received_bytes: _builtins.int
     """Bytes received since the last acknowledgement, while a large record is making progress."""
+    offers_to_lead: _builtins.bool
+    """Answers each notice of a stall: true if the standby would do better than the leader."""
     @_builtins.property
     def hello(self) -> Global___ReplicateHello:
         """Answers the challenge."""
@@ -45,12 +48,13 @@ class ReplicateRequest(_message.Message):
         hello: Global___ReplicateHello | None = ...,
         ack: Global___ReplicateAck | None = ...,
         received_bytes: _builtins.int = ...,
+        offers_to_lead: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "hello", b"hello", "kind", b"kind", "received_bytes", b"received_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "hello", b"hello", "kind", b"kind", "offers_to_lead", b"offers_to_lead", "received_bytes", b"received_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "hello", b"hello", "kind", b"kind", "received_bytes", b"received_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "hello", b"hello", "kind", b"kind", "offers_to_lead", b"offers_to_lead", "received_bytes", b"received_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "ack", "received_bytes"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "ack", "received_bytes", "offers_to_lead"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -373,20 +377,28 @@ class ReplicaState(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     IN_SYNC_FIELD_NUMBER: _builtins.int
+    NUM_CALLERS_NEEDED_FIELD_NUMBER: _builtins.int
     in_sync: _builtins.bool
     """True while the leader publishes a round only after this standby has acknowledged it, or after
     removing the standby from the in-sync set in Redis.
+    """
+    num_callers_needed: _builtins.int
+    """Set while the leader is stalled: how many learners must be asking the standby for a leader
+    before it offers to lead.
     """
     def __init__(
         self,
         *,
         in_sync: _builtins.bool = ...,
+        num_callers_needed: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_num_callers_needed", b"_num_callers_needed", "num_callers_needed", b"num_callers_needed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_sync", b"in_sync"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_num_callers_needed", b"_num_callers_needed", "in_sync", b"in_sync", "num_callers_needed", b"num_callers_needed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__num_callers_needed: _TypeAlias = _typing.Literal["num_callers_needed"]  # noqa: Y015
+    _WhichOneofArgType__num_callers_needed: _TypeAlias = _typing.Literal["_num_callers_needed", b"_num_callers_needed"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__num_callers_needed) -> _WhichOneofReturnType__num_callers_needed | None: ...
 
 Global___ReplicaState: _TypeAlias = ReplicaState  # noqa: Y015
 

@@ -130,6 +130,7 @@ class TapeTerm(_message.Message):
     SITES_SHARE_RECOVERY_FIELD_NUMBER: _builtins.int
     SNAPSHOTS_AT_REST_FIELD_NUMBER: _builtins.int
     SPANS_COVER_STALLS_FIELD_NUMBER: _builtins.int
+    SILENCE_NEEDS_WITNESS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The term."""
     group: _builtins.int
@@ -168,6 +169,8 @@ class TapeTerm(_message.Message):
     """True if a snapshot can hold the last round of the training, unlike in earlier versions."""
     spans_cover_stalls: _builtins.bool
     """True if a span also covers a learner's recurring long steps, unlike in earlier versions."""
+    silence_needs_witness: _builtins.bool
+    """True if no data lease expires while the leader hears no learner, unlike in earlier versions."""
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Version]:
         """Version of every fragment that it takes over; empty before the seed."""
@@ -199,10 +202,11 @@ class TapeTerm(_message.Message):
         sites_share_recovery: _builtins.bool = ...,
         snapshots_at_rest: _builtins.bool = ...,
         spans_cover_stalls: _builtins.bool = ...,
+        silence_needs_witness: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlines_by_progress", b"deadlines_by_progress", "group", b"group", "logs_gradients", b"logs_gradients", "norm_bound_follows", b"norm_bound_follows", "platform", b"platform", "quorum", b"quorum", "recovery_by_progress", b"recovery_by_progress", "returns_discarded_data", b"returns_discarded_data", "settings_json", b"settings_json", "sites_share_recovery", b"sites_share_recovery", "snapshots_at_rest", b"snapshots_at_rest", "snapshots_need_no_learner", b"snapshots_need_no_learner", "spans_cover_stalls", b"spans_cover_stalls", "spares_slow_links", b"spares_slow_links", "steps_span_rounds", b"steps_span_rounds", "synthetic", b"synthetic", "term", b"term", "unix_time", b"unix_time", "versions", b"versions", "warms_up_vocabulary", b"warms_up_vocabulary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlines_by_progress", b"deadlines_by_progress", "group", b"group", "logs_gradients", b"logs_gradients", "norm_bound_follows", b"norm_bound_follows", "platform", b"platform", "quorum", b"quorum", "recovery_by_progress", b"recovery_by_progress", "returns_discarded_data", b"returns_discarded_data", "settings_json", b"settings_json", "silence_needs_witness", b"silence_needs_witness", "sites_share_recovery", b"sites_share_recovery", "snapshots_at_rest", b"snapshots_at_rest", "snapshots_need_no_learner", b"snapshots_need_no_learner", "spans_cover_stalls", b"spans_cover_stalls", "spares_slow_links", b"spares_slow_links", "steps_span_rounds", b"steps_span_rounds", "synthetic", b"synthetic", "term", b"term", "unix_time", b"unix_time", "versions", b"versions", "warms_up_vocabulary", b"warms_up_vocabulary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,16 +6,20 @@ is partitioned from its peers without knowing it, so the learner never returns t
 
 from __future__ import annotations
 
+import math
+from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
+from decoupled_diloco.protocol import TIMEOUTS_BETWEEN_PROBES
+
 MAX_LEARNT: Final = 16
 """Maximum addresses to keep besides the configured ones. The oldest are dropped first."""
 
 _MAX_READ: Final = 64
-_NUM_LEASES: Final = 3
+_NUM_GAPS: Final = 32
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -171,8 +175,12 @@ class Stall:
     """
 
     def __init__(self, lease_timeout_s: float) -> None:
-        self._limit_s = _NUM_LEASES * lease_timeout_s
+        self._lease_timeout_s = lease_timeout_s
+        self._limit_s = TIMEOUTS_BETWEEN_PROBES * lease_timeout_s
+        self._gaps_s: deque[float] = deque(maxlen=_NUM_GAPS)
         self._waited_s = 0.0
+        self._probes_at_s = self._limit_s
+        self._doubts_at_s = math.inf
         self._looked_at: float | None = None
         self._num_versions = 0
 
@@ -188,10 +196,28 @@ class Stall:
         self._looked_at = now
         if num_versions != self._num_versions:
             self._num_versions = num_versions
+            self._gaps_s.append(self._waited_s)
             self._waited_s = 0.0
+            self._probes_at_s = self._limit_s
+            self._doubts_at_s = max(2 * max(self._gaps_s), self._lease_timeout_s)
         elif online and before is not None:
             self._waited_s += now - before
-        if self._waited_s < self._limit_s:
+        if self._waited_s < self._probes_at_s:
             return False
-        self._waited_s = 0.0
+        self._probes_at_s = self._waited_s + self._limit_s
         return True
+
+    def raises_doubt(self) -> bool:
+        """Whether to check that the leader still answers, although no probe is due yet.
+
+        This is True once in a wait that has lasted a lease timeout, and twice as long as any recent
+        wait. A run with long rounds therefore costs the leader no further calls.
+        """
+        if self._waited_s < self._doubts_at_s:
+            return False
+        self._doubts_at_s = math.inf
+        return True
+
+    def hurry(self) -> None:
+        """Makes the next probe due at once, because no leader answered the last one."""
+        self._probes_at_s = self._waited_s

@@ -65,6 +65,8 @@ class LeaderSearch:
     Args:
         addresses: ``host:port``, one or several, as a sequence or separated by commas.
         name: the caller's name, for log lines.
+        learner_id: the caller's id if it is a learner. Its probes carry the id while it waits for a
+            working leader, so that a standby can tell whether it would do better.
         run_id: the run to find. Empty accepts any run.
         security: TLS and authentication settings.
         transport: factory for a single fixed transport, used instead of ``addresses``.
@@ -83,6 +85,7 @@ class LeaderSearch:
         addresses: str | Sequence[str],
         *,
         name: str,
+        learner_id: str = "",
         run_id: str = "",
         security: Security = PLAINTEXT,
         transport: Callable[[], Transport] | None = None,
@@ -112,6 +115,8 @@ class LeaderSearch:
         self.transport = SwitchingTransport(dial, self.leadership.current)
         self.relay: Callable[[Transport], Awaitable[None]] | None = None
         self._name = name
+        self._learner_id = learner_id
+        self._misses_leader = False
         self._runtime = runtime or Runtime()
         self.loads = LoadWatcher(name, self._runtime.clock)
         self._run_id = run_id
@@ -242,7 +247,7 @@ class LeaderSearch:
         Raises:
             DilocoError: no leader was found.
         """
-        probes = await self._ask(self.leadership.addresses)
+        probes = await self._ask(is_waiting=self._misses_leader)
         best = self.leadership.choose([item.answer for item in probes])
         chosen = next((item for item in probes if item.answer is best), None)
         try:
@@ -278,9 +283,23 @@ class LeaderSearch:
         while True:
             online, num_versions = seen()
             now = self._runtime.clock()
-            if stall.is_due(now, online=online, num_versions=num_versions):
+            is_due = stall.is_due(now, online=online, num_versions=num_versions)
+            if is_due or (stall.raises_doubt() and await self._is_leader_silent()):
                 await self.look()
+                if self._misses_leader:
+                    stall.hurry()
             await self._runtime.sleep(lease_timeout_s / _LOOKS_PER_LEASE)
+
+    async def _is_leader_silent(self) -> bool:
+        """Whether there is a standby to ask, and the current leader gives no prompt answer."""
+        if not self._has_choice:
+            return False
+        try:
+            async with self._runtime.limit(_ASK_INTERVAL_S):
+                await self.transport.get_run(run_request())
+        except (TimeoutError, DilocoError):
+            return True
+        return False
 
     async def look(self) -> None:
         """Probes all synchronizers while staying connected to the current one.
@@ -291,7 +310,7 @@ class LeaderSearch:
         leadership = self.leadership
         if not self._has_choice:
             return
-        probes = await self._ask(leadership.addresses)
+        probes = await self._ask(is_waiting=True)
         for item in probes:
             await item.calls.aclose()
         if not leadership.stays([item.answer for item in probes]):
@@ -343,33 +362,62 @@ class LeaderSearch:
 
     # -- probing -----------------------------------------------------------------------------
 
-    async def _ask(self, addresses: Sequence[str]) -> list[Probe]:
-        """Probes all addresses in parallel, and drops slow ones once a new leader is found."""
+    async def _ask(self, *, is_waiting: bool) -> list[Probe]:
+        """Probes all addresses in parallel, and drops slow ones once a new leader is found.
+
+        While a probe is unanswered, the standbys are asked again, because one may take over.
+
+        Args:
+            is_waiting: whether to tell the synchronizers that this learner lacks a working leader.
+        """
         loop = asyncio.get_running_loop()
-        tasks = [loop.create_task(self._ask_one(address)) for address in addresses]
-        linger_s = _LINGER_S if self._runtime.has_time else None
+        addresses = self.leadership.addresses
+        tasks = [loop.create_task(self._ask_one(x, is_waiting=is_waiting)) for x in addresses]
+        first_tasks = tuple(tasks)
+        has_time = self._runtime.has_time
         try:
-            pending = set(tasks)
-            while pending:
-                _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-                if pending and any(self._is_new(task.result()) for task in tasks if task.done()):
-                    await asyncio.wait(pending, timeout=linger_s)
+            while not all(task.done() for task in first_tasks):
+                done, _ = await asyncio.wait(
+                    [task for task in tasks if not task.done()],
+                    timeout=_ASK_INTERVAL_S if has_time else None,
+                    return_when=asyncio.FIRST_COMPLETED,
+                )
+                if any(self._is_new(task.result()) for task in tasks if task.done()):
+                    await asyncio.wait(tasks, timeout=_LINGER_S if has_time else None)
                     break
+                if not done:
+                    await self._ask_standbys_again(tasks)
+            else:
+                await asyncio.wait(tasks)
         except asyncio.CancelledError:
             for item in await _answers(tasks):
                 await item.calls.aclose()
             raise
-        return await _answers(tasks)
+        probes = await _answers(tasks)
+        self._misses_leader = not any(item.answer.leads for item in probes)
+        return probes
+
+    async def _ask_standbys_again(self, tasks: list[asyncio.Task[Probe]]) -> None:
+        """Repeats each probe that a standby has answered, unless a leader has answered too."""
+        probes = {index: task.result() for index, task in enumerate(tasks) if task.done()}
+        if any(item.answer.leads for item in probes.values()):
+            return
+        for index, item in probes.items():
+            if item.answer.follows:
+                await item.calls.aclose()
+                asking = self._ask_one(item.answer.address, is_waiting=True)
+                tasks[index] = asyncio.get_running_loop().create_task(asking)
 
     def _is_new(self, probe: Probe) -> bool:
         is_later = probe.answer.term > self.leadership.term
         return is_later and self.leadership.is_acceptable(probe.answer)
 
-    async def _ask_one(self, address: str) -> Probe:
+    async def _ask_one(self, address: str, *, is_waiting: bool) -> Probe:
         calls = self.transport.open(address)
+        request = run_request(self._learner_id if is_waiting else "")
         try:
             async with self._runtime.limit(ASK_DEADLINE_S):
-                run = await calls.get_run(run_request())
+                run = await calls.get_run(request)
             return self._read(address, run, calls)
         except TimeoutError:
             text = f"no answer within {ASK_DEADLINE_S:.0f} s"

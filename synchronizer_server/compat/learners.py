@@ -13,9 +13,13 @@ The core takes their messages as they are, because tapes record them so:
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
+
+from grpc.aio import ServicerContext
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1.admin_pb2 import GetRunRequest
 from decoupled_diloco.v1.synchronizer_pb2 import JoinRequest
 from decoupled_diloco.values.data_sources import BY_LENGTH
 
@@ -49,3 +53,13 @@ def named_sources_error(names: Iterable[str]) -> DilocoError:
         f"{name!r}{origin if name.startswith(BY_LENGTH) else ''}; upgrade the learner to 0.7.0 "
         "or later",
     )
+
+
+def waiting_learner(request: GetRunRequest, context: ServicerContext[Any, Any]) -> str:
+    """Names the learner that sent this probe while it waits for a leader; empty for other callers.
+
+    Before release 0.8.0, a probe does not say who sent it, so each host counts as one learner.
+    """
+    if request.HasField("waiting_learner_id"):
+        return request.waiting_learner_id
+    return context.peer().rpartition(":")[0]

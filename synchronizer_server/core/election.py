@@ -56,6 +56,7 @@ _TIMEOUTS_TO_REFUSAL: Final = 3
 """A lease that a dead process left has expired by then, and a live standby has taken it."""
 
 _POLLS_PER_TIMEOUT: Final = 4
+_POLLS_DURING_OFFER: Final = 16
 _JUST_AFTER_S: Final = 0.02
 
 
@@ -148,6 +149,7 @@ class ReplicaState:
             stream is open.
         may_lead: False while the store cannot serve or an operator forbids leading.
         shards_problem: why its shards cannot serve the store's newest record; empty if they can.
+        offers_to_lead: whether our leader is stalled and we would do better; see `core.handover`.
     """
 
     position: tuple[int, int] = (0, 0)
@@ -157,6 +159,12 @@ class ReplicaState:
     leader_seen_at: float | None = None
     may_lead: bool = True
     shards_problem: str = ""
+    offers_to_lead: bool = False
+
+    @property
+    def can_serve(self) -> bool:
+        """Whether our store and its shards could serve a term."""
+        return self.may_lead and not self.shards_problem
 
 
 class _ReplicaChanges(TypedDict, total=False):
@@ -167,6 +175,7 @@ class _ReplicaChanges(TypedDict, total=False):
     leader_seen_at: float | None
     may_lead: bool
     shards_problem: str
+    offers_to_lead: bool
 
 
 # -- effects -------------------------------------------------------------------------------------
@@ -309,6 +318,7 @@ class LeaseCore:
         term: the term that we lead, or led last.
         highest: the claim with the highest term received.
         held_until: the lease is certainly ours until this time, seconds.
+        yields: set by the driver of a stalled leader, which then lets its lease expire.
         why_waiting: human-readable reason why we do not lead or do not serve our term yet.
         is_alone: whether only our store was in sync when our term was granted.
         promotion: the state of a forced promotion.
@@ -346,6 +356,8 @@ class LeaseCore:
         self._defer_reason = ""
         self._has_polled = self.is_alone = self._is_asking_peers = False
         self._asking_since: float | None = None
+        self._reading: LeaseReading | None = None
+        self.yields = False
         self.promotion = ForcedPromotion(forced_term)
         self.refusal: DilocoError | None = None
         self._excluded_since: dict[Reason, float] = {}
@@ -383,6 +395,15 @@ class LeaseCore:
         """Whether we may publish: we hold the lease or lead by a forced promotion."""
         return self.is_forced or self.holds(now)
 
+    def is_electable(self, now: float) -> bool:
+        """Whether the lease store answers, and would grant us the lease once it is free."""
+        reading = self._reading
+        if reading is None or now >= reading.asked_at + self.timeout_s:
+            return False
+        is_listed = self.store_id in (reading.in_sync or ())
+        is_held_back = self.is_outdated(reading) or self.needs_peers(reading)
+        return is_listed and self.replica.can_serve and not is_held_back
+
     def wake_at(self) -> float:
         """When `tick` is due."""
         return self._next_at if self._asking_since is None else self._asking_since + self.timeout_s
@@ -395,7 +416,8 @@ class LeaseCore:
             return []
         if now < self._next_at:
             return []
-        return [self._ask(RenewLease() if self.may_announce else ReadLease(), now)]
+        renews = self.may_announce and not self.yields
+        return [self._ask(RenewLease() if renews else ReadLease(), now)]
 
     def on_no_answer(self, now: float) -> list[Effect]:
         """Handles a request that the lease store did not answer but may have executed."""
@@ -430,6 +452,7 @@ class LeaseCore:
     def on_lease_read(self, reading: LeaseReading, now: float) -> list[Effect]:
         """Handles an answer from the lease store."""
         self._schedule_poll(now)
+        self._reading = reading
         self._stored_term = reading.term
         if reading.holder is not None or reading.in_sync is None:
             self._excluded_since.clear()
@@ -590,10 +613,10 @@ class LeaseCore:
 
     def _may_acquire(self, reading: LeaseReading, now: float) -> list[Effect]:
         """Decides whether to acquire the free lease."""
-        if self.replica.shards_problem or not self.replica.may_lead:
+        if not self.replica.can_serve:
             self.why_waiting = self.replica.shards_problem or "this synchronizer may not lead now"
             return []
-        last_seen_at = self.replica.leader_seen_at
+        last_seen_at = None if self.replica.offers_to_lead else self.replica.leader_seen_at
         if last_seen_at is not None and now < last_seen_at + self.timeout_s:
             # The leader still publishes on our acknowledgements. Acquiring the lease would only
             # fence a healthy leader.
@@ -684,8 +707,7 @@ class LeaseCore:
 
     def _on_granted(self, reading: LeaseReading) -> list[Effect]:
         assert reading.holder is not None, "granted to us"
-        can_serve = self.replica.may_lead and not self.replica.shards_problem
-        if reading.holder.term <= self._used_term() or not can_serve:
+        if reading.holder.term <= self._used_term() or not self.replica.can_serve:
             # The grant came too late: its term was already used or overtaken.
             self.why_waiting = (
                 f"term {reading.holder.term} is over; waiting for its lease to expire"
@@ -712,7 +734,9 @@ class LeaseCore:
     def _on_renewed(self, reading: LeaseReading) -> list[Effect]:
         holder = reading.holder
         if holder is not None and self.leads(holder.term) and holder.leader_id == self.leader_id:
-            self.held_until = max(self.held_until, reading.asked_at + self.timeout_s)
+            # A leader that yields has only read its lease.
+            left_s = min(reading.remaining_s, self.timeout_s)
+            self.held_until = max(self.held_until, reading.asked_at + left_s)
             return [PersistPromotion(0)] if self.is_forced else []
         if holder is not None and holder.term > self.term:
             return self.on_claim(holder)
@@ -729,6 +753,7 @@ class LeaseCore:
 
     def _step_down(self, reason: str) -> list[Effect]:
         self.role = Role.FOLLOWING
+        self.yields = False
         self.why_waiting = reason
         return [StepDown(reason)]
 
@@ -747,7 +772,8 @@ class LeaseCore:
 
     def _schedule_poll(self, now: float) -> None:
         self._asking_since = None
-        self._next_at = now + self.timeout_s / _POLLS_PER_TIMEOUT
+        num_polls = _POLLS_DURING_OFFER if self.replica.offers_to_lead else _POLLS_PER_TIMEOUT
+        self._next_at = now + self.timeout_s / num_polls
 
 
 def promotion_refusal(
@@ -762,7 +788,7 @@ def promotion_refusal(
 
     A leader that answers or holds the lease is alive, and forcing a promotion would discard its
     rounds. No flag overrides this, because stopping that leader (SIGTERM) lets an in-sync standby
-    take over without loss. A leader that is alive but cannot merge must be stopped as well.
+    take over without loss. A leader that cannot merge hands over by itself if Redis answers.
 
     Args:
         core: this process's election state.

@@ -41,6 +41,8 @@ class Standby:
         awaited_until: until when the waiting round has waited for it, seconds; infinite while it
             still does, and None if it never did.
         pace: how it keeps up.
+        answered_at: when it last answered a notice of our stall, seconds.
+        offers_to_lead: its answer.
     """
 
     standby_id: str
@@ -51,6 +53,8 @@ class Standby:
     received_bytes: int = 0
     awaited_until: float | None = None
     pace: StandbyPace = field(default_factory=StandbyPace)
+    answered_at: float = -math.inf
+    offers_to_lead: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +156,7 @@ class ReplicationCore:
     _waiting: int | None = None
     _waiting_since: float = 0.0
     _hold: str = ""
-    _lacks_shards: bool = False
+    _impairments: set[str] = field(default_factory=set)
 
     @property
     def why_not_begun(self) -> str:
@@ -213,17 +217,28 @@ class ReplicationCore:
             standby.connected = False
         return self.advance(lease_held=lease_held, now=now)
 
-    def on_shards_changed(self, *, are_serving: bool, lease_held: bool, now: float) -> list[Effect]:
-        """Records that our shards began or ceased to serve.
+    def on_impaired(
+        self, cause: str, *, is_impaired: bool, lease_held: bool, now: float
+    ) -> list[Effect]:
+        """Records that this leader has lost a shard or all its learners, or has them back.
 
-        No standby leaves the in-sync set while one of them is lost. It cannot copy the waiting
-        round from that shard, and may be the only store that can still lead.
+        No standby leaves the in-sync set meanwhile, because it may be the only store that can still
+        lead. It cannot copy the waiting round from a lost shard, and publishing that round without
+        it would help no learner.
         """
-        if are_serving and self._lacks_shards:
+        if is_impaired == (cause in self._impairments):
+            return []
+        self._impairments ^= {cause}
+        if not self._impairments:
             for standby in self.standbys.values():
                 standby.owes_since = None  # its time starts again
-        self._lacks_shards = not are_serving
         return self.advance(lease_held=lease_held, now=now)
+
+    def on_answered(self, standby_id: str, *, offers_to_lead: bool, now: float) -> None:
+        """Records a standby's answer to a notice of our stall."""
+        if (standby := self.standbys.get(standby_id)) is not None:
+            standby.answered_at = now
+            standby.offers_to_lead = offers_to_lead
 
     def on_persisted(self, global_step: int, *, lease_held: bool, now: float) -> list[Effect]:
         """Queues a round for release. It is persisted here and sent to the standbys."""
@@ -309,6 +324,21 @@ class ReplicationCore:
         """Whether a connected standby could take over immediately."""
         return any(s.connected and self.notified.get(s.standby_id) for s in self.standbys.values())
 
+    def volunteer(self, since: float) -> str:
+        """Returns an in-sync standby that has offered to lead since then; empty if none has."""
+        for standby_id, x in self._successors().items():
+            if x.offers_to_lead and x.answered_at > since and x.acked >= self.published:
+                return standby_id
+        return ""
+
+    def is_unanswered(self, since: float) -> bool:
+        """Whether some standby may take over, and none of them has answered since then."""
+        successors = self._successors().values()
+        return bool(successors) and all(x.answered_at <= since for x in successors)
+
+    def _successors(self) -> dict[str, Standby]:
+        return {k: x for k, x in self.standbys.items() if k in self.may_be_in_sync}
+
     @property
     def lag(self) -> int:
         """Number of published rounds that the most current standby lacks."""
@@ -357,7 +387,7 @@ class ReplicationCore:
 
     def _fits(self, standby: Standby, now: float) -> bool:
         is_in = standby.standby_id in self.members
-        if is_in and self._lacks_shards:
+        if is_in and self._impairments:
             return True
         if not standby.connected or standby.pace.dropped_for is not None:
             return False

@@ -43,3 +43,6 @@ class Rules:
 
     snapshots_at_rest: bool = True
     """Once the training is over, a snapshot holds the last round instead of awaiting the next."""
+
+    silence_needs_witness: bool = True
+    """A silent learner loses its data leases only while the leader hears another learner."""

@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from decoupled_diloco.protocol import TIMEOUTS_BETWEEN_PROBES
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.endings import RunProgress
@@ -49,7 +50,9 @@ class Restored:
         drains: learners that were asked to leave.
         inherited_tokens: in a branch, the tokens that its ancestors had trained.
         accounts: the rest of each learner's account of work.
-        extensions: those of the record.
+        extensions: the record's extensions.
+        search_s: how long a learner may wait for the previous leader before it finds this one,
+            seconds.
     """
 
     global_step: int
@@ -68,6 +71,23 @@ class Restored:
     inherited_tokens: int = 0
     accounts: Mapping[str, AccountRecord] = field(default_factory=dict)
     extensions: Extensions = field(default_factory=Extensions)
+    search_s: float = 0.0
+
+
+def after_failover(restored: Restored, settings: RunSettings) -> Restored:
+    """Allows for a previous leader that froze or stalled, and did not simply die.
+
+    Its learners got no error. They keep their data leases until they have looked for another
+    leader, and they are expected back as if the previous leader had died one lease timeout ago.
+    """
+    if not restored.ages_s:
+        return restored
+    stalled_s = max(min(restored.ages_s.values()) - settings.lease_timeout_s, 0.0)
+    return replace(
+        restored,
+        ages_s={learner_id: age_s - stalled_s for learner_id, age_s in restored.ages_s.items()},
+        search_s=(TIMEOUTS_BETWEEN_PROBES + 1) * settings.lease_timeout_s,
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -322,7 +342,8 @@ def _claims_s(restored: Restored, settings: RunSettings) -> float:
     """The longest claim period, seconds. It allows for process startup after a restore."""
     went_back = restored.data.went_back
     is_resumed = went_back is not None and bool(went_back.awaited)
-    return max(settings.heartbeat_timeout_s, settings.startup_wait_s if is_resumed else 0.0)
+    rejoin_s = restored.search_s + settings.heartbeat_timeout_s
+    return max(rejoin_s, settings.startup_wait_s if is_resumed else 0.0)
 
 
 def _claimants(restored: Restored, settings: RunSettings) -> set[str] | None:

@@ -146,7 +146,7 @@ class SynchronizerCore:
             times += [*self.snapshots.deadlines(), *self._recoveries.deadlines()]
             times += [self._seeding.deadline(), state.quarantine.next_at()]
         if state.data is not None:
-            times += [self._data.expires_at(), self._data.claims_end(now)]
+            times += [self._data.expires_at(now), self._data.claims_end(now)]
         known = [at for at in times if at is not None]
         return min(known) if known else None
 
@@ -287,6 +287,7 @@ class SynchronizerCore:
                 learner = self.state.roster.current(event.learner_id, event.incarnation)
                 may_open = learner is not None and not learner.lease_lost
                 if learner is not None and may_open and not learner.state.has_left:
+                    self._data.on_stream_opening(now)
                     self.state.roster.opened(learner, now)
                     self.state.account.on_stream_opened(event.learner_id)
                     learner.reports_preparing = event.reports_preparing

@@ -47,6 +47,8 @@ async def beat(engine: Engine, membership: Membership) -> None:
     if quorum != engine.deps.settings.quorum or engine.quorum_owed:
         await membership.set_quorum(quorum, state.term)
         engine.quorum_owed = engine.quorum_owed and quorum != state.quorum
+    if not state.roster.live():
+        return  # This leader may be cut off, and its successor must know whom to expect.
     limit_s = engine.deps.settings.heartbeat_timeout_s
     for member in await membership.expire(limit_s, state.term):
         logger.info(

@@ -240,7 +240,7 @@ class ShardedFragments:
         self._log_change("", f"all {len(self._shards)} shards serve", logging.INFO)
         self._handle(ev.ShardsChanged(problem=""))
         if self._deps.replicas is not None:
-            self._deps.replicas.barrier.shards_changed(are_serving=True)
+            self._deps.replicas.barrier.impaired("shards", is_impaired=False)
 
     async def _check_peers(self, group: Group) -> None:
         """Finds out whether the shards reach each other, before a group's first round.
@@ -280,7 +280,7 @@ class ShardedFragments:
                 self._settle(round_.global_step, is_logged=False)
                 self._handle(ev.SumLost(global_step=round_.global_step))
         if (replicas := self._deps.replicas) is not None:
-            replicas.barrier.shards_changed(are_serving=False)
+            replicas.barrier.impaired("shards", is_impaired=True)
             if replicas.can_hand_over or error.reason in LOST:
                 self.must_step_down.set()
 

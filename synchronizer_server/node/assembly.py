@@ -26,11 +26,12 @@ from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.data.records import DataRecord, WentBack
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.core.state import Restored
+from synchronizer_server.core.state import Restored, after_failover
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.fragments.commits import Committer, Persisted, RecordMaker
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.updates import UpdateHistory
+from synchronizer_server.leader.clock import AwakeClock
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.first_layout import RoomCheck
@@ -121,10 +122,11 @@ class Resources:
 
 @dataclass(slots=True, kw_only=True)
 class Assembled:
-    """An engine and the handler that admits learners to it."""
+    """An engine, the handler that admits learners to it, and its clock."""
 
     engine: Engine
     joins: JoinHandler
+    clock: AwakeClock
 
 
 async def assemble(
@@ -163,14 +165,17 @@ async def assemble(
         layout = await runner.submit(lambda: layout_from(store.read_run(), settings))
         settings = settings_for(await runner.submit(store.read_run), settings)
         loaded, restored = await _resume(loaded, settings, resources)
+        if claim is not None:
+            restored = after_failover(restored, settings)
     claim = claim or _lone_claim(settings, store)
+    clock = AwakeClock(resources.clock)
     deps = Dependencies(
         settings=settings,
-        core=_new_core(settings, layout, claim.term, restored, resources.clock()),
+        core=_new_core(settings, layout, claim.term, restored, clock()),
         membership=resources.membership,
         committer=_new_committer(settings, resources, claim.term),
         tensors_runner=resources.tensors_runner,
-        clock=resources.clock,
+        clock=clock,
         journal=Journal(resources.journal_path, observer=resources.on_event),
         max_staged_bytes=max_staged_bytes,
         max_peer_bytes=max_staged_bytes if max_peer_bytes is None else max_peer_bytes,
@@ -186,7 +191,8 @@ async def assemble(
     if resources.tape is not None:
         deps.tape = TapeSession(resources.tape, deps.core.state, restored, runner)
     engine = Engine(deps, layout)
-    return await _begin_serving(engine, resources, loaded, before_serving)
+    joins = await _begin_serving(engine, resources, loaded, before_serving)
+    return Assembled(engine=engine, joins=joins, clock=clock)
 
 
 async def _resume(
@@ -206,13 +212,13 @@ async def _begin_serving(
     resources: Resources,
     loaded: Loaded | None,
     before_serving: Callable[[], Awaitable[None]] | None,
-) -> Assembled:
+) -> JoinHandler:
     await _open_term(engine, resources, loaded)
     if before_serving is not None:
         await before_serving()
     if loaded is not None:
         await engine.rounds.mark_seeded()  # Redis may have been down when the run was seeded
-    return Assembled(engine=engine, joins=_join_handler(engine, resources, loaded))
+    return _join_handler(engine, resources, loaded)
 
 
 def _join_handler(engine: Engine, resources: Resources, loaded: Loaded | None) -> JoinHandler:

@@ -23,6 +23,7 @@ from synchronizer_server.leader.health.verdict import leader_write_limit_s
 from synchronizer_server.leader.heartbeats import run_heartbeats
 from synchronizer_server.node.assembly import Assembled, Resources, assemble
 from synchronizer_server.node.election_setup import Election
+from synchronizer_server.node.handover import wait_for_relief
 from synchronizer_server.node.promotion import PromotionHandler
 from synchronizer_server.node.standby import StandbyCopy
 from synchronizer_server.replication.replicas import Replicas
@@ -71,6 +72,7 @@ class Node:
             board.follower_status = self._copy.status
             board.promote = self._promotion.promote
             board.on_claim = election.leadership.on_claim
+            board.on_waiting_learner = self._copy.offers.on_call
             board.key = election.key
         else:
             board.not_leading = self._starting
@@ -153,7 +155,7 @@ class Node:
                     return
                 await self._lead(stopping, election)
                 if not stopping.is_set():
-                    await self._drop_states()
+                    await first_of(self._drop_states(), stopping.wait())  # The disk may hang.
         finally:
             await election.leadership.give_up(STOPPING)
             await cancel(ticking)
@@ -214,6 +216,7 @@ class Node:
         if election is not None:
             waits += [election.leadership.until(Role.FOLLOWING), engine.store_lost.wait()]
             waits.append(_step_down_for(engine.fragments, election.leadership))
+            waits.append(self._hand_over_if_stalled(engine, election))
         try:
             await first_of(*waits)
         finally:
@@ -225,6 +228,15 @@ class Node:
             election.leadership.core.on_replica_changed(may_lead=False)
             why = "the store of this synchronizer lost the run"
             await election.leadership.give_up(why, forget=True)
+
+    async def _hand_over_if_stalled(self, engine: Engine, election: Election) -> None:
+        """Gives the term up once it makes no progress and a standby offers to lead."""
+        assert self._copy is not None, "an election has standbys"
+        clock = self._resources.clock
+        why = await wait_for_relief(engine, election, clock)
+        self._copy.offers.relief.on_handed_over(engine.core.state.committed, clock())
+        election.leadership.core.defer_to_peers(why, clock())
+        await asyncio.shield(election.leadership.give_up(why))
 
     async def _begin(
         self, claim: Claim | None, election: Election | None, stopping: asyncio.Event
@@ -266,6 +278,7 @@ class Node:
             engine.spawn(deps.tape.run(engine.send_to))
         engine.fragments.start()
         engine.snapshots.start()
+        engine.spawn(assembled.clock.run())
         engine.spawn(engine.run_timer())
         engine.spawn(run_heartbeats(engine, self._resources.membership))
         return assembled

@@ -27,6 +27,7 @@ from synchronizer_server.core.health.writes import write_limit_s
 from synchronizer_server.leader.health.verdict import health_to
 from synchronizer_server.node.assembly import Loaded, Resources
 from synchronizer_server.node.election_setup import Election
+from synchronizer_server.node.handover import Offers
 from synchronizer_server.replication.follower import Follower
 from synchronizer_server.replication.fragments import StandbyFragments
 from synchronizer_server.replication.sharded_fragments import ShardedStandbyFragments
@@ -44,6 +45,9 @@ class StandbyCopy:
         run: settings of the run.
         resources: store, membership, runners and clock.
         election: this process's election resources.
+
+    Attributes:
+        offers: decides whether to offer to replace a stalled leader.
     """
 
     def __init__(self, run: RunSettings, resources: Resources, election: Election) -> None:
@@ -51,6 +55,7 @@ class StandbyCopy:
         self._resources = resources
         self._election = election
         self._changes = ChangeLogger(logger)
+        self.offers = Offers(election, resources.store_runner, resources.clock)
         self._follower = self._new_follower()
         self._following: asyncio.Future[None] | None = None
         self._is_acquiring = False
@@ -150,6 +155,7 @@ class StandbyCopy:
             key=self._election.key,
             security=self._resources.security,
             on_change=self._changed,
+            on_notice=self.offers.on_notice,
             opener=self._resources.opener,
             fragments=self._new_fragments(),
         )
@@ -173,6 +179,7 @@ class StandbyCopy:
                 self._persist(partial(identity.set_in_sync, follower.in_sync))
             self._changes.log("replication", "in sync" if follower.in_sync else "catching up")
         persisted = follower.persisted
+        self.offers.relief.on_stored(self.position[1])
         core.on_replica_changed(
             begun_term=max(core.replica.begun_term, follower.highest_term),
             position=persisted or core.replica.position,

@@ -123,11 +123,11 @@ class CommitBarrier:
         finally:
             self._released = None
 
-    def shards_changed(self, *, are_serving: bool) -> None:
-        """Records that the leader's shards began or ceased to serve."""
+    def impaired(self, cause: str, *, is_impaired: bool) -> None:
+        """See `ReplicationCore.on_impaired`."""
         held = self._held()
         now = self._clock()
-        self._do(self.core.on_shards_changed(are_serving=are_serving, lease_held=held, now=now))
+        self._do(self.core.on_impaired(cause, is_impaired=is_impaired, lease_held=held, now=now))
 
     # -- from the replication streams ------------------------------------------------------------
 
@@ -146,6 +146,10 @@ class CommitBarrier:
     def progressed(self, standby_id: str, received_bytes: int) -> None:
         """Records that a standby is still receiving or persisting a record."""
         self.core.on_progressed(standby_id, received_bytes, now=self._clock())
+
+    def answered(self, standby_id: str, *, offers_to_lead: bool) -> None:
+        """Records a standby's answer to a notice of our stall."""
+        self.core.on_answered(standby_id, offers_to_lead=offers_to_lead, now=self._clock())
 
     def lost(self, standby_id: str) -> None:
         """Records that a standby's stream ended."""

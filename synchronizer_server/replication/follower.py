@@ -100,6 +100,8 @@ class Follower:
         key: both sides of a stream prove that they hold it.
         security: how connections are protected.
         on_change: called after any of the attributes has changed.
+        on_notice: takes `Stall.num_callers_needed` from each notice, or None if the leader is not
+            stalled or is gone; returns whether this standby offers to lead.
         opener: opens the gRPC channel to the leader.
         fragments: holds the fragments; by default the store does.
 
@@ -126,6 +128,7 @@ class Follower:
         key: bytes,
         security: Security = PLAINTEXT,
         on_change: Callable[[], None] = lambda: None,
+        on_notice: Callable[[int | None], bool] = lambda _: False,
         opener: ChannelOpener = open_channel,
         fragments: StandbyFragments | None = None,
     ) -> None:
@@ -139,6 +142,7 @@ class Follower:
         self._key = key
         self._security = security
         self._on_change = on_change
+        self._on_notice = on_notice
         self._states: WarmStates | None = None  # None until the store is loaded
         self.highest_term = 0
         self._stager: RecordStager | None = None
@@ -228,6 +232,7 @@ class Follower:
             if self._stager is not None:
                 self._stager.close()
             self.streaming = False
+            self._on_notice(None)
             self._stager = None
             self._buffers = None
             self._file.clear()
@@ -278,7 +283,7 @@ class Follower:
 
     async def _receive(self, call: Call, due: asyncio.Queue[_Received]) -> None:
         while True:
-            if (transfer := await self._take(await self._read_next(call))) is not None:
+            if (transfer := await self._take(call, await self._read_next(call))) is not None:
                 if isinstance(transfer, Transfer):
                     self._progress.completed()
                 await due.put(transfer)
@@ -453,13 +458,12 @@ class Follower:
         self.description = kept
         return layout
 
-    async def _take(self, response: pb.ReplicateResponse) -> _Received | None:
+    async def _take(self, call: Call, response: pb.ReplicateResponse) -> _Received | None:
         """Handles a message; returns the record, buffers or positions that it completes."""
         stager = self._stager
         match response.WhichOneof("kind"):
             case "state":
-                self.in_sync = response.state.in_sync
-                self._on_change()
+                await self._take_notice(call, response.state)
                 return None
             case "run":
                 if stager is not None and not stager.idle:
@@ -493,6 +497,14 @@ class Follower:
                 if is_complete:
                     return await asyncio.to_thread(stager.decode)  # never behind the store
         return None
+
+    async def _take_notice(self, call: Call, notice: pb.ReplicaState) -> None:
+        self.in_sync = notice.in_sync
+        self._on_change()
+        is_stalled = notice.HasField("num_callers_needed")
+        offers_to_lead = self._on_notice(notice.num_callers_needed if is_stalled else None)
+        if is_stalled:
+            await self._write(call, pb.ReplicateRequest(offers_to_lead=offers_to_lead))
 
     async def _take_file(
         self, part: pb.PositionsPart, what: str, decode: Callable[[bytes], T]

@@ -63,6 +63,7 @@ class ReplicationLeader:
 
     Attributes:
         num_unproven: number of hellos that failed authentication.
+        num_callers_needed: `Stall.num_callers_needed` while the leader is stalled, and else None.
         protocols: the protocol version of each connected standby.
         stripes: the streams that stripes may join. The engine serves those with its own.
     """
@@ -98,6 +99,7 @@ class ReplicationLeader:
         self._limits = StreamLimits(refusals)
         self._changes = ChangeLogger(logger)
         self.num_unproven = 0
+        self.num_callers_needed: int | None = None
         self.allows_auto_strategy = True
         """Whether every standby that has connected in this term knows the strategy ``auto``."""
         self.protocols: dict[str, int] = {}
@@ -270,19 +272,25 @@ class ReplicationLeader:
     async def _read(self, outbox: Outbox, requests: AsyncIterator[pb.ReplicateRequest]) -> None:
         try:
             async for request in requests:
-                if request.WhichOneof("kind") not in ("ack", "received_bytes"):
-                    raise malformed("expected an acknowledgement")
                 if outbox.closed:
                     return
-                if not request.HasField("ack"):
-                    self._events.progressed(outbox.standby_id, request.received_bytes)
-                    continue
-                outbox.acked(request.ack)
-                self._events.acked(outbox.standby_id, request.ack.term, request.ack.global_step)
+                self._on_request(outbox, request)
         except Exception as error:
             outbox.close(error)
         else:
             outbox.close()
+
+    def _on_request(self, outbox: Outbox, request: pb.ReplicateRequest) -> None:
+        match request.WhichOneof("kind"):
+            case "ack":
+                outbox.acked(request.ack)
+                self._events.acked(outbox.standby_id, request.ack.term, request.ack.global_step)
+            case "received_bytes":
+                self._events.progressed(outbox.standby_id, request.received_bytes)
+            case "offers_to_lead":
+                self._events.answered(outbox.standby_id, offers_to_lead=request.offers_to_lead)
+            case _:
+                raise malformed("expected an acknowledgement")
 
     async def _messages(
         self, outbox: Outbox, handshake: Handshake, support: StandbySupport
@@ -312,7 +320,7 @@ class ReplicationLeader:
                 described = self._description
                 yield describe_run(description=described)
             if (in_sync := outbox.take_state()) is not None:
-                yield state_message(in_sync=in_sync)
+                yield self._notice(in_sync=in_sync)
             # Buffers go first, so that a standby with the seed also has the initial buffers.
             if (
                 support.keeps_buffers
@@ -323,15 +331,15 @@ class ReplicationLeader:
                 for part in sent_buffers.messages():
                     yield pb.ReplicateResponse(buffers=part)
                     if (in_sync := outbox.take_state()) is not None:
-                        yield state_message(in_sync=in_sync)
-            async for message in _with_notices(outbox, self._new_files(support, sent_files)):
+                        yield self._notice(in_sync=in_sync)
+            async for message in self._with_notices(outbox, self._new_files(support, sent_files)):
                 yield message
             shipment = outbox.take(None if self._newest is None else self._newest.cut)
             if shipment is None:
                 await outbox.changed()
                 continue
             async with contextlib.aclosing(
-                _with_notices(outbox, shipper.messages(shipment))
+                self._with_notices(outbox, shipper.messages(shipment))
             ) as sent:
                 async for message in sent:
                     yield message
@@ -350,6 +358,19 @@ class ReplicationLeader:
             for part in await _parts_of(partial(encode_curves, readable)):
                 yield pb.ReplicateResponse(curves=part)
 
+    async def _with_notices(self, outbox: Outbox, messages: Messages) -> Messages:
+        """Yields a record's messages while the stream is open, and notices in between."""
+        async with contextlib.aclosing(messages):
+            async for message in messages:
+                if outbox.closed:
+                    return
+                yield message
+                if (in_sync := outbox.take_state()) is not None:
+                    yield self._notice(in_sync=in_sync)
+
+    def _notice(self, *, in_sync: bool) -> pb.ReplicateResponse:
+        return state_message(in_sync=in_sync, num_callers_needed=self.num_callers_needed)
+
     def _known(self) -> Persisted:
         assert self._newest is not None, "a record was sent"
         return self._newest
@@ -361,14 +382,3 @@ async def _parts_of(encode: Callable[[], bytes]) -> list[pb.PositionsPart]:
         pb.PositionsPart(data=data[at : at + _PART_BYTES], is_last=at + _PART_BYTES >= len(data))
         for at in range(0, len(data), _PART_BYTES)
     ]
-
-
-async def _with_notices(outbox: Outbox, messages: Messages) -> Messages:
-    """Yields a record's messages while the stream is open, and the standby's state in between."""
-    async with contextlib.aclosing(messages):
-        async for message in messages:
-            if outbox.closed:
-                return
-            yield message
-            if (in_sync := outbox.take_state()) is not None:
-                yield state_message(in_sync=in_sync)

@@ -104,9 +104,10 @@ def run_message(
     return pb.ReplicateResponse(run=run)
 
 
-def state_message(*, in_sync: bool) -> pb.ReplicateResponse:
-    """Notifies a standby whether it is in sync."""
-    return pb.ReplicateResponse(state=pb.ReplicaState(in_sync=in_sync))
+def state_message(*, in_sync: bool, num_callers_needed: int | None = None) -> pb.ReplicateResponse:
+    """Notifies a standby whether it is in sync, and of a stall; see `Stall.num_callers_needed`."""
+    state = pb.ReplicaState(in_sync=in_sync, num_callers_needed=num_callers_needed)
+    return pb.ReplicateResponse(state=state)
 
 
 def record_message(

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from decoupled_diloco.settings import RunSettings
+from synchronizer_server.core.handover import Stall
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.election.leadership import Leadership
 from synchronizer_server.fragments.commits import Persisted
@@ -110,8 +111,7 @@ class Replicas:
         try:
             while True:
                 # A standby that receives nothing for a lease timeout assumes that the leader died.
-                for standby_id, is_in in self.core.notified.items():
-                    self.leader.notify_state(standby_id, is_in)
+                self._notify_all()
                 await asyncio.sleep(self._settings.lease_timeout_s / _NOTICES_PER_TIMEOUT)
         finally:
             barrier.cancel()
@@ -133,6 +133,16 @@ class Replicas:
             return ""
         waits = "has not confirmed it yet" if self.lease_store_answers else "does not answer"
         return f"leading by forced promotion; Redis {waits}"
+
+    def announce(self, stall: Stall | None) -> None:
+        """Tells the standbys of a stall at once, which asks whether they can lead."""
+        self.leader.num_callers_needed = None if stall is None else stall.num_callers_needed
+        if stall is not None:
+            self._notify_all()
+
+    def _notify_all(self) -> None:
+        for standby_id, is_in in self.core.notified.items():
+            self.leader.notify_state(standby_id, is_in)
 
     def _notify(self, standby_id: str, is_in: bool) -> None:
         self.leader.notify_state(standby_id, is_in)

@@ -11,9 +11,11 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2_grpc
+from synchronizer_server.compat.learners import waiting_learner
 from synchronizer_server.election.authentication import NONCE_BYTES, signed_status
 from synchronizer_server.replication.leader import ReplicationLeader
 from synchronizer_server.rpc.answers import Context, answer, refuse
+from synchronizer_server.rpc.convert import MAX_ID_CHARS
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.synchronizer import SynchronizerService
 
@@ -31,6 +33,8 @@ class Switchboard:
             that process has no peers, and so no status yet.
         promote: handles a forced promotion; None if this synchronizer has no peers.
         on_claim: receives a leadership claim that a peer relays.
+        on_waiting_learner: receives the name of each learner that asks for a working leader while
+            this process does not lead.
         key: signs the status for peers; empty if there are none.
     """
 
@@ -45,6 +49,7 @@ class Switchboard:
         None
     )
     on_claim: Callable[[Claim], object] = lambda _: None
+    on_waiting_learner: Callable[[str], None] = lambda _: None
     key: bytes = field(default=b"", repr=False)
 
     def lead(
@@ -136,12 +141,22 @@ class SwitchedAdmin(_Switched, admin_pb2_grpc.AdminServiceServicer):
     def _service(self) -> AdminService | None:
         return self._board.admin
 
-    GetRun = _forwarded("GetRun")
     SetQuorum = _forwarded("SetQuorum")
     DrainLearner = _forwarded("DrainLearner")
     TakeSnapshot = _forwarded("TakeSnapshot")
     RollBackFragment = _forwarded("RollBackFragment")
     RecordEvaluation = _forwarded("RecordEvaluation")
+
+    async def GetRun(
+        self, request: admin_pb2.GetRunRequest, context: Context
+    ) -> admin_pb2.GetRunResponse:
+        """Describes the run. A standby refuses, but notes which learner is waiting for a leader."""
+        board = self._board
+        if board.admin is None:
+            if name := waiting_learner(request, context):
+                board.on_waiting_learner(name[:MAX_ID_CHARS])
+            await refuse(context, board.not_leading())
+        return await board.admin.GetRun(request, context)
 
     async def GetStatus(
         self, request: admin_pb2.GetStatusRequest, context: Context

@@ -114,6 +114,10 @@ class StoreIdentity:
         self.set_in_sync(True)
         self.mark_complete()
 
+    def rewrite(self) -> None:
+        """Writes the file again unchanged, which shows whether the disk takes writes."""
+        self._write(self._flags)
+
     def _change(self, flags: Flags) -> None:
         if flags != self._flags:
             self._write(flags)

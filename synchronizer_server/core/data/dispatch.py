@@ -30,6 +30,7 @@ class DataDispatcher:
 
     state: CoreState
     _full: dict[str, Incarnation] = field(default_factory=dict)
+    _reconnects_until: float = 0.0
 
     def take(self, event: DataRequested | DataReturned | DataFailed, now: float) -> None:
         """Leases ranges to a learner that asks, takes some back, or records a failure on them."""
@@ -92,6 +93,11 @@ class DataDispatcher:
             if not state.claimants:
                 state.claims_until = min(state.claims_until, now)
 
+    def on_stream_opening(self, now: float) -> None:
+        """Gives the other learners time to return too, if the leader has been hearing none."""
+        if not self.state.roster.live():
+            self._reconnects_until = now + self.state.settings.heartbeat_timeout_s
+
     def on_reported(self, event: StepReported) -> None:
         """Records a learner's position in its data."""
         if self.state.data is not None:
@@ -118,7 +124,7 @@ class DataDispatcher:
         assert self.state.data is not None, "only leased data expires"
         if now >= self.state.claims_until:
             self.state.data.returning.over()
-        found = [(x, "silent") for x in self._away() if now >= self._until(x)]
+        found = [(x, "silent") for x in self._away() if now >= self._until(x, now)]
         full = [self.state.roster.current(k, v) for k, v in self._full.items()]
         self._full.clear()
         found += [(x, "too much unmerged data") for x in full if x is not None]
@@ -129,11 +135,12 @@ class DataDispatcher:
         until = self.state.claims_until
         return until if self.state.data is not None and now < until < math.inf else None
 
-    def expires_at(self) -> float | None:
+    def expires_at(self, now: float) -> float | None:
         """When the next absent learner's leases expire, seconds; None if there are none."""
         if self.state.data is None:
             return None
-        return min((self._until(x) for x in self._away()), default=None)
+        times = [self._until(x, now) for x in self._away()]
+        return min((at for at in times if at < math.inf), default=None)
 
     def _away(self) -> Iterator[Learner]:
         leases = self.state.data
@@ -142,10 +149,19 @@ class DataDispatcher:
             away = (x for x in known if x is not None and x.state not in _HERE)
             yield from (x for x in away if leases.has_leases(x.learner_id))
 
-    def _until(self, learner: Learner) -> float:
+    def _until(self, learner: Learner, now: float) -> float:
+        """When an absent learner's leases expire; infinite while the fault may be the leader's."""
+        state = self.state
+        silent_at = learner.last_seen_at + state.settings.heartbeat_timeout_s
         # Silence does not count during the claim period, while learners are still rejoining.
-        silent_at = learner.last_seen_at + self.state.settings.heartbeat_timeout_s
-        return max(silent_at, self.state.claims_until)
+        until = max(silent_at, state.claims_until)
+        if not state.rules.silence_needs_witness or learner.incarnation.term < state.term:
+            return until
+        # A leader that hears no other learner may be cut off, and has no use for the data anyway.
+        halfway = (learner.last_seen_at + silent_at) / 2
+        if now < until or any(x.last_seen_at >= halfway for x in state.roster.live()):
+            return max(until, self._reconnects_until)
+        return math.inf
 
     def why_lost(
         self,

@@ -158,6 +158,18 @@ def test_others_are_asked_after_three_leases_without_a_version_and_again_after_t
     assert due == [6, 12, 18]
 
 
+@pytest.mark.parametrize(("gap_s", "doubts"), [(1, [2]), (2, [2]), (4, [6])])
+def test_the_leader_is_doubted_once_when_a_wait_is_much_longer_than_usual(gap_s, doubts):
+    stall = Stall(2.0)
+    for t in range(4 * gap_s + 1):
+        stall.is_due(float(t), online=True, num_versions=t // gap_s)
+    found = []
+    for waited_s in range(1, 30):
+        stall.is_due(float(4 * gap_s + waited_s), online=True, num_versions=4)
+        found += [waited_s] * stall.raises_doubt()
+    assert found == doubts
+
+
 def test_only_time_online_counts_and_every_version_starts_anew():
     stall = Stall(1.0)
     assert not any(stall.is_due(float(t), online=False, num_versions=0) for t in range(100))

@@ -304,3 +304,21 @@ def test_learner_at_the_lease_limit_loses_its_leases_and_continues(monkeypatch):
     assert answers(s.push_open("a", t=1)) == ["a refused LEASE_LOST"]
     s.up("a")
     assert lease(s, "a", "5").where.num_samples == 10
+
+
+@pytest.mark.parametrize(("b_returns_after_s", "holders"), [(4.0, ["a", "b"]), (6.0, ["a"])])
+def test_no_lease_expires_while_the_leader_hears_no_learner(b_returns_after_s, holders):
+    s = leased()
+    s.up("a", "b")
+    s.seed("b")
+    lease(s, "a")
+    s.advance(0.5)
+    lease(s, "b")
+    s.advance(600.0)
+    assert s.core.state.data.holders() == ["a", "b"]
+    s.open("a")
+    for _ in range(2):
+        s.advance(b_returns_after_s / 2)
+        s.heard("a")
+    s.open("b")
+    assert s.core.state.data.holders() == holders

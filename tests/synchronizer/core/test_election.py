@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -447,3 +448,26 @@ def test_after_a_power_cut_the_only_store_in_sync_needs_no_peer():
 def test_store_that_waits_for_a_peer_after_a_power_cut_may_be_promoted():
     core, listed = after_a_power_cut({"mine", "x"}), reading(term=4, in_sync={"mine", "x"})
     assert promotion_refusal(core, listed, [], TIMEOUT_S, has_cut=True) is None
+
+
+def test_a_leader_that_yields_only_reads_its_lease_and_so_loses_it():
+    core = leading()
+    core.yields = True
+    assert core.tick(1.0) == [ReadLease()]
+    ours = reading(Holder(term=3, leader_id=ME), term=3, at=1.0)
+    core.on_lease_read(replace(ours, remaining_s=TIMEOUT_S - 1.0), 1.0)
+    assert not core.holds(TIMEOUT_S)
+    core.yields = False
+    assert core.tick(TIMEOUT_S) == [RenewLease()]
+
+
+def test_the_notices_of_a_stalled_leader_do_not_hold_back_a_standby_that_would_do_better():
+    core = make()
+    free = reading(term=4, in_sync={"mine", "x"})
+    core.on_lease_read(free, 0.0)
+    assert core.is_electable(1.0)
+    assert not core.is_electable(TIMEOUT_S), "Redis has not answered since"
+    core.on_replica_changed(leader_seen_at=10.0)
+    assert core.on_lease_read(free, 10.0) == []
+    core.on_replica_changed(offers_to_lead=True)
+    assert core.on_lease_read(free, 10.0) == [AcquireLease(5)]

@@ -8,6 +8,7 @@ import pytest
 
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.state import after_failover
 from tests.support.core.script import Script, only, pulls
 from tests.synchronizer.core.test_data import TIMEOUT_S, restored, with_a_lease
 from tests.synchronizer.core.test_membership import restored_from, state_of
@@ -48,3 +49,20 @@ def test_data_holder_is_gone_after_a_full_timeout_under_the_new_leader() -> None
     assert state_of(s, "a") == "disconnected"
     s.advance(0.02)
     assert state_of(s, "a") == "gone"
+
+
+def test_leases_outlast_the_search_of_learners_whose_leader_froze() -> None:
+    old = with_a_lease()
+    before = after_failover(restored(old, ages_s={"a": 3.5, "b": 3.5}), old.settings)
+    s = Script(old.settings, restored=before, term=2)
+    s.advance(4 * old.settings.lease_timeout_s + TIMEOUT_S - 0.01)
+    assert "a" in s.core.state.data.holders()
+    s.advance(0.02)
+    assert "a" not in s.core.state.data.holders()
+
+
+def test_the_first_round_after_a_long_stall_waits_for_the_same_learners_as_after_a_kill() -> None:
+    old = Script().warm("a", "b", "c")
+    before = dataclasses.replace(restored_from(old), ages_s={"a": 60.0, "b": 60.5, "c": 90.0})
+    s = Script(restored=after_failover(before, old.settings), term=2)
+    assert [state_of(s, x) for x in "abc"] == ["expected", "expected", "disconnected"]

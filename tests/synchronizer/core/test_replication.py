@@ -159,7 +159,7 @@ def test_stale_read_never_brings_back_a_store_that_lacks_a_published_round(are_s
     assert writes(core.on_lost(S, **at)) == [{ME}]
     core.on_connected(S, **at)
     assert released(core.on_written({ME}, True, **at)) == [Release(11, True, False)]
-    core.on_shards_changed(are_serving=are_shards_serving, **at)
+    core.on_impaired("shards", is_impaired=not are_shards_serving, **at)
     core.on_stored_in_sync({ME, S})
     assert core.members == set(), "a renewal writes these into an emptied lease store"
     assert writes(core.advance(**at)) == [{ME}]
@@ -289,3 +289,25 @@ def test_a_standby_stays_in_sync_while_it_receives_a_large_record(mode):
 )
 def test_progress_keeps_a_standby_in_sync_only_for_a_bounded_time(mode, received_bytes, expected_s):
     assert seconds_in_sync(backed(mode), received_bytes) == expected_s
+
+
+def test_a_leader_that_hears_no_learner_keeps_a_silent_standby_in_sync():
+    core = backed()
+    core.on_persisted(11, lease_held=True, now=1.0)
+    core.on_impaired("learners", is_impaired=True, lease_held=True, now=2.0)
+    assert core.advance(lease_held=True, now=100.0) == []
+    assert core.is_unanswered(since=99.0)
+    core.on_impaired("learners", is_impaired=False, lease_held=True, now=100.0)
+    assert writes(core.advance(lease_held=True, now=100.0 + ACK_S)) == [{ME}]
+
+
+def test_only_a_recent_offer_of_a_standby_with_every_published_round_counts():
+    core = backed("off")
+    core.on_answered(S, offers_to_lead=False, now=1.0)
+    assert core.volunteer(since=0.0) == ""
+    assert not core.is_unanswered(since=0.0)
+    core.on_answered(S, offers_to_lead=True, now=2.0)
+    assert [core.volunteer(since=x) for x in (1.0, 3.0)] == [S, ""]
+    assert released(core.on_persisted(11, lease_held=True, now=2.0))
+    assert core.volunteer(since=1.0) == ""
+    assert not alone().is_unanswered(since=1.0), "no standby could take the lease"

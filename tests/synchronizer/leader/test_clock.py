@@ -1,0 +1,24 @@
+"""The leader's clock, which leaves out the leader's own pauses."""
+
+from __future__ import annotations
+
+import pytest
+
+from diloco_fleet.simulation.loop import Process, Scheduler
+from synchronizer_server.leader.clock import AwakeClock
+
+
+def test_a_pause_counts_for_half_a_second_at_most_even_before_the_clock_has_ticked():
+    scheduler = Scheduler()
+    process = Process(scheduler, "leader")
+    process.start()
+    clock = AwakeClock(process.loop.time)
+    process.spawn(clock.run())
+    scheduler.run(10.0)
+    assert clock() == pytest.approx(10.0)
+    process.freeze(7.0)
+    scheduler.run(16.9)
+    assert 10.0 < clock() <= 10.5
+    scheduler.run(20.0)
+    assert 13.0 < clock() <= 13.5
+    process.kill()
