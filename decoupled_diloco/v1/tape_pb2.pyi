@@ -170,7 +170,7 @@ class TapeTerm(_message.Message):
     spans_cover_stalls: _builtins.bool
     """True if a span also covers a learner's recurring long steps, unlike in earlier versions."""
     silence_needs_witness: _builtins.bool
-    """True if no data lease expires while the leader hears no learner, unlike in earlier versions."""
+    """True if learners that all fall silent keep their data leases, unlike in earlier versions."""
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Version]:
         """Version of every fragment that it takes over; empty before the seed."""

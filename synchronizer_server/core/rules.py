@@ -45,4 +45,4 @@ class Rules:
     """Once the training is over, a snapshot holds the last round instead of awaiting the next."""
 
     silence_needs_witness: bool = True
-    """A silent learner loses its data leases only while the leader hears another learner."""
+    """Learners that fall silent together keep their data leases until one is heard again."""

@@ -157,11 +157,18 @@ class DataDispatcher:
         until = max(silent_at, state.claims_until)
         if not state.rules.silence_needs_witness or learner.incarnation.term < state.term:
             return until
-        # A leader that hears no other learner may be cut off, and has no use for the data anyway.
-        halfway = (learner.last_seen_at + silent_at) / 2
-        if now < until or any(x.last_seen_at >= halfway for x in state.roster.live()):
-            return max(until, self._reconnects_until)
-        return math.inf
+        if now >= until and self._have_all_fallen_silent(learner):
+            return math.inf  # The leader may be cut off, and has no use for the data anyway.
+        return max(until, self._reconnects_until)
+
+    def _have_all_fallen_silent(self, learner: Learner) -> bool:
+        """Whether others fell silent together with this learner, and no learner is heard since."""
+        roster = self.state.roster
+        margin_s = self.state.settings.heartbeat_timeout_s / 2
+        if any(x.last_seen_at >= learner.last_seen_at + margin_s for x in roster.live()):
+            return False
+        others = (x for x in roster if x is not learner and not x.state.has_left)
+        return any(abs(x.last_seen_at - learner.last_seen_at) < margin_s for x in others)
 
     def why_lost(
         self,
