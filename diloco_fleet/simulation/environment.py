@@ -15,6 +15,7 @@ from diloco_fleet.simulation.lease_store import LeaseStore
 from diloco_fleet.simulation.loop import ProcessLoop, Scheduler
 from diloco_fleet.simulation.oracle import Oracle
 from diloco_fleet.simulation.rpc import Rpc
+from synchronizer_server.store import Durability
 
 
 @dataclass(slots=True, kw_only=True)
@@ -31,6 +32,7 @@ class Environment:
         oracle: checks the invariants.
         rng: draws durations and the seeds of processes.
         counts: faults and outcomes, by name.
+        durability: the setting of every synchronizer.
         has_shards: whether the synchronizers have shards.
         has_relays: whether any site has a relay.
         is_instant: whether the jobs of worker threads take no time.
@@ -47,6 +49,7 @@ class Environment:
     oracle: Oracle
     rng: random.Random
     counts: Counter[str]
+    durability: Durability = "disk"
     has_shards: bool = False
     has_relays: bool = False
     is_instant: bool = False

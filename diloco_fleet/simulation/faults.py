@@ -19,6 +19,7 @@ from decoupled_diloco.values.versions import Version
 from diloco_fleet.simulation.fleet import Fleet
 from diloco_fleet.simulation.learner import Push, SimulatedLearner
 from diloco_fleet.simulation.loop import Process
+from diloco_fleet.simulation.machine import Machine
 from diloco_fleet.simulation.redis_replicas import Snapshot
 from diloco_fleet.simulation.rpc import stream_of
 from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
@@ -49,6 +50,7 @@ POINTS: Final = (
     # Disk accesses.
     *around("load", "begin_term", "write_identity", "commit", "install"),
     *around(*WRITES) * 2,
+    *("sync:before", "sync:before", "remove_file:after"),
     # Messages.
     *around("ReplicateRequest.ack", "ReportResponse.pull", "JoinResponse", "PushResponse"),
     *("ReplicateRequest.ack:received", "PushRequest.chunk:received"),
@@ -257,9 +259,12 @@ class Faults(Process):
     # -- faults of synchronizers, lease store and network ----------------------------------------
 
     def kill_for_a_while(self, process: Process, seconds: float | None = None) -> None:
-        """Kills a live process, and restarts it later."""
+        """Kills a live process, or cuts the power of its machine, and restarts it later."""
         if process.is_alive:
-            process.kill()
+            if isinstance(process, Machine) and self.rng.random() < 0.5:
+                process.cut_power()
+            else:
+                process.kill()
             self.loop.call_later(seconds or self._duration_s(), process.start)
 
     def pick_leader(self) -> SimulatedSynchronizer:

@@ -20,6 +20,7 @@ from diloco_fleet.simulation.relay import SimulatedRelay
 from diloco_fleet.simulation.rpc import Rpc
 from diloco_fleet.simulation.slabs import SMALL_SLAB
 from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
+from synchronizer_server.store import Durability
 
 
 class Fleet:
@@ -32,6 +33,7 @@ class Fleet:
         num_shards: shards per synchronizer; 0 for none. They need `small_slabs`.
         sites: the site of each learner, or "" for none. By default no learner has one.
         num_relays: relays per site.
+        durability: the setting of every synchronizer.
 
     Attributes:
         shards: the shards of all synchronizers.
@@ -47,6 +49,7 @@ class Fleet:
         *,
         sites: Sequence[str] = (),
         num_relays: int = 1,
+        durability: Durability = "disk",
     ) -> None:
         self.settings = settings
         self.scheduler = Scheduler()
@@ -54,7 +57,7 @@ class Fleet:
         self.network = Network(self.scheduler, random.Random(rng.random()))
         self.lease_store = LeaseStore(self.network, settings.lease_timeout_s / 2)
         layout = layout_in(settings, _tensors(settings, has_shards=num_shards > 0))
-        self.oracle = Oracle(settings, layout, self.lease_store, self.counts)
+        self.oracle = Oracle(settings, layout, self.lease_store, self.counts, durability)
         self.oracle.has_standby = num_synchronizers > 1
         self.environment = environment = Environment(
             settings=settings,
@@ -66,6 +69,7 @@ class Fleet:
             oracle=self.oracle,
             rng=random.Random(rng.random()),
             counts=self.counts,
+            durability=durability,
             has_shards=num_shards > 0,
             has_relays=any(sites),
         )
@@ -141,7 +145,9 @@ class Fleet:
     def _is_replicated(self, leader: SimulatedSynchronizer) -> bool:
         in_sync = self.lease_store.data.in_sync or ()
         return leader.leadership.holds() and all(
-            x.identity.store_id in in_sync and x.leadership.leader_address() in {leader.address, ""}
+            x.identity.store_id in in_sync
+            and not x.identity.may_have_lost_rounds
+            and x.leadership.leader_address() in {leader.address, ""}
             for x in self.synchronizers
         )
 

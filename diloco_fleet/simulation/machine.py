@@ -3,19 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.range_files import RangeFile
+from decoupled_diloco.storage.store_format import ENTRY_NAME, FRAGMENT_NAME, RECORD_NAME, TERM_NAME
 from diloco_fleet.simulation.environment import Environment
 from diloco_fleet.simulation.loop import Process, ProcessLoop, complete
+from diloco_fleet.simulation.memory_volume import MemoryVolume, os_error
 from synchronizer_server.runner import Runner
+from synchronizer_server.store.files import TEMPORARY_SUFFIX
+from synchronizer_server.store.volume import Pause
 
 T = TypeVar("T")
 
 CHECKPOINT_EVERY: Final = (1, 2, 2, 3, 5)
 """Small, because a simulation merges each fragment only a few times."""
+
+_KINDS: Final = {"record": RECORD_NAME, "entry": ENTRY_NAME, "checkpoint": FRAGMENT_NAME}
 
 
 class Machine(Process):
@@ -26,10 +36,13 @@ class Machine(Process):
         address: its ``host:port``.
 
     Attributes:
+        disk: the disk that it uses; subclasses provide it.
         disk_full_until: virtual time until which every write that needs room fails.
         disk_hangs_until: virtual time before which no job that uses the disk ends.
         disk_delay_s: how much longer each such job takes.
     """
+
+    disk: Disk
 
     def __init__(self, environment: Environment, address: str) -> None:
         super().__init__(environment.scheduler, address.partition(":")[0])
@@ -47,6 +60,22 @@ class Machine(Process):
     def heal_disk(self) -> None:
         """Ends all faults of the disk."""
         self.disk_full_until = self.disk_hangs_until = self.disk_delay_s = 0.0
+
+    def cut_power(self) -> None:
+        """Kills the process, if it is alive, and loses changes that its disk has not synced.
+
+        Shards that defer their syncs lose nothing, because their fall-back is not simulated.
+        """
+        self.kill()
+        if self.environment.has_shards and self.environment.durability != "disk":
+            return
+        self.environment.counts["power_cuts"] += 1
+        self.disk.cut_power(random.Random(self.environment.rng.random()))
+
+    async def wait_for_disk(self) -> None:
+        """Waits while the disk hangs, as a process does that opens its files at its start."""
+        while self.disk_hangs:  # noqa: ASYNC110  tests may change the time at which it ends
+            await asyncio.sleep(0.1)
 
     def disk_runner(self, *, is_instant: bool = False) -> SimulatedRunner:
         """Returns a worker thread of the current run, whose jobs wait for the disk."""
@@ -72,19 +101,111 @@ class Machine(Process):
         loop.point(f"{name}:after")
         return result
 
-    def check_room(self) -> None:
-        """Raises DilocoError DISK_FULL while the disk is full."""
-        if self.scheduler.now < self.disk_full_until:
-            raise DilocoError(Reason.DISK_FULL, "the simulated disk is full")
 
-    def write_file(self, name: str, write: Callable[[], None]) -> None:
-        """Like `access_disk`, for a write that needs room."""
+class Disk(MemoryVolume):
+    """A machine's volume. It can be full, and a dead process changes nothing on it.
 
-        def access() -> None:
-            self.check_room()
-            write()
+    Its fault points are ``write_KIND:before``, ``write_KIND:after`` (the file has its name, which
+    is not synced yet), ``sync:before``, ``remove_file:before`` and ``remove_file:after``. `kind_of`
+    gives the kinds.
 
-        self.access_disk(name, access)
+    Attributes:
+        machine: the machine that it belongs to.
+    """
+
+    def __init__(self, machine: Machine) -> None:
+        super().__init__()
+        self.machine = machine
+        self._user: ProcessLoop | None = None
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the run that has mounted it is alive."""
+        return self._user is not None and self._user.is_alive
+
+    def mount(self) -> None:
+        """Hands it to the machine's current run."""
+        self._user = self.machine.loop
+
+    def unmount(self) -> None:
+        """Takes it from a run that has ended. Until `mount`, it has no faults."""
+        self.release_locks()
+        self._user = None
+
+    def on_changed(self, path: Path) -> None:
+        """Called once a file has been given its final name, or been removed."""
+
+    def check(self, check: Callable[[], None]) -> None:
+        """Fails the simulation if a check raises. The shipped code might catch the error."""
+        try:
+            check()
+        except Exception as error:
+            self.machine.scheduler.fail(error)
+
+    def write(
+        self,
+        path: Path,
+        parts: Iterable[bytes | memoryview],
+        *,
+        sync: bool,
+        num_bytes: int,
+        pause: Pause | None = None,
+    ) -> None:
+        """See `Volume`."""
+        self._enter(f"write_{kind_of(path)}:before")
+        if self.is_in_use and self.machine.scheduler.now < self.machine.disk_full_until:
+            raise os_error(errno.ENOSPC)
+        super().write(path, parts, sync=sync, num_bytes=num_bytes)
+
+    def sync(self, path: Path) -> None:
+        """See `Volume`."""
+        self._enter("sync:before")
+        super().sync(path)
+
+    def make_folder(self, path: Path) -> None:
+        """See `MemoryVolume`."""
+        self._enter()
+        super().make_folder(path)
+
+    def link(self, source: Path, target: Path) -> None:
+        """See `MemoryVolume`."""
+        self._enter()
+        super().link(source, target)
+
+    def rename(self, source: Path, target: Path) -> None:
+        """See `MemoryVolume`."""
+        self._enter()
+        super().rename(source, target)
+        self._leave(target, f"write_{kind_of(target)}:after")
+
+    def remove(self, path: Path) -> None:
+        """See `MemoryVolume`."""
+        self._enter("remove_file:before")
+        super().remove(path)
+        self._leave(path, "remove_file:after")
+
+    def _enter(self, point: str = "") -> None:
+        """A callback runs to its end even if its process is killed, but must have no effect."""
+        if self._user is None:
+            return
+        if point:
+            self._user.point(point)
+        if not self._user.is_alive:
+            raise os_error(errno.EIO)
+
+    def _leave(self, path: Path, point: str) -> None:
+        if self._user is not None:
+            self.check(lambda: self.on_changed(path))
+            self._user.point(point)
+
+
+def kind_of(path: Path) -> str:
+    """Returns ``record``, ``entry`` or ``checkpoint`` for a file of a round, and else ``file``."""
+    name = path.name.removesuffix(TEMPORARY_SUFFIX)
+    if not TERM_NAME.fullmatch(path.parts[-2]):
+        file = RangeFile.parse(name)
+        return "file" if file is None else "entry" if file.is_entry else "checkpoint"
+    return next((kind for kind, pattern in _KINDS.items() if pattern.fullmatch(name)), "file")
 
 
 class SimulatedRunner(Runner):

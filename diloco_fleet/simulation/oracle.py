@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 import numpy as np
 
@@ -23,7 +24,7 @@ from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
 from decoupled_diloco.recipes import CLASSIC, WIDE_OPTIMIZERS
 from decoupled_diloco.rpc.wire import incarnation_from, version_from
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
+from decoupled_diloco.storage.fragment_log import FragmentLog
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Incarnation, Version
@@ -42,7 +43,11 @@ from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
 from synchronizer_server.merge.units import Granularity, units_of
+from synchronizer_server.store import Durability
 from synchronizer_server.store.logs import Cut
+
+_NO_RECORD: Final[Key] = (0, 0)
+"""Lies before every record, since terms count from 1."""
 
 
 class BeyondGuaranteesError(Exception):
@@ -78,6 +83,7 @@ class Oracle:
         layout: layout of the model.
         lease_store: the simulated Redis.
         counts: receives counts of terms, restores and checkpoints.
+        durability: the setting of every synchronizer.
 
     Attributes:
         lineages: all persisted records.
@@ -94,10 +100,15 @@ class Oracle:
     """
 
     def __init__(
-        self, settings: RunSettings, layout: Layout, lease_store: LeaseStore, counts: Counter[str]
+        self,
+        settings: RunSettings,
+        layout: Layout,
+        lease_store: LeaseStore,
+        counts: Counter[str],
+        durability: Durability = "disk",
     ) -> None:
         self.lineages = Lineages()
-        self.shards = ShardOracle(layout, self.lineages)
+        self.shards = ShardOracle(layout, self.lineages, are_synced=durability == "disk")
         self.sums = SumOracle()
         self.are_learners_healthy = False
         self.has_standby = True
@@ -107,12 +118,15 @@ class Oracle:
         self.received_versions: set[tuple[int, Version]] = set()
         self.discarded_versions: set[tuple[int, Version]] = set()
         self._settings = settings
+        self._durability = durability
         self._layout = layout
         self._lease_store = lease_store
         self._counts = counts
         self._leaders: dict[int, str] = {}
         self._traceless_terms: set[int] = set()
         self._destroyed_stores: set[str] = set()
+        self._synced: dict[str, Key] = {}
+        self._fell_back_from: dict[str, Key] = {}
         self._copies: dict[tuple[int, bytes], Floats] = {}
         self._updates: dict[tuple[int, Version], tuple[Version, Floats]] = {}
         self._sent: dict[tuple[object, ...], tuple[Stretch, Floats]] = {}
@@ -150,6 +164,8 @@ class Oracle:
     def is_strict(self) -> bool:
         """Whether the faults so far are within the guarantee that no published round is lost."""
         store = self._lease_store
+        if self._fell_back_from and (self._durability == "async" or self.has_overlapping_faults):
+            return False
         if not self.has_standby:
             return True
         if self._settings.replication != "one" or store.num_restored or self.has_forced_promotion:
@@ -257,10 +273,27 @@ class Oracle:
         self.lineages.check_states(record.versions, states)
         self.shards.check_record(store_id)
 
-    def on_pruned(self, files: Container[FileId], cuts: Iterable[Cut]) -> None:
-        """Checks that a store has every file of its newest record and of the cuts in use."""
-        missing = {x for cut in cuts for log in cut.logs for x in log.files if x not in files}
-        assert not missing, f"a record names the missing {sorted(missing)}"
+    def on_synced(self, store_id: str) -> None:
+        """Notes that a store has promised to keep its newest record through a power cut."""
+        self._synced[store_id] = self.lineages.tips[store_id]
+
+    def on_power_cut(self, store_id: str, newest: Key | None) -> None:
+        """Checks the newest record that has survived in a store, and forgets any later one."""
+        tips = self.lineages.tips
+        if newest == (tip := tips.get(store_id)):
+            return
+        synced = self._synced.get(store_id, _NO_RECORD)
+        is_allowed = tip is not None and synced <= (newest or _NO_RECORD) < tip
+        assert is_allowed, f"{store_id} falls back from {tip} to {newest}, and had synced {synced}"
+        self._counts["stores_fell_back"] += 1
+        if self._durability != "disk":
+            self._fell_back_from[store_id] = max(
+                tips[store_id], self._fell_back_from.get(store_id, _NO_RECORD)
+            )
+        if newest is None:
+            del tips[store_id]
+        else:
+            tips[store_id] = newest
 
     def on_logs_changed(self, before: Sequence[FragmentLog], cut: Cut) -> None:
         """Checks that a log which starts from a new checkpoint replays to the right bits."""
@@ -618,6 +651,8 @@ class Oracle:
         needed = node.parent if node.record.fragment is None and node.parent else key
         for other in sorted((data.in_sync or frozenset()) - self._destroyed_stores):
             tip = lineages.tips.get(other)
+            if (tip or _NO_RECORD) < self._fell_back_from.get(other, _NO_RECORD):
+                continue  # It must not take over before it has caught up, which is checked then.
             assert lineages.leads_to(needed, tip), f"{key} is published; {other} is at {tip}"
 
     # -- learners --------------------------------------------------------------------------------

@@ -23,6 +23,7 @@ from diloco_fleet.simulation.oracle import BeyondGuaranteesError
 from diloco_fleet.simulation.relay_faults import RelayAndShardFaults, RelayFaults
 from diloco_fleet.simulation.shard_faults import ShardFaults
 from diloco_fleet.simulation.slabs import small_slabs
+from synchronizer_server.store import Durability
 
 _PROFILE_WEIGHTS: Final = {
     Profile.CALM: 3,
@@ -86,6 +87,7 @@ def run_seed(
     is_hub_lost: bool = False,
     has_shards: bool = False,
     has_relays: bool = False,
+    durability: Durability | None = None,
     **settings: Any,  # noqa: ANN401
 ) -> SimulationOutcome:
     """Runs one simulation; the same arguments give the same outcome.
@@ -96,6 +98,7 @@ def run_seed(
         is_hub_lost: plays the lost-hub scenario instead of drawn faults.
         has_shards: gives each synchronizer two or three shards.
         has_relays: puts learners in one or two sites, each with one or two relays.
+        durability: replaces the drawn one.
         **settings: run settings that replace the drawn ones.
 
     Raises:
@@ -104,7 +107,12 @@ def run_seed(
     """
     recipe = settings["recipe"] = recipe or recipe_of(seed)
     profile, fleet, faults = _draw(
-        seed, settings, is_hub_lost=is_hub_lost, has_shards=has_shards, has_relays=has_relays
+        seed,
+        settings,
+        durability,
+        is_hub_lost=is_hub_lost,
+        has_shards=has_shards,
+        has_relays=has_relays,
     )
     with running(fleet):
         try:
@@ -130,7 +138,13 @@ def run_seed(
 
 
 def _draw(
-    seed: int, settings: dict[str, Any], *, is_hub_lost: bool, has_shards: bool, has_relays: bool
+    seed: int,
+    settings: dict[str, Any],
+    durability: Durability | None,
+    *,
+    is_hub_lost: bool,
+    has_shards: bool,
+    has_relays: bool,
 ) -> tuple[Profile, Fleet, Faults | LostHub]:
     """Returns a seed's profile, its fleet and its faults."""
     rng = random.Random(seed)
@@ -162,7 +176,17 @@ def _draw(
     # It has a generator of its own, so that it changes no seed's faults.
     weighting = random.Random(f"weighting {seed}").choice(("paper", "paper", "tokens"))
     drawn = replace(drawn, **{"weighting": weighting, **settings})
-    fleet = Fleet(drawn, num_synchronizers, rng, num_shards, sites=sites, num_relays=num_relays)
+    if num_synchronizers == 1:
+        durability = "disk"
+    fleet = Fleet(
+        drawn,
+        num_synchronizers,
+        rng,
+        num_shards,
+        sites=sites,
+        num_relays=num_relays,
+        durability=durability or "disk",
+    )
     faults = LostHub(fleet, rng) if is_hub_lost else kind(fleet, rng, profile)
     return profile, fleet, faults
 

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
+from functools import partial
+from pathlib import Path
 from typing import Any
 
-from decoupled_diloco.codecs import Payload
-from decoupled_diloco.storage.range_files import RangeFile
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import shard_pb2_grpc, synchronizer_pb2_grpc
 from diloco_fleet.simulation.environment import Environment
-from diloco_fleet.simulation.machine import CHECKPOINT_EVERY, Machine, SimulatedRunner
+from diloco_fleet.simulation.machine import CHECKPOINT_EVERY, Disk, Machine, SimulatedRunner
 from diloco_fleet.simulation.rpc import Server
-from diloco_fleet.simulation.shard_oracle import MemoryVolume
+from diloco_fleet.simulation.shard_oracle import ShardVolume
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.shard import RangeService, ShardService
+from synchronizer_server.shards.folder import ShardFolder
 from synchronizer_server.shards.ranges import Ranges, Workers
 from synchronizer_server.shards.session import Shard
 from synchronizer_server.shards.store import RangeStore
@@ -30,7 +31,7 @@ class SimulatedShard(Machine):
 
     def __init__(self, environment: Environment, address: str) -> None:
         super().__init__(environment, address)
-        self.volumes: list[MemoryVolume] = []
+        self.volumes: list[ShardVolume] = []
         self._shard: Shard | None = None
         self.replace_volume()
 
@@ -42,16 +43,22 @@ class SimulatedShard(Machine):
     def replace_volume(self) -> None:
         """Gives the dead process an empty volume."""
         assert not self.is_alive, f"{self.name} is using its volume"
-        self.volumes.append(_Volume(self))
+        self.disk = disk = _ShardDisk(self)
+        self.volumes.append(disk.observed)
 
     async def main(self) -> None:
         """Wires a shard, as `synchronizer_server.node.shard.ShardProcess` does."""
+        await self.wait_for_disk()
+        self.disk.unmount()
+        folder = ShardFolder(self.disk.root)
+        self.disk.mount()
         environment = self.environment
         loop = self.loop
         tensors = SimulatedRunner(loop, environment)
         store, reads, background = (self.disk_runner() for _ in range(3))
         self._shard = shard = _ObservedShard(
             self,
+            RangeStore(folder),
             Workers(
                 tensors=tensors,
                 store=store,
@@ -73,13 +80,13 @@ class SimulatedShard(Machine):
 class _ObservedShard(Shard):
     """Shows the oracle what it reports, between the fault points ``prepared`` and ``loaded``."""
 
-    def __init__(self, process: SimulatedShard, workers: Workers) -> None:
+    def __init__(self, process: SimulatedShard, store: RangeStore, workers: Workers) -> None:
         environment = process.environment
         self._loop = process.loop
         self._volume = process.volumes[-1]
         self._oracle = environment.oracle.shards
         super().__init__(
-            RangeStore(self._volume),
+            store,
             workers,
             dial=environment.rpc.open_channel,
             measure=pb.ShardInfo,
@@ -111,26 +118,28 @@ class _ObservedShard(Shard):
                 self._loop.point(f"{name}:after")
 
 
-class _Volume(MemoryVolume):
-    """A volume with fault points, a disk that fills, and the oracle."""
+class _ShardDisk(Disk):
+    """Shows the oracle every change of a file.
 
-    def __init__(self, process: SimulatedShard) -> None:
-        super().__init__(process.name)
-        self._process = process
-        self._oracle = process.environment.oracle.shards
+    Attributes:
+        observed: the oracle's view of it.
+    """
 
-    def write(self, name: str, parts: Sequence[Payload]) -> None:
-        def write() -> None:
-            MemoryVolume.write(self, name, parts)
-            self._oracle.on_file_changed(self, name)
+    def __init__(self, machine: SimulatedShard) -> None:
+        super().__init__(machine)
+        self.observed = ShardVolume(machine.name, self)
+        self._changed: list[str] = []
 
-        file = RangeFile.parse(name)
-        kind = "file" if file is None else "entry" if file.is_entry else "checkpoint"
-        self._process.write_file(f"write_{kind}", write)
+    def on_changed(self, path: Path) -> None:
+        if self.exists(path) and self.machine.environment.durability == "disk":
+            self._changed.append(path.name)  # It counts once its name is synced.
+        else:
+            self._show(path.name)
 
-    def remove(self, name: str) -> None:
-        def remove() -> None:
-            MemoryVolume.remove(self, name)
-            self._oracle.on_file_changed(self, name)
+    def sync(self, path: Path) -> None:
+        super().sync(path)
+        while path == self.root and self._changed:
+            self.check(partial(self._show, self._changed.pop(0)))
 
-        self._process.access_disk("remove_file", remove)
+    def _show(self, name: str) -> None:
+        self.machine.environment.oracle.shards.on_file_changed(self.observed, name)

@@ -66,6 +66,7 @@ class ShardFault(StrEnum):
     """What happens to a shard."""
 
     KILL = auto()
+    CUT_POWER = auto()
     FREEZE = auto()
     CUT_FROM_SYNCHRONIZER = auto()
     CUT_FROM_LEARNERS = auto()
@@ -92,7 +93,9 @@ def hit(fleet: Fleet, shard: SimulatedShard, fault: ShardFault, seconds: float) 
         shard.disk_full_until = fleet.scheduler.now + seconds
     else:
         shard.kill()
-        if fault is ShardFault.EMPTY_VOLUME:
+        if fault is ShardFault.CUT_POWER:
+            shard.cut_power()
+        elif fault is ShardFault.EMPTY_VOLUME:
             shard.replace_volume()
         fleet.scheduler.call_later(seconds, shard.start)
 
@@ -182,7 +185,8 @@ class ShardFaults(Faults):
             shard = rng.choice(owner.shards)
         # Without a standby, an empty volume ends the run.
         weights = {
-            ShardFault.KILL: 3.0,
+            ShardFault.KILL: 2.0,
+            ShardFault.CUT_POWER: 2.0,
             ShardFault.EMPTY_VOLUME: 0.4 + 2 * fleet.oracle.has_standby,
         }
         (fault,) = rng.choices(list(ShardFault), [weights.get(x, 1.0) for x in ShardFault])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 from collections.abc import Iterator, Sequence
 
-from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.layout import Layout, Range, Share, ranges_of
 from decoupled_diloco.outer import FragmentState
@@ -14,56 +13,53 @@ from decoupled_diloco.storage.range_files import Position, RangeFile
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.values.versions import Version
 from diloco_fleet.simulation.lineages import Lineages, bits_of
+from diloco_fleet.simulation.memory_volume import MemoryVolume
+from synchronizer_server.shards.folder import ShardFolder
 from synchronizer_server.shards.store import RangeStore
 
 
-class MemoryVolume:
-    """A shard's `Volume` in a dictionary.
+class ShardVolume:
+    """A shard's volume, with what the oracle knows about it.
 
     Args:
         name: the shard's host name.
+        files: the volume.
 
     Attributes:
-        contents: the bytes of every file.
         users: the synchronizer processes that have asked the shard for versions on this volume.
         committed: every (fragment, version) that the shard has confirmed as committed.
         verified: by fragment, the versions that the oracle has rebuilt since a file last changed.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, files: MemoryVolume) -> None:
         self.name = name
+        self.files = files
         self.users: set[str] = set()
         self.committed: set[tuple[int, Version]] = set()
         self.verified: dict[int, set[Version]] = {}
-        self.contents: dict[str, bytes] = {}
+
+
+class _KeptFiles(ShardFolder):
+    """The files of a volume, or those that are sure to survive a power cut. It takes no lock."""
+
+    def __init__(self, volume: MemoryVolume, *, only_synced: bool) -> None:
+        root = volume.root
+        self._contents = (
+            volume.durable_files(root)
+            if only_synced
+            else {x.name: x.read_bytes() for x in root.iterdir()}
+        )
 
     def names(self) -> list[str]:
-        """See `Volume`."""
-        return list(self.contents)
+        return list(self._contents)
 
     def open(self, name: str) -> io.BytesIO:
-        """See `Volume`."""
-        if name not in self.contents:
+        if name not in self._contents:
             raise FileNotFoundError(name)
-        return io.BytesIO(self.contents[name])
-
-    def write(self, name: str, parts: Sequence[Payload]) -> None:
-        """See `Volume`."""
-        self.contents[name] = b"".join(parts)
-
-    def write_unsynced(self, name: str, parts: Sequence[Payload]) -> None:
-        """Like `write`, because power cuts are not simulated."""
-        self.write(name, parts)
-
-    def sync(self) -> None:
-        """See `Volume`."""
-
-    def remove(self, name: str) -> None:
-        """See `Volume`."""
-        self.contents.pop(name, None)
+        return io.BytesIO(self._contents[name])
 
 
-Volumes = Sequence[MemoryVolume]
+Volumes = Sequence[ShardVolume]
 """All volumes that one shard has had; it uses the last. The others are as they were when lost."""
 
 
@@ -73,9 +69,11 @@ class ShardOracle:
     Args:
         layout: layout of the model.
         lineages: all persisted records, with the unsharded state of each version.
+        are_synced: whether shards promise that their files survive a power cut.
     """
 
-    def __init__(self, layout: Layout, lineages: Lineages) -> None:
+    def __init__(self, layout: Layout, lineages: Lineages, *, are_synced: bool) -> None:
+        self._are_synced = are_synced
         self._layout = layout
         self._lineages = lineages
         self._shards: dict[str, Sequence[Volumes]] = {}
@@ -100,7 +98,7 @@ class ShardOracle:
         for fragment, version, state in self._newest(store_id):
             self.check_logged(store_id, fragment, version, state)
 
-    def on_file_changed(self, volume: MemoryVolume, name: str) -> None:
+    def on_file_changed(self, volume: ShardVolume, name: str) -> None:
         """Checks that writing or removing a file has not damaged the newest record."""
         if (file := RangeFile.parse(name)) is None:
             return
@@ -111,7 +109,7 @@ class ShardOracle:
                     if fragment == file.fragment:
                         self.check_logged(store_id, fragment, version, state)
 
-    def on_loaded(self, volume: MemoryVolume, order: pb.LoadVersions) -> None:
+    def on_loaded(self, volume: ShardVolume, order: pb.LoadVersions) -> None:
         """Notes that a shard confirms a command to make versions current."""
         if order.is_committed or order.is_recorded:
             volume.committed.update(held_from(order.versions, self._layout.num_fragments).items())
@@ -128,7 +126,7 @@ class ShardOracle:
         lacking = [x.name for x in self.lacking(store_id) if process_id in x.users]
         assert not lacking, f"{process_id} is elected, although {lacking[0]} lacks its record"
 
-    def lacking(self, store_id: str) -> list[MemoryVolume]:
+    def lacking(self, store_id: str) -> list[ShardVolume]:
         """Returns the volumes in use that cannot rebuild a store's newest record."""
         found = (
             volumes[-1]
@@ -155,7 +153,7 @@ class ShardOracle:
 
     def _holds(
         self,
-        volume: MemoryVolume,
+        volume: ShardVolume,
         share: Share,
         fragment: int,
         version: Version,
@@ -168,7 +166,11 @@ class ShardOracle:
             part = share.range_of(self._layout, fragment)
             assert part is not None, "the shard holds a range of this fragment"
             try:
-                rebuilt = RangeStore(volume).rebuild(file).state
+                rebuilt = (
+                    RangeStore(_KeptFiles(volume.files, only_synced=self._are_synced))
+                    .rebuild(file)
+                    .state
+                )
             except DilocoError:
                 return False
             if bits_of(rebuilt) != bits_of(state.within(part.start, part.stop)):

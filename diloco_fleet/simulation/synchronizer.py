@@ -3,29 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import random
-import weakref
-from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, cast
 
-from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError
-from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.security.credentials import PLAINTEXT
-from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
-from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2_grpc, replication_pb2_grpc, synchronizer_pb2_grpc
 from decoupled_diloco.values.versions import Incarnation
 from diloco_fleet.simulation.environment import Environment, observe
 from diloco_fleet.simulation.lease_store import LeaseStoreClient
-from diloco_fleet.simulation.machine import CHECKPOINT_EVERY, Machine, SimulatedRunner
+from diloco_fleet.simulation.machine import Machine, SimulatedRunner
 from diloco_fleet.simulation.rpc import CALLER, Server
 from diloco_fleet.simulation.shard import SimulatedShard
+from diloco_fleet.simulation.store import SimulatedIdentity, SimulatedStore, StoreDisk
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import election as lease_values
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.leadership import Candidate, Leadership
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.updates import Update
@@ -42,10 +36,7 @@ from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import Group, Shards
-from synchronizer_server.store.base import NO_ENTRIES, Entries, RunDescription
-from synchronizer_server.store.identity import Flags, StoreIdentity
-from synchronizer_server.store.logs import Cut, Logs
-from synchronizer_server.store.memory import MemoryFiles, MemoryStore
+from synchronizer_server.shards.syncing import DeferredSync
 
 _KEY: Final = b"the key of the simulated synchronizers"
 _SERVER_SETTINGS: Final = ServerSettings()
@@ -61,7 +52,7 @@ class SimulatedSynchronizer(Machine):
         num_shards: how many shards hold its fragments; 0 if it holds them itself.
 
     Attributes:
-        store: its round store.
+        store: its store, as its latest run has opened it.
         identity: the identity file of that store.
         shards: its shards.
         leadership: the election state of its latest run; unset without peers.
@@ -69,8 +60,9 @@ class SimulatedSynchronizer(Machine):
         stopping: set it to stop its latest run, as SIGTERM does.
     """
 
-    store: _Store
-    identity: _Identity
+    disk: StoreDisk
+    store: SimulatedStore
+    identity: SimulatedIdentity
     leadership: Leadership
 
     def __init__(self, environment: Environment, address: str, num_shards: int = 0) -> None:
@@ -124,18 +116,26 @@ class SimulatedSynchronizer(Machine):
         """Gives the dead process an empty store with a new id."""
         assert not self.is_alive, f"{self.name} is using its disk"
         self._num_disks += 1
-        self.store = _Store(self)
-        self.identity = _Identity(self, f"{self.name}-store-{self._num_disks}")
+        number = self.environment.addresses.index(self.address)
+        self.disk = StoreDisk(self, store_id=f"{number:08x}{self._num_disks:08x}")
+        self._open_store()
         volumes = [x.volumes for x in self.shards]
         self.environment.oracle.shards.on_store_created(self.identity.store_id, volumes)
 
     def start(self) -> None:
         """Starts a new run on the same store, unless the process is alive."""
-        if not self.is_alive:
-            self._node = None
-            self.stopping = asyncio.Event()
-            self.store.reopen()
+        if self.is_alive or self.scheduler.is_closed:
+            return
+        self._node = None
+        self.stopping = asyncio.Event()
         super().start()
+        self.disk.unmount()  # Opening meets no fault, so that `store` is never an earlier run's.
+        self._open_store()
+        self.disk.mount()
+
+    def _open_store(self) -> None:
+        self.store = SimulatedStore(self.disk, self.process_id)
+        self.identity = SimulatedIdentity(self.disk)
 
     def restore_snapshot(self, skip_data: str | None = None) -> RestoreResult:
         """Restores the newest snapshot, in a run that ends before it serves anything."""
@@ -148,6 +148,7 @@ class SimulatedSynchronizer(Machine):
 
     async def main(self) -> None:
         """Wires and runs a node, as `synchronizer_server.server.Server` does."""
+        await self.wait_for_disk()
         environment = self.environment
         loop = self.loop
         resources = self._resources()
@@ -184,17 +185,29 @@ class SimulatedSynchronizer(Machine):
     def _resources(self) -> Resources:
         environment = self.environment
         loop = self.loop
+        store_runner = self.disk_runner()
         shards = None
         opener = environment.rpc.open_channel
         if addresses := [x.address for x in self.shards]:
-            shards = Shards(addresses, environment.settings, self.process_id, PLAINTEXT, opener)
+            deferred = DeferredSync(
+                needs_standby=environment.durability == "standby",
+                sync_record=partial(store_runner.submit, self.store.sync),
+            )
+            shards = Shards(
+                addresses,
+                environment.settings,
+                self.process_id,
+                PLAINTEXT,
+                opener,
+                deferred=None if environment.durability == "disk" else deferred,
+            )
             observe(loop, shards._greet, self._on_group_created)
         membership = LeaseStoreClient(environment.lease_store, MemoryMembership, loop)
         return Resources(
             store=self.store,
             membership=cast("Membership", membership),
             tensors_runner=SimulatedRunner(loop, environment),
-            store_runner=self.disk_runner(),
+            store_runner=store_runner,
             clock=loop.time,
             refusals=Refusals(loop.time),
             shards=shards,
@@ -286,163 +299,3 @@ class SimulatedSynchronizer(Machine):
 
 class _Switchboard(Switchboard):
     """Has no slots, so that its methods can be observed."""
-
-
-class _Files(MemoryFiles):
-    """The checkpoints and log entries of a store. Only files that exist may be opened."""
-
-    def __init__(self, process: SimulatedSynchronizer) -> None:
-        super().__init__()
-        self._process = process
-
-    def open(self, file: FileId) -> io.BytesIO:
-        # The shipped code survives a missing file, which would hide the wrong pruning.
-        if file not in self.contents and self._process.is_alive:
-            self._process.scheduler.fail(AssertionError(f"{file} is read after it was removed"))
-        return super().open(file)
-
-    def write(self, file: FileId, parts: Sequence[Payload], *, sync: bool) -> None:
-        name = "write_entry" if file.is_entry else "write_checkpoint"
-        self._process.write_file(name, lambda: MemoryFiles.write(self, file, parts, sync=sync))
-
-
-class _Store(MemoryStore):
-    """The shipped in-memory store, with fault points, a disk that fills, and the oracle.
-
-    A checkpoint is written after a drawn time, or in the middle of a commit, as a thread might.
-    """
-
-    def __init__(self, process: SimulatedSynchronizer) -> None:
-        super().__init__(_Files(process))
-        self._process = process
-        self._oracle = process.environment.oracle
-        self._rng = random.Random(process.environment.rng.random())
-        self.reopen()
-
-    def reopen(self) -> None:
-        """Drops all that a process holds in memory, including an unfinished checkpoint."""
-        num_retained = self._process.environment.settings.retained_updates
-        checkpoint_every = self._rng.choice(CHECKPOINT_EVERY)
-        self._logs = Logs(self._files, self._begin_checkpoint, checkpoint_every, num_retained)
-        self._checkpoints: list[Callable[[], None]] = []
-        self._cuts_in_use: weakref.WeakSet[Cut] = weakref.WeakSet()
-        for name, (cut, buffers) in self._pinned.items():  # Snapshots keep their files.
-            self._pinned[name] = self._logs.hold(cut.record, cut.logs, cut.num_shards), buffers
-
-    def load(self) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
-        def load() -> tuple[RoundRecord, dict[int, FragmentState]] | None:
-            loaded = MemoryStore.load(self)
-            if loaded is not None:
-                self._oracle.on_loaded(self._process.identity.store_id, *loaded)
-            return loaded
-
-        return self._process.access_disk("load", load)
-
-    def cut(self) -> Cut:
-        cut = super().cut()
-        self._cuts_in_use.add(cut)
-        return cut
-
-    def restore_snapshot(
-        self, name: SnapshotName
-    ) -> tuple[RoundRecord, Mapping[int, FragmentState]]:
-        restored = super().restore_snapshot(name)
-        self._oracle.on_snapshot_restored(self._process.identity.store_id, *restored)
-        return restored
-
-    def open_run(self, description: RunDescription) -> RunDescription:
-        return self._process.access_disk(
-            "open_run", lambda: MemoryStore.open_run(self, description)
-        )
-
-    def begin_term(self, term: int, record: RoundRecord | None = None) -> None:
-        def begin() -> None:
-            if record is not None:
-                self._process.check_room()
-            MemoryStore.begin_term(self, term, record)
-            if record is None:
-                self._on_term_begun(term, None)
-
-        self._process.access_disk("begin_term", begin)
-
-    def commit(
-        self,
-        record: RoundRecord,
-        fragments: Mapping[int, FragmentState],
-        entries: Entries = NO_ENTRIES,
-        *,
-        force: bool = False,
-    ) -> None:
-        def commit() -> None:
-            MemoryStore.commit(self, record, fragments, entries, force=force)
-
-        if not fragments:  # the first record of a term, written by `begin_term`
-            commit()
-        else:
-            self._process.access_disk("commit" if record.global_step else "commit_seed", commit)
-
-    def install(
-        self,
-        record: RoundRecord,
-        fragments: Mapping[int, FragmentState],
-        entries: Entries = NO_ENTRIES,
-    ) -> None:
-        self._process.access_disk(
-            "install", lambda: MemoryStore.install(self, record, fragments, entries)
-        )
-
-    def _add_record(
-        self,
-        record: RoundRecord,
-        logs: Sequence[FragmentLog],
-        fragments: Mapping[int, FragmentState],
-    ) -> None:
-        def add() -> None:
-            oracle = self._oracle
-            store_id = self._process.identity.store_id
-            logs_before = () if self._newest is None else self._newest.logs
-            MemoryStore._add_record(self, record, logs, fragments)
-            cut = self._logs.cut()
-            oracle.on_pruned(self._files.contents, (cut, *self._cuts_in_use))
-            if self._term is None:
-                oracle.on_installed(store_id, record, fragments)
-            elif fragments:
-                oracle.on_committed(store_id, cut, fragments)
-            else:
-                self._on_term_begun(record.term, record)
-            oracle.on_logs_changed(logs_before, cut)
-
-        if self._checkpoints and self._rng.random() < 0.3:
-            self._finish_checkpoint(self._checkpoints[0])
-        self._process.write_file("write_record", add)
-
-    def _on_term_begun(self, term: int, record: RoundRecord | None) -> None:
-        process = self._process
-        self._oracle.on_term_begun(process.identity.store_id, process.process_id, term, record)
-
-    def _begin_checkpoint(self, job: Callable[[], None]) -> None:
-        self._checkpoints.append(job)
-        delay_s = self._rng.uniform(0.0, self._rng.choice((0.05, 0.5, 3.0)))
-        delay_s += self._process.disk_delay_s
-        self._process.loop.call_later(delay_s, self._finish_checkpoint, job)
-
-    def _finish_checkpoint(self, job: Callable[[], None]) -> None:
-        if self._process.disk_hangs:
-            self._process.loop.call_later(0.1, self._finish_checkpoint, job)
-        elif job in self._checkpoints:
-            self._checkpoints.remove(job)
-            job()
-
-
-class _Identity(StoreIdentity):
-    """The identity of a store, without its file."""
-
-    def __init__(self, process: SimulatedSynchronizer, store_id: str) -> None:
-        self.store_id = store_id
-        self._flags = Flags()
-        self._defers_sync = False
-        self._process = process
-
-    def _write(self, flags: Flags) -> None:
-        name = "write_identity" if flags.forced_term == self.forced_term else "write_promotion"
-        self._process.access_disk(name, lambda: None)

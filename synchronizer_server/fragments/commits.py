@@ -15,7 +15,8 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.merger import Merged, Merger
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.runner import Runner
-from synchronizer_server.store.base import NO_ENTRIES, Entries, RoundStore
+from synchronizer_server.store.base import NO_ENTRIES, Entries
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.logs import Cut
 
 RecordMaker = Callable[[int, tuple[Version, ...], RoundSummary | None], RoundRecord]
@@ -59,7 +60,7 @@ class Committer:
         cut: the newest record that was persisted in this term; None before the seed.
     """
 
-    store: RoundStore
+    store: DiskStore
     tensors_runner: Runner
     store_runner: Runner
     snapshot_runner: Runner

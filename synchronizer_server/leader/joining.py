@@ -60,7 +60,8 @@ from synchronizer_server.rpc.convert import (
     snapshot_from,
     source_claims_from,
 )
-from synchronizer_server.store.base import RoundStore, RunDescription
+from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.run_layout import describe_recipe_values
 
 logger = logging.getLogger(__name__)
@@ -91,7 +92,7 @@ class JoinHandler:
     def __init__(
         self,
         engine: Engine,
-        store: RoundStore,
+        store: DiskStore,
         check_capacity: CapacityCheck,
         check_snapshots: Callable[[], Awaitable[None]] | None,
         origin: RunOrigin,
@@ -388,7 +389,7 @@ class JoinHandler:
         engine.fragments.check_serving()  # or no learner could upload the initial weights
         store_runner = engine.deps.committer.store_runner
         await store_runner.submit(prepare)
-        await store_runner.submit(lambda: self._store.open_run(description))
+        await store_runner.submit(lambda: self._open_run(description))
         if engine.deps.replicas is not None:
             engine.deps.replicas.leader.describe(description)
         engine.layout = layout
@@ -404,6 +405,16 @@ class JoinHandler:
             layout.num_fragments,
             layout.strategy,
         )
+
+    def _open_run(self, description: RunDescription) -> None:
+        """Stores the description. While the disk fails, the learner retries instead of exiting."""
+        try:
+            self._store.open_run(description)
+        except DilocoError as error:
+            if error.reason not in {Reason.DISK_FULL, Reason.STORAGE_FAILED}:
+                raise
+            why = f"the leader cannot store the run's description yet: {error.message}"
+            raise DilocoError(Reason.UNAVAILABLE, why) from error
 
     def _lengthen(self, settings: RunSettings) -> None:
         """Rebuilds what depends on H and P. No learner has joined, so none of it holds anything.

@@ -44,7 +44,7 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.group import Shards
 from synchronizer_server.stats.totals import make_record, restored_from
-from synchronizer_server.store.base import RoundStore
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.run_layout import layout_from, settings_for
 from synchronizer_server.tape.recording import TapeOptions, TapeSession
 
@@ -91,7 +91,7 @@ class Resources:
             copy of the model, in too few objects to trigger the garbage collector.
     """
 
-    store: RoundStore
+    store: DiskStore
     membership: Membership
     tensors_runner: Runner
     store_runner: Runner
@@ -300,7 +300,7 @@ def _record_maker(engine: Engine, went_back: WentBack | None) -> RecordMaker:
     return make
 
 
-def _begin_term(engine: Engine, store: RoundStore, loaded: Loaded | None) -> None:
+def _begin_term(engine: Engine, store: DiskStore, loaded: Loaded | None) -> None:
     term = engine.core.state.term
     journal = engine.deps.journal
     if loaded is None:
@@ -339,7 +339,7 @@ async def _open_term(engine: Engine, resources: Resources, loaded: Loaded | None
     engine.curves.save_soon()
 
 
-def _start(engine: Engine, store: RoundStore, loaded: Loaded | None) -> None:
+def _start(engine: Engine, store: DiskStore, loaded: Loaded | None) -> None:
     """Initializes the fragments, the update history and replication from the loaded state."""
     deps = engine.deps
     deps.committer.make_record = _record_maker(engine, _last_restore(loaded))
@@ -379,7 +379,7 @@ async def _check_not_lost(membership: Membership, run_id: str) -> None:
         )
 
 
-def _lone_claim(settings: RunSettings, store: RoundStore) -> Claim:
+def _lone_claim(settings: RunSettings, store: DiskStore) -> Claim:
     """Returns the claim of a synchronizer without peers."""
     term = 1 + store.highest_term()
     return Claim(run_id=settings.run_id, term=term, leader_id=secrets.token_hex(8))

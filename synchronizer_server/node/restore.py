@@ -27,7 +27,6 @@ from synchronizer_server.core.restored_data import (
     skip_samples,
     skip_trained,
 )
-from synchronizer_server.store.base import RoundStore
 from synchronizer_server.store.curves import restore_curves
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_record
@@ -176,7 +175,7 @@ def choose(manifests: Sequence[Manifest], choice: str, line: int | None = None) 
 
 
 def restore_snapshot(
-    store: RoundStore, choice: str, *, term: int = 0, skip_data: str | None = None
+    store: DiskStore, choice: str, *, term: int = 0, skip_data: str | None = None
 ) -> RestoreResult:
     """Makes a snapshot the state of the run, from which the synchronizer next starts.
 
@@ -220,7 +219,7 @@ def _plan(manifests: Sequence[Manifest], choice: str, highest_term: int) -> tupl
     return manifest, 1 + max(highest_term, own[-1].name.term)
 
 
-def _newest_in(store: RoundStore, manifest: Manifest) -> _Newest:
+def _newest_in(store: DiskStore, manifest: Manifest) -> _Newest:
     record = None
     positions = None
     try:
@@ -236,7 +235,7 @@ def _newest_in(store: RoundStore, manifest: Manifest) -> _Newest:
 
 
 def _restore(
-    store: RoundStore, manifest: Manifest, term: int, skip_data: str | None, newest: _Newest
+    store: DiskStore, manifest: Manifest, term: int, skip_data: str | None, newest: _Newest
 ) -> RestoreResult:
     positions = store.read_positions(manifest.name)
     shards = {} if positions is None else positions.shards

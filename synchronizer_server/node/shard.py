@@ -25,10 +25,10 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.shard import RangeService, ShardService
 from synchronizer_server.settings import ServerSettings
+from synchronizer_server.shards.folder import ShardFolder
 from synchronizer_server.shards.ranges import Workers
 from synchronizer_server.shards.session import Shard
 from synchronizer_server.shards.store import RangeStore
-from synchronizer_server.shards.volume import DiskVolume
 from synchronizer_server.tasks import cancel
 
 logger = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ class ShardProcess:
         check_target(settings.address, security)
         _check_advertised(settings.advertise)
         with contextlib.ExitStack() as stack:
-            volume = stack.enter_context(contextlib.closing(DiskVolume(settings.store)))
+            folder = stack.enter_context(contextlib.closing(ShardFolder(settings.store)))
             tensors, store, reads, checks = (
                 stack.enter_context(contextlib.closing(ThreadRunner(name)))
                 for name in ("tensors", "store", "reads", "checks")
@@ -66,7 +66,7 @@ class ShardProcess:
             stack.callback(snapshots.close, WAIT_S)  # object storage must not delay a stop
             background = stack.enter_context(ThreadPoolExecutor(1, "checkpoints"))
             self.shard = Shard(
-                RangeStore(volume),
+                RangeStore(folder),
                 Workers(
                     tensors=tensors,
                     store=store,

@@ -68,8 +68,9 @@ from synchronizer_server.replication.progress import ProgressReporter
 from synchronizer_server.replication.staging import MAX_ENTRIES, RecordStager, Transfer
 from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.runner import Runner
-from synchronizer_server.store.base import RoundStore, RunDescription
+from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.curves import CurveWriter
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.positions import Positions
 from synchronizer_server.store.run_layout import layout_from, with_settled_interval
 from synchronizer_server.tasks import first_of
@@ -119,7 +120,7 @@ class Follower:
 
     def __init__(
         self,
-        store: RoundStore,
+        store: DiskStore,
         runner: Runner,
         settings: RunSettings,
         *,
@@ -171,7 +172,7 @@ class Follower:
         """Loads the store. `follow` also does so.
 
         Raises:
-            DilocoError: as `RoundStore.load` and `layout_from`.
+            DilocoError: as `DiskStore.load` and `layout_from`.
         """
         await self._runner.submit(self._load)
         self._on_change()
@@ -192,7 +193,7 @@ class Follower:
         return self._states
 
     def hand_over(self) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
-        """Returns what `RoundStore.load` would, but from memory. Call it in the runner."""
+        """Returns what `DiskStore.load` would, but from memory. Call it in the runner."""
         states = self._load()
         self._states = None
         if self.record is None:

@@ -44,7 +44,7 @@ class WarmStates:
             self._states.clear()
 
     def get(self, fragment: int, version: Version) -> FragmentState:
-        """Returns a version of a fragment. Raises as `RoundStore.state_at` if it is not here."""
+        """Returns a version of a fragment. Raises as `DiskStore.state_at` if it is not here."""
         held = self._states.get(fragment)
         if held is None or not version.may_equal(held[0]):
             self._states.pop(fragment, None)  # frees its memory before the read

@@ -29,7 +29,7 @@ from decoupled_diloco.storage.range_files import (
     using,
 )
 from decoupled_diloco.storage.store_format import SHARDED_FORMAT, seal, unseal
-from synchronizer_server.shards.volume import Volume
+from synchronizer_server.shards.folder import ShardFolder
 from synchronizer_server.store.checking import check_range_file, holds
 from synchronizer_server.store.files import storage_errors
 from synchronizer_server.store.scrubbing import Check, Damage
@@ -44,22 +44,22 @@ _ROOM_TEST: Final = "shard.room"
 class RangeStore:
     """The files on a shard's volume. Calls block, and may come from any thread.
 
-    Methods raise what `Volume` raises, and STORE_LOST or STORE_CORRUPT for a file that they need.
+    Methods raise what `ShardFolder` raises, and STORE_LOST or STORE_CORRUPT for a needed file.
 
     Attributes:
         store_id: the id of the synchronizer's store whose run it holds; empty if that is unknown.
         defers_sync: whether log entries become durable only with `sync`.
     """
 
-    def __init__(self, volume: Volume) -> None:
-        self._volume = volume
+    def __init__(self, folder: ShardFolder) -> None:
+        self._folder = folder
         self._lock = threading.Lock()
         self._files: defaultdict[tuple[Share, int], set[RangeFile]] = defaultdict(set)
         self._bases: dict[RangeFile, Position] = {}
         self._entry_bytes: dict[int, int] = {}  # of each fragment's newest entry
         self._failed_bytes = 0
         self.defers_sync = False
-        for file in filter(None, map(RangeFile.parse, volume.names())):
+        for file in filter(None, map(RangeFile.parse, folder.names())):
             self._files[file.share, file.fragment].add(file)
         self._originals = {x: self._read_if_exists(x) for x in (_IDENTITY, _STORE_ID)}
         self.store_id = self._originals[_STORE_ID].decode(errors="replace")
@@ -84,13 +84,13 @@ class RangeStore:
             what = "another model" if other == run_id else f"run {other!r}"
             why = f"its store holds {what}; give this shard the run's store, or an empty directory"
             raise DilocoError(Reason.RUN_MISMATCH, why)
-        self._volume.write(_IDENTITY, [identity])
+        self._folder.write(_IDENTITY, [identity])
         self._originals[_IDENTITY] = identity
 
     def bind(self, store_id: str) -> None:
         """Records that its files belong to the run in a synchronizer's store."""
         if store_id != self.store_id:
-            self._volume.write(_STORE_ID, [store_id.encode()])
+            self._folder.write(_STORE_ID, [store_id.encode()])
             self.store_id = store_id
             self._originals[_STORE_ID] = store_id.encode()
 
@@ -99,7 +99,7 @@ class RangeStore:
         return [partial(self._check_original, x) for x, data in self._originals.items() if data]
 
     def _check_original(self, name: str) -> Damage | None:
-        with contextlib.suppress(OSError), self._volume.open(name) as content:
+        with contextlib.suppress(OSError), self._folder.open(name) as content:
             if holds(content, self._originals[name]):
                 return None
         return Damage(f"{name} is damaged or missing", partial(self._repair_original, name))
@@ -107,14 +107,14 @@ class RangeStore:
     def _repair_original(self, name: str) -> bool:
         if self._check_original(name) is None:
             return False
-        self._volume.write(name, [self._originals[name]])
+        self._folder.write(name, [self._originals[name]])
         return True
 
     def _read_if_exists(self, name: str) -> bytes:
         with (
             storage_errors(Path(name)),
             contextlib.suppress(FileNotFoundError),
-            self._volume.open(name) as file,
+            self._folder.open(name) as file,
         ):
             return file.read()
         return b""
@@ -165,7 +165,7 @@ class RangeStore:
 
     @contextlib.contextmanager
     def _reading(self, file: RangeFile) -> Iterator[BufferedIOBase]:
-        with storage_errors(Path(file.name)), using(file), self._volume.open(file.name) as content:
+        with storage_errors(Path(file.name)), using(file), self._folder.open(file.name) as content:
             yield content
 
     def _gradient_bytes(self, entry: RangeFile) -> int:
@@ -193,9 +193,9 @@ class RangeStore:
         """Writes or replaces a file; ``base`` is that of a log entry."""
         try:
             if file.is_entry and self.defers_sync:
-                self._volume.write_unsynced(file.name, parts)
+                self._folder.write_unsynced(file.name, parts)
             else:
-                self._volume.write(file.name, parts)
+                self._folder.write(file.name, parts)
         except DilocoError:
             if file.is_entry:
                 self._failed_bytes = sum(map(len, parts))
@@ -208,19 +208,19 @@ class RangeStore:
 
     def sync(self) -> None:
         """Makes all files survive a power cut."""
-        self._volume.sync()
+        self._folder.sync()
 
     def discard(self, file: RangeFile) -> None:
         """Removes a file, if it exists. The next `write` makes that durable."""
         if file in self._of(file):
-            self._volume.remove(file.name)
+            self._folder.remove(file.name)
             self._forget([file])
 
     def check_room(self) -> None:
         """After a log entry could not be written, raises until a file of its size can be."""
         if self._failed_bytes:
-            self._volume.write(_ROOM_TEST, [memory.zeros(self._failed_bytes, np.uint8).data])
-            self._volume.remove(_ROOM_TEST)
+            self._folder.write(_ROOM_TEST, [memory.zeros(self._failed_bytes, np.uint8).data])
+            self._folder.remove(_ROOM_TEST)
             self._failed_bytes = 0
 
     def log_length(self, target: RangeFile) -> int:
@@ -258,7 +258,7 @@ class RangeStore:
         try:
             for file in files:
                 if file not in self._of(file):  # else it has been written again
-                    self._volume.remove(file.name)
+                    self._folder.remove(file.name)
         except DilocoError as error:
             logger.warning("old rounds could not be removed: %s", error.message)
 

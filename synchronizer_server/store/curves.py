@@ -9,7 +9,7 @@ from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.values.curves import Curves
-from synchronizer_server.store.base import RoundStore
+from synchronizer_server.store.disk import DiskStore
 
 logger = logging.getLogger(__name__)
 
@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 class CurveWriter:
     """Writes the curves of a leader or of a standby. A failure is logged and stops nothing."""
 
-    def __init__(self, store: RoundStore) -> None:
+    def __init__(self, store: DiskStore) -> None:
         self._store = store
         self._log = ChangeLogger(logger)
 
@@ -33,7 +33,7 @@ class CurveWriter:
         return True
 
 
-def restore_curves(store: RoundStore, snapshot: SnapshotName) -> None:
+def restore_curves(store: DiskStore, snapshot: SnapshotName) -> None:
     """Takes over a restored snapshot's curves. Without any, the next leader cuts the store's."""
     try:
         if (curves := store.read_curves(snapshot)) is not None:

@@ -58,11 +58,11 @@ from decoupled_diloco.storage.snapshots import SnapshotName, pending_restore
 from decoupled_diloco.storage.store_format import RESTORING_FILE
 from decoupled_diloco.values.curves import Curves
 from decoupled_diloco.values.urls import Url
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import (
     NO_ENTRIES,
     Entries,
-    RoundStore,
     RunDescription,
     check_begin,
     check_commit,
@@ -114,11 +114,19 @@ _FALLBACK_RECORDS: Final = MAX_UNSYNCED_ROUNDS + 2
 """The last synced record of a store with shards, those after it, and one that is being synced."""
 
 
-class DiskStore(RoundStore):
-    """A ``RoundStore`` in a directory.
+class DiskStore:
+    """Keeps round records and fragments. Calls block, and run one at a time unless noted.
+
+    A leader calls ``load``, ``open_run`` once the run's description is known, ``begin_term``, and
+    then ``commit`` for the seed and for every round in order. A round may be published once its
+    ``commit`` has returned. A standby calls ``install`` instead of the last two, until a failover
+    begins a term on its newest record.
+
+    If the first record comes with `ShardedState`s, the store keeps only records, and returns such
+    stand-ins for the fragments.
 
     Args:
-        path: directory of the store, created when missing.
+        path: directory of the store, on any `Volume`. It is created when missing.
         run_id: the run; a store of another run is refused.
         durability: ``disk``, ``standby`` or ``async``, see the module.
         keep_rounds: round records to keep in each term, at least 1.
@@ -157,7 +165,7 @@ class DiskStore(RoundStore):
         assert durability in get_args(Durability), f"durability {durability!r} is not known"
         assert keep_rounds >= 1, "keep_rounds is at least 1"
         assert keep_terms >= 1, "keep_terms is at least 1"
-        self._root = Path(path)
+        self._root = path if isinstance(path, Path) else Path(path)
         self._run_id = run_id
         self._durability: Durability = durability
         self._keep_rounds = keep_rounds
@@ -188,6 +196,7 @@ class DiskStore(RoundStore):
         self._lock = WriterLock(self._paths.lock, lambda: bool(self._paths.records()))
         try:
             self._discard(list(self._paths.temporary()))
+            sync_path(self._paths.directory)  # An earlier process may have died before it did.
         except BaseException:
             self._lock.release()
             raise
@@ -195,7 +204,12 @@ class DiskStore(RoundStore):
     # -- the run ----------------------------------------------------------------------------------
 
     def read_run(self) -> RunDescription | None:
-        """See ``RoundStore.read_run``."""
+        """Returns the description kept by ``open_run``, or None.
+
+        Raises:
+            DilocoError: ``RUN_MISMATCH`` for another run's store, ``STORE_CORRUPT``,
+                ``STORE_LOST`` if rounds exist without it, ``STORAGE_FAILED``.
+        """
         return self._description if self._loaded else self._read_run()
 
     def _read_run(self) -> RunDescription | None:
@@ -205,7 +219,16 @@ class DiskStore(RoundStore):
         return self._description
 
     def open_run(self, description: RunDescription) -> RunDescription:
-        """See ``RoundStore.open_run``."""
+        """Stores the description. It cannot change once a record is committed.
+
+        The only exception is described in `is_seeded_again`.
+
+        Returns:
+            The stored description, which the caller must compare with its own.
+
+        Raises:
+            DilocoError: as ``read_run``; ``DISK_FULL``.
+        """
         self._check_there()
         kept = self.read_run()
         if kept == description:
@@ -223,11 +246,17 @@ class DiskStore(RoundStore):
     # -- reading ----------------------------------------------------------------------------------
 
     def highest_term(self) -> int:
-        """See ``RoundStore.highest_term``."""
+        """The highest term that ever began here, with or without a round; 0 if none."""
         return max((term for term, _ in self._paths.terms()), default=0)
 
     def load(self) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
-        """See ``RoundStore.load``."""
+        """Returns the newest complete cut, every fragment of it checked; None in a fresh store.
+
+        Raises:
+            DilocoError: ``STORE_CORRUPT`` or ``STORE_LOST`` when what was committed is damaged or
+                gone, ``STORAGE_FAILED`` when it cannot be read, ``STORE_REMOVED`` as for
+                ``commit``.
+        """
         loaded = self._load(in_memory=True)
         return None if loaded is None else (loaded[0], dict(loaded[1]))
 
@@ -236,7 +265,7 @@ class DiskStore(RoundStore):
         return self._load(in_memory=False) and self.cut()
 
     def _load(self, *, in_memory: bool) -> tuple[RoundRecord, Mapping[int, FragmentState]] | None:
-        self._lock.check(self._paths.lock)
+        self._lock.check()
         self._term = None
         self._kept = []
         self._loaded = False
@@ -258,9 +287,24 @@ class DiskStore(RoundStore):
         self._states.update(fragments if in_memory else {})
         self._term_began_at = tip.record.global_step
         self._end_first_install()
-        if not tip.forced:  # an earlier process may have left it unsynced
+        if tip.forced:  # Its writer may have died between naming the record and syncing that name.
+            sync_path(self._paths.term(tip.record.term))
+        else:  # an earlier process may have left it unsynced
             self._unsynced = {self._record_path(tip.record), *self._fragment_paths(tip)}
         return tip.record, fragments
+
+    def cut(self) -> Cut:
+        """Returns the newest record, whose files stay readable while the result lives."""
+        return self._logs.cut()
+
+    def state_at(self, fragment: int, version: Version) -> FragmentState:
+        """Rebuilds a recent version of a fragment from its files. May be called at any time.
+
+        Raises:
+            DilocoError: ``STALE_BASE`` if the version is not retained; ``STORE_LOST``,
+                ``STORE_CORRUPT`` or ``STORAGE_FAILED``.
+        """
+        return self._logs.state_at(fragment, version)
 
     def _count_loaded(self) -> None:
         self.num_loaded += 1
@@ -272,7 +316,16 @@ class DiskStore(RoundStore):
     # -- writing ----------------------------------------------------------------------------------
 
     def begin_term(self, term: int, record: RoundRecord | None = None) -> None:
-        """See ``RoundStore.begin_term``."""
+        """Begins a term. Call ``load`` first.
+
+        Args:
+            term: above every term that has a record here, and not below ``highest_term``.
+            record: the loaded global step and versions under the new term. None only in a
+                store without a record, where the seed follows.
+
+        Raises:
+            DilocoError: ``STALE_TERM`` when the term is not new; as ``commit``.
+        """
         assert self._loaded, "load comes before begin_term"
         self._check_there()
         tip = self._tip
@@ -292,7 +345,11 @@ class DiskStore(RoundStore):
             self._restore_buffers()
 
     def write_ahead(self, fragment: int, entry: LogEntry) -> None:
-        """See ``RoundStore.write_ahead``."""
+        """Starts on a log entry of the current term, so that its ``commit`` takes less time.
+
+        The digest of the entry's result may still change. Nothing counts before the commit, which
+        does not depend on this call. It never blocks or raises, and may come from any thread.
+        """
         file = FileId(entry.result.term, fragment, entry.result.global_step, is_entry=True)
         is_open = any(tip.record.global_step < file.global_step for tip in self._kept[-1:])
         if self._durability == "disk" and file.term == self._term and is_open:
@@ -306,7 +363,20 @@ class DiskStore(RoundStore):
         *,
         force: bool = False,
     ) -> None:
-        """See ``RoundStore.commit``."""
+        """Makes one record and the fragments that it changed durable.
+
+        Args:
+            record: seed, or round of the current term.
+            fragments: all for the seed, the merged one for a round.
+            entries: a fragment with an entry is logged; any other is written whole.
+            force: fsync the round, whatever the durability.
+
+        Raises:
+            DilocoError: ``STALE_TERM`` when another term is current; ``DISK_FULL``;
+                ``STORAGE_FAILED``; ``STORE_REMOVED`` if loaded files have disappeared.
+                The previous record then stays the newest, and the same or a later commit may
+                follow.
+        """
         assert self._loaded, "load comes before commit"
         self._check_there()
         tip = self._tip
@@ -321,7 +391,24 @@ class DiskStore(RoundStore):
         fragments: Mapping[int, FragmentState],
         entries: Entries = NO_ENTRIES,
     ) -> None:
-        """See ``RoundStore.install``."""
+        """Stores a record that a standby has received from the leader.
+
+        Whatever the store held before, ``load`` returns this cut afterwards. A term that was
+        current here ends. A record of the newest term that the store is past, or holds already,
+        changes nothing.
+
+        Args:
+            record: seed, round or first record of a term not below ``highest_term``.
+            fragments: at least those whose version (digest included) differs from that of the
+                newest record here; the others are ignored.
+            entries: as for ``commit``.
+
+        Raises:
+            DilocoError: ``STALE_TERM`` for a lower term; ``STORE_CORRUPT`` when record and
+                fragments do not make a complete cut on top of what is held; ``DISK_FULL``;
+                ``STORAGE_FAILED``; ``STORE_REMOVED`` as for ``commit``. The record before then
+                stays the newest.
+        """
         assert self._loaded, "load comes before install"
         self._check_there()
         tip = self._tip.record if self._tip else None
@@ -346,7 +433,7 @@ class DiskStore(RoundStore):
 
     def _check_there(self) -> None:
         """Refuses to build on files that were removed while this process runs."""
-        self._lock.check(self._paths.lock, *self._written)
+        self._lock.check(*self._written)
 
     def _write(
         self,
@@ -495,13 +582,21 @@ class DiskStore(RoundStore):
     # -- buffers ----------------------------------------------------------------------------------
 
     def read_buffers(self) -> BufferSet | None:
-        """See ``RoundStore.read_buffers``."""
+        """Returns the model's buffers as `keep_buffers` kept them, checked; None without any.
+
+        Raises:
+            DilocoError: ``STORE_CORRUPT``, ``STORE_TOO_NEW``, ``STORAGE_FAILED``.
+        """
         if (buffers := _read_buffers(self._paths.buffers)) is not None:
             self.originals[self._paths.buffers] = buffers.file_parts()
         return buffers
 
     def keep_buffers(self, buffers: BufferSet) -> None:
-        """See ``RoundStore.keep_buffers``."""
+        """Replaces the model's buffers, durably. Snapshots hold the set of their moment.
+
+        Raises:
+            DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``, ``STORE_REMOVED``; the old set stays.
+        """
         self._check_there()
         write_durably(self._paths.buffers, *buffers.file_parts())
         self.originals[self._paths.buffers] = buffers.file_parts()
@@ -526,13 +621,21 @@ class DiskStore(RoundStore):
     # -- data positions ---------------------------------------------------------------------------
 
     def read_positions(self, snapshot: SnapshotName | None = None) -> Positions | None:
-        """See ``RoundStore.read_positions``."""
+        """Returns the data positions of the store or of a snapshot; None without any.
+
+        Raises:
+            DilocoError: ``STORE_CORRUPT``, ``STORE_TOO_NEW``, ``STORAGE_FAILED``.
+        """
         path = self._snapshots.positions_path(snapshot) if snapshot else self._paths.positions
         with storage_errors(path):
             return read_file(path, Positions.decode) if presence.exists(path) else None
 
     def keep_positions(self, positions: Positions, snapshot: SnapshotName | None = None) -> None:
-        """See ``RoundStore.keep_positions``."""
+        """Replaces the data positions of the store or of a pinned snapshot, durably.
+
+        Raises:
+            DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``, ``STORE_REMOVED``; the old ones stay.
+        """
         data = positions.encode()
         if snapshot is not None:
             write_durably(self._snapshots.positions_path(snapshot), data)
@@ -544,14 +647,22 @@ class DiskStore(RoundStore):
     # -- curves -----------------------------------------------------------------------------------
 
     def read_curves(self, snapshot: SnapshotName | None = None) -> Curves | None:
-        """See ``RoundStore.read_curves``."""
+        """Returns the curves of the store or of a snapshot; None without any.
+
+        Raises:
+            DilocoError: ``STORE_CORRUPT``, ``STORE_TOO_NEW``, ``STORAGE_FAILED``.
+        """
         path = self._snapshots.curves_path(snapshot) if snapshot else self._paths.curves
         # A standby that takes over may still be writing the last curves that it received.
         with self._curves_lock, storage_errors(path):
             return read_file(path, decode_curves) if presence.exists(path) else None
 
     def keep_curves(self, curves: Curves, snapshot: SnapshotName | None = None) -> None:
-        """See ``RoundStore.keep_curves``."""
+        """Replaces the curves of the store or of a pinned snapshot. It may run beside commits.
+
+        Raises:
+            DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``; the old ones stay.
+        """
         if snapshot is not None:
             write_durably(self._snapshots.curves_path(snapshot), encode_curves(curves))
             return
@@ -561,32 +672,70 @@ class DiskStore(RoundStore):
     # -- snapshots --------------------------------------------------------------------------------
 
     def pin(self, cut: Cut) -> None:
-        """See ``RoundStore.pin``."""
+        """Keeps a cut as the store's part of the snapshot that is named after it.
+
+        The snapshot is incomplete until ``keep_snapshot``. This may copy the whole model, so it may
+        run beside commits, as may the other methods for snapshots. No other method uses the folder
+        of the snapshots, which may hang.
+
+        Raises:
+            DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``; nothing of it counts then.
+        """
         record = cut.record
         read_run(self._paths, self._run_id)  # Damage would look like another run's snapshots.
         envelope = self._envelope(record, cut.logs, cut.num_shards, forced=True)
         self._snapshots.pin(SnapshotName(record.term, record.global_step), envelope)
 
     def keep_snapshot(self, manifest: Manifest, keep: int) -> None:
-        """See ``RoundStore.keep_snapshot``."""
+        """Verifies a pinned snapshot, makes it complete, and removes those that it outdates.
+
+        Args:
+            manifest: names the snapshot and its learners.
+            keep: number of complete snapshots to keep, at least 1. Older and incomplete ones
+                are removed.
+
+        Raises:
+            DilocoError: as ``pin``; ``STORE_CORRUPT`` or ``STORE_LOST`` if a file of it is damaged.
+                The earlier snapshots are then unchanged.
+        """
         self._snapshots.keep(manifest, keep)
 
     def drop_snapshot(self, name: SnapshotName) -> None:
-        """See ``RoundStore.drop_snapshot``."""
+        """Removes a snapshot that is not to be completed; a missing one is fine.
+
+        Raises:
+            DilocoError: ``STORAGE_FAILED``.
+        """
         self._snapshots.drop(name)
 
     def clean_snapshots(self, term: int) -> None:
-        """See ``RoundStore.clean_snapshots``."""
+        """Removes the snapshots that the terms before ``term`` have left incomplete.
+
+        Raises:
+            DilocoError: ``STORAGE_FAILED``.
+        """
         self._snapshots.clean(term)
 
     def snapshots(self) -> list[Manifest]:
-        """See ``RoundStore.snapshots``."""
+        """The complete snapshots, oldest first. May be called at any time.
+
+        Raises:
+            DilocoError: ``STORAGE_FAILED``.
+        """
         return self._snapshots.complete()
 
     def restore_snapshot(
         self, name: SnapshotName
     ) -> tuple[RoundRecord, Mapping[int, FragmentState]]:
-        """See ``RoundStore.restore_snapshot``."""
+        """Resumes from the cut of a snapshot, in place of ``load``.
+
+        It takes effect with ``begin_term``; until then nothing has changed. Newer
+        rounds stay in the directories of their terms as long as others of that age.
+
+        Raises:
+            DilocoError: ``SNAPSHOT_NOT_FOUND`` where there is no complete one of that name;
+                ``STORE_CORRUPT`` or ``STORE_LOST`` where it is damaged.
+        """
         self.read_run()
         envelope, fragments = self._snapshots.read(name, self._run_id)
         buffers = _read_buffers(self._snapshots.buffers_path(name))
@@ -628,7 +777,7 @@ class DiskStore(RoundStore):
         """Replaces a fragment's whole log by a checkpoint, since old entries are not in memory."""
         if (tip := self._tip) is None or not any(file in log.files for log in tip.logs):
             return False
-        self._lock.check(self._paths.lock)
+        self._lock.check()
         if (state := self._states.get(file.fragment)) is None:
             raise DilocoError(Reason.STORE_CORRUPT, "its fragment is being replaced in memory")
         self._thread.submit(lambda: None).result()  # It may be writing the same checkpoint.
@@ -649,7 +798,7 @@ class DiskStore(RoundStore):
     def _repair_record(self, damaged: Envelope) -> bool:
         if damaged is not self._tip or not self._loaded:
             return False
-        self._lock.check(self._paths.lock)
+        self._lock.check()
         self._rewrite_tip(damaged.logs)
         return True
 
@@ -671,14 +820,18 @@ class DiskStore(RoundStore):
     def _repair_original(self, path: Path) -> bool:
         if path not in self.originals or self._check_original(path) is None:
             return False
-        self._lock.check(self._paths.lock)
+        self._lock.check()
         write_durably(path, *self.originals[path])
         return True
 
     # -- writing, in parts ------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """See ``RoundStore.flush``."""
+        """Syncs the newest record and its files, if the durability is ``standby``.
+
+        Raises:
+            DilocoError: ``STORAGE_FAILED``.
+        """
         if self._durability == "standby":
             self.sync()
 
@@ -713,7 +866,7 @@ class DiskStore(RoundStore):
             )
 
     def close(self) -> None:
-        """See ``RoundStore.close``."""
+        """Releases the store. Calling it again does nothing."""
         self._term = None
         self._loaded = False
         self._thread.shutdown()  # a checkpoint must not be written without the lock

@@ -18,7 +18,7 @@ from synchronizer_server.store.priority import CommitPriority
 
 
 class DiskFiles:
-    """The `Files` of a store's directory.
+    """Holds checkpoints and log entries. Different files may be used from different threads.
 
     A round waits for five syncs. One after the other, they can take longer than its merge. Two
     threads therefore write large log entries: one finishes a round's entry while the caller syncs
@@ -36,7 +36,7 @@ class DiskFiles:
         self._finishing: list[Future[None]] = []
 
     def open(self, file: FileId) -> BufferedIOBase:
-        """See `Files`."""
+        """Opens a file for reading, or raises ``OSError``."""
         return self._paths.file(file).open("rb")
 
     def draft(self, file: FileId, entry: LogEntry) -> None:
@@ -46,7 +46,13 @@ class DiskFiles:
                 self._drafts[file] = self._threads.submit(self._draft, file, entry)
 
     def write(self, file: FileId, parts: Sequence[Payload], *, sync: bool) -> None:
-        """See `Files`. An entry that has a draft is complete only after `wait_for_entries`."""
+        """Writes a whole file or nothing; with ``sync`` it then survives a power cut.
+
+        An entry that has a draft is complete only after `wait_for_entries`.
+
+        Raises:
+            DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``.
+        """
         if (drafting := self._drafts.pop(file, None)) is None:
             self._write_whole(file, parts, sync=sync)
         else:

@@ -49,17 +49,24 @@ class StoreIdentity:
         root: directory of the store.
         defers_sync: whether this process acknowledges or publishes rounds without syncing them.
         originals: receives the file's contents at every change.
+        boot: identifies the machine's current boot; by default the kernel is asked.
 
     Raises:
         DilocoError: ``STORE_CORRUPT`` for an invalid file, ``STORAGE_FAILED``, ``DISK_FULL``.
     """
 
     def __init__(
-        self, root: Path, *, defers_sync: bool = False, originals: Originals | None = None
+        self,
+        root: Path,
+        *,
+        defers_sync: bool = False,
+        originals: Originals | None = None,
+        boot: str | None = None,
     ) -> None:
         self._originals = {} if originals is None else originals
         self._path = root / "identity.json"
         self._defers_sync = defers_sync
+        self._boot = boot or boot_id()
         make_directory(root)
         data = read_if_exists(self._path)
         if data is None:
@@ -99,7 +106,7 @@ class StoreIdentity:
         A lost round may leave no trace, so every restart of the machine counts as a power cut.
         """
         boot = self._flags.unsynced_in_boot
-        return bool(boot) and boot != boot_id()
+        return bool(boot) and boot != self._boot
 
     def mark_rounds_lost(self) -> None:
         """Sets `may_have_lost_rounds`, for a power cut on the machine of a shard."""
@@ -107,7 +114,7 @@ class StoreIdentity:
 
     def mark_complete(self) -> None:
         """Clears `may_have_lost_rounds`, once the store has its leader's newest round."""
-        self._change(replace(self._flags, unsynced_in_boot=boot_id() if self._defers_sync else ""))
+        self._change(replace(self._flags, unsynced_in_boot=self._boot if self._defers_sync else ""))
 
     def mark_leading(self) -> None:
         """Records that the store has begun a term, so that its rounds are those of the run."""

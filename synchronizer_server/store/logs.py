@@ -12,9 +12,8 @@ import logging
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from io import BufferedIOBase
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
@@ -30,6 +29,7 @@ from decoupled_diloco.storage.fragment_files import (
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog, UnusableFileError, reading
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.store.disk_files import DiskFiles
 from synchronizer_server.store.files import storage_errors
 from synchronizer_server.store.log_policy import is_checkpoint_due
 
@@ -45,20 +45,6 @@ Background = Callable[[Callable[[], None]], object]
 def at_once(job: Callable[[], None]) -> None:
     """A `Background` without a thread."""
     job()
-
-
-class Files(Protocol):
-    """Holds checkpoints and log entries. Different files may be used from different threads."""
-
-    def open(self, file: FileId) -> BufferedIOBase:
-        """Opens a file for reading, or raises ``OSError``."""
-
-    def write(self, file: FileId, parts: Sequence[Payload], *, sync: bool) -> None:
-        """Writes a whole file or nothing; with ``sync`` it then survives a power cut.
-
-        Raises:
-            DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``.
-        """
 
 
 @dataclass(frozen=True, eq=False)
@@ -79,7 +65,7 @@ class Cut:
 
     record: RoundRecord
     logs: tuple[FragmentLog, ...]
-    files: Files
+    files: DiskFiles
     num_shards: int = 1
     added: tuple[KeptEntry, ...] = ()
 
@@ -124,7 +110,7 @@ class Logs:
     """
 
     def __init__(
-        self, files: Files, background: Background, checkpoint_every: int, num_retained: int
+        self, files: DiskFiles, background: Background, checkpoint_every: int, num_retained: int
     ) -> None:
         self._files = files
         self._background = background
@@ -209,7 +195,7 @@ class Logs:
         state is written as a checkpoint.
 
         Raises:
-            DilocoError: as `Files.write`; ``STORE_CORRUPT`` if a file in use would be replaced.
+            DilocoError: as `DiskFiles.write`; ``STORE_CORRUPT`` if a file in use would be replaced.
         """
         if self.num_shards(fragments) > 1:
             return ()
@@ -261,7 +247,7 @@ class Logs:
     def write_checkpoint(self, fragment: int, state: FragmentState) -> tuple[FragmentLog, ...]:
         """Checkpoints a fragment's newest version, and returns the logs that name only that file.
 
-        No background checkpoint may be in flight. Raises as `Files.write`.
+        No background checkpoint may be in flight. Raises as `DiskFiles.write`.
         """
         tip = self.cut()
         self.created.add(file := checkpoint_id(tip.record, fragment))
@@ -362,6 +348,6 @@ def _shortened(log: FragmentLog, checkpoint: FragmentLog) -> FragmentLog:
     return dataclasses.replace(checkpoint, entries=log.entries[log.entries.index(entry) + 1 :])
 
 
-def _replay(files: Files, log: FragmentLog, version: Version) -> FragmentState:
+def _replay(files: DiskFiles, log: FragmentLog, version: Version) -> FragmentState:
     with storage_errors(Path(log.checkpoint.name)):
         return log.replay(files.open, version)

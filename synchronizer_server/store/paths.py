@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final
 
@@ -48,6 +48,9 @@ class StorePaths:
         self.lock = self.directory / "lock"
         self.unfinished = self.directory / "first-install"
         self.snapshots = snapshots or root / SNAPSHOTS
+        # Every commit asks for the same paths, and building one is slow.
+        self._file = lru_cache(maxsize=4096)(partial(_file_in, self.directory))
+        self._record = lru_cache(maxsize=256)(partial(_record_in, self.directory))
 
     def term(self, term: int) -> Path:
         """Directory of a term."""
@@ -55,11 +58,11 @@ class StorePaths:
 
     def record(self, term: int, global_step: int) -> Path:
         """File of a round record."""
-        return _record_in(self.directory, term, global_step)
+        return self._record(term, global_step)
 
     def file(self, file: FileId) -> Path:
         """Path of a checkpoint or a log entry."""
-        return _file_in(self.directory, file)
+        return self._file(file)
 
     def terms(self) -> list[tuple[int, Path]]:
         """Terms that have a directory, ascending."""
@@ -106,12 +109,10 @@ class StorePaths:
         return sorted(ours, key=lambda path: names.RECORD_NAME.fullmatch(path.name) is None)
 
 
-@lru_cache(maxsize=4096)  # Every commit asks for the same paths, and building one is slow.
 def _file_in(directory: Path, file: FileId) -> Path:
     return directory.joinpath(names.term_name(file.term), file.name)
 
 
-@lru_cache(maxsize=256)
 def _record_in(directory: Path, term: int, global_step: int) -> Path:
     return directory.joinpath(names.term_name(term), names.record_name(global_step))
 

@@ -13,7 +13,7 @@ _decoded = remembering_last(decode_run)
 
 
 def read_run(paths: StorePaths, run_id: str) -> RunDescription | None:
-    """See ``RoundStore.read_run``. Callers share the result, and must not change it."""
+    """See ``DiskStore.read_run``. Callers share the result, and must not change it."""
     path = paths.run
     data = read_if_exists(path)
     if data is None:

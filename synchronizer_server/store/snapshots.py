@@ -20,8 +20,6 @@ from __future__ import annotations
 import dataclasses
 import errno
 import logging
-import os
-import shutil
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
@@ -73,6 +71,7 @@ from synchronizer_server.store.lineage import StoredFragments
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import StorePaths, listing
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
+from synchronizer_server.store.volume import volume_of
 
 logger = logging.getLogger(__name__)
 
@@ -156,7 +155,7 @@ class DiskSnapshots:
                     return
                 manifest.unlink()
                 sync_path(directory)
-            shutil.rmtree(directory)
+            volume_of(directory).remove_tree(directory)
 
     def clean(self, term: int) -> None:
         """Removes the incomplete snapshots of the terms before ``term``."""
@@ -341,11 +340,11 @@ def _link(source: Path, target: Path) -> None:
         temporary = target.with_name(target.name + TEMPORARY_SUFFIX)
         temporary.unlink(missing_ok=True)
         try:
-            os.link(source, temporary)
+            temporary.hardlink_to(source)
         except OSError as error:
             if error.errno not in _NO_LINKS:
                 raise
             with source.open("rb") as file:
                 write_blocks(target, iter(lambda: file.read(_COPY_BYTES), b""), sync=True)
         else:
-            os.replace(temporary, target)
+            temporary.replace(target)

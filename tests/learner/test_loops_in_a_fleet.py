@@ -14,10 +14,10 @@ from torch.optim import SGD, AdamW
 from learner_client import DilocoError, Learner, OptimizerState, Reason, UsageError
 from learner_client.model import frozen
 from learner_client.step.divergence import MAX_RESTORES
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.learner.learner_kit import descend, flat, loss_of, make_model, make_settings
 from tests.support.messages import raises
 from tests.support.synchronizer.fake_learner import serving
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.asyncio
@@ -47,7 +47,7 @@ def partly_frozen(seed=0):
 
 @pytest.mark.parametrize("mode", ["auto", "fixed"])
 async def test_other_frozen_weights_are_refused_by_name_also_after_a_restart(mode):
-    store = MemoryStore()
+    store = StoreInMemory()
     async with (
         serving(settings=SETTINGS, store=store) as fleet,
         learner_of(fleet, "a", partly_frozen(), frozen_weights=mode),

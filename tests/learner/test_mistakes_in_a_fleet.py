@@ -13,10 +13,10 @@ import torch
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from learner_client import Learner
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.learner.learner_kit import make_model, make_settings
 from tests.support.learner.published_kit import synchronizer
 from tests.support.synchronizer.fake_learner import serving
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.integration
 
@@ -99,7 +99,7 @@ async def test_learners_with_one_seed_are_told_of_their_equal_batches(options, e
     ("seed", "expected"), [(Learner.seed, []), (lambda _: 1, [("DATA_REPLAYED", False)])]
 )
 async def test_a_restart_with_a_fixed_seed_is_a_replay(tmp_path, seed, expected, has_new_leader):
-    run = {"settings": settings(num_learners=1, quorum=1), "store": MemoryStore()}
+    run = {"settings": settings(num_learners=1, quorum=1), "store": StoreInMemory()}
     options = {"seed": seed, "checkpoints": tmp_path if has_new_leader else ""}
     async with contextlib.AsyncExitStack() as leaders:
         fleet = await leaders.enter_async_context(serving(**run))

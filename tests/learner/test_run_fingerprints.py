@@ -8,9 +8,9 @@ from decoupled_diloco.storage.run_identity import Parent
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client import DilocoError, Learner, Reason, UsageError
 from synchronizer_server.leader.fingerprints import Fingerprints
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.learner.learner_kit import make_model, make_settings
 from tests.support.synchronizer.fake_learner import FakeLearner, refusal, serving
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 SETTINGS = make_settings(num_learners=2, startup_wait_s=0.0)
 
@@ -23,7 +23,7 @@ async def shard_of(fleet, name, fingerprints, variable=""):
 
 @pytest.mark.asyncio
 async def test_other_fingerprint_is_refused_by_name_also_after_a_restart():
-    store = MemoryStore()
+    store = StoreInMemory()
     async with serving(settings=SETTINGS, store=store) as fleet:
         await shard_of(fleet, "a", {"tokenizer": "gpt2"}, "code=4f2a")
     async with serving(settings=SETTINGS, store=store) as fleet:

@@ -60,7 +60,7 @@ def write_foreign_ranges(fleet, shard, number, positions):
         size = share.range_of(fleet.environment.layout, fragment).num_elements
         file = RangeFile(share, fragment, position, is_entry=False)
         state = FragmentState.seeded(np.full(size, 99, np.float32))
-        shard.volumes[-1].contents[file.name] = b"".join(encode_checkpoint(file, state))
+        shard.disk.plant(shard.disk.root / file.name, b"".join(encode_checkpoint(file, state)))
 
 
 def each_replica_loses_a_volume_in_turn(seed):
@@ -221,11 +221,12 @@ def a_log_entry_is_damaged_before_the_standby_copies_it(seed):
         record, shard = leader.store.cut().record, leader.shards[0]
         position = Position.of(record.versions[record.fragment])
         name = RangeFile(Share(0, 2), record.fragment, position, is_entry=True).name
-        contents = shard.volumes[-1].contents
-        intact, contents[name] = contents[name], contents[name][:-8] + bytes(range(8))
+        intact = (path := shard.disk.root / name).read_bytes()
+        shard.disk.plant(path, intact[:-8] + bytes(range(8)))
         fleet.network.heal()
         fleet.until(fleet.is_healthy)
-        contents[name], fleet.environment.is_training = intact, True
+        shard.disk.plant(path, intact)
+        fleet.environment.is_training = True
         assert not fleet.converge()
 
 

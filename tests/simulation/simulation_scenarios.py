@@ -87,11 +87,26 @@ class DirectedFleet(Fleet):
 
 
 @contextlib.contextmanager
-def directed_fleet(seed, num_synchronizers=2, num_shards=0, sites=(), num_relays=1, **settings):
+def directed_fleet(
+    seed,
+    num_synchronizers=2,
+    num_shards=0,
+    sites=(),
+    num_relays=1,
+    *,
+    durability="disk",
+    **settings,
+):
     rng = random.Random(seed)
     drawn = replace(draw_settings(rng, Profile.CALM), **{"replication": "one", **settings})
     fleet = DirectedFleet(
-        drawn, num_synchronizers, rng, num_shards, sites=sites, num_relays=num_relays
+        drawn,
+        num_synchronizers,
+        rng,
+        num_shards,
+        sites=sites,
+        num_relays=num_relays,
+        durability=durability,
     )
     with running(fleet):
         yield fleet

@@ -14,7 +14,7 @@ from decoupled_diloco.storage.snapshots import SnapshotName, part_name
 from learner_client.checkpoint.saved_state import saved_state_from
 from learner_client.checkpoint.training_state import load_training_state
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store.memory import MemoryStore
+from synchronizer_server.store import DiskStore
 from tests.support.scripted.environment import run_in_virtual_time
 from tests.support.scripted.fleet import ScriptedFleet, run_fleet, scripted_fleet
 from tests.support.scripted.learner import FleetSpec
@@ -252,15 +252,15 @@ def test_pushes_accepted_above_the_cut_count_as_not_accepted(
     """The cut is held up by the store while the round above it already accepts."""
     fleet = spec(tmp_path)
     failures = [0]
-    real = MemoryStore.commit
+    real = DiskStore.commit
 
-    def commit(self: MemoryStore, record: RoundRecord, *changes: object, **options) -> None:
+    def commit(self: DiskStore, record: RoundRecord, *changes: object, **options) -> None:
         if record.global_step == 12 and failures[0] < 2:
             failures[0] += 1
             raise DilocoError(Reason.DISK_FULL, "no room")
         real(self, record, *changes, **options)
 
-    monkeypatch.setattr(MemoryStore, "commit", commit)
+    monkeypatch.setattr(DiskStore, "commit", commit)
     accepted: list[int] = []
 
     async def body(w: Watched) -> None:

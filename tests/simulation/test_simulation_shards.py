@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-from functools import partial
-
 import pytest
 
 from decoupled_diloco.recipes import FAST, RECIPES
@@ -16,8 +13,7 @@ from diloco_fleet.simulation.shard_faults import (
     ShardFault,
     without_standby,
 )
-from synchronizer_server.shards.group import Group, Shards
-from synchronizer_server.shards.syncing import DeferredSync
+from synchronizer_server.shards.group import Group
 from tests.simulation.shard_scenarios import (
     SHARD_SCENARIOS,
     check_ends_in_store_lost,
@@ -60,18 +56,14 @@ def test_durability_standby_syncs_every_round_that_no_standby_has(seeds, monkeyp
         await commit(group, *arguments, lacks_standby=lacks_standby, **options)
         outcomes.add(("alone" if lacks_standby else "replicated", group._num_unsynced == 0))
 
-    deferred = DeferredSync(needs_standby=True, sync_record=partial(asyncio.sleep, 0.001))
     monkeypatch.setattr(Group, "commit", observed)
-    monkeypatch.setattr(
-        "diloco_fleet.simulation.synchronizer.Shards", partial(Shards, deferred=deferred)
-    )
-    with sharded_fleet(0) as fleet:
+    with sharded_fleet(0, durability="standby") as fleet:
         _, standby = fleet.until_healthy()
         fleet.publish_rounds(9)
         standby.kill()
         fleet.publish_rounds(3)
     for seed in seeds:
-        run_seed(seed, has_shards=True)
+        run_seed(seed, has_shards=True, durability="standby")
     assert outcomes == {("alone", True), ("replicated", True), ("replicated", False)}
 
 

@@ -19,7 +19,6 @@ from diloco_fleet.run_files import RunFiles
 from synchronizer_server.core.data.records import DataRecord, WentBack
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store import DiskStore, Manifest
-from synchronizer_server.store.base import RoundStore
 from tests.support.messages import lines_mention, mentions
 from tests.support.synchronizer.store_scenario import (
     DESCRIPTION,
@@ -39,7 +38,7 @@ def open_store(files: RunFiles, index: int) -> DiskStore:
     return DiskStore(files.store_of(index), RUN, snapshots=files.snapshots)
 
 
-def follow(store: RoundStore, count: int) -> None:
+def follow(store: DiskStore, count: int) -> None:
     """A standby's store: the same rounds, installed."""
     store.load()
     store.open_run(DESCRIPTION)

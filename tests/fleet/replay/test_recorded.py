@@ -42,7 +42,6 @@ from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.synchronizer import SynchronizerService
-from synchronizer_server.store.memory import MemoryStore
 from synchronizer_server.tape.frames import PREAMBLE, Framer
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.recording import BURST_BYTES, TapeOptions
@@ -51,6 +50,7 @@ from tests.support.learner.one_thread import TrainingThread, run_ready_tasks
 from tests.support.messages import raises
 from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.inline_runner import InlineRunner
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.support.tiers import for_release
 
 
@@ -87,7 +87,7 @@ class Bench:
 
     async def start(self, folder, is_full, **run):
         outside = Resources(
-            store=MemoryStore(), membership=MemoryMembership(lambda: self.now),
+            store=StoreInMemory(), membership=MemoryMembership(lambda: self.now),
             tensors_runner=InlineRunner(), store_runner=InlineRunner(), clock=lambda: self.now,
             tape=TapeOptions(
                 folder=folder, max_bytes=1 << 26, is_full=is_full, platform=this_platform()

@@ -18,11 +18,11 @@ from learner_client.checkpoint.transfer import OutgoingTensors
 from learner_client.core import sources
 from learner_client.errors import DilocoError, Reason
 from synchronizer_server.node.restore import restore_store
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.learner.learner_kit import descend, flat, make_model, make_settings, train
 from tests.support.messages import mentions
 from tests.support.synchronizer.fake_learner import serving
 from tests.support.synchronizer.shard_kit import running
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
 SETTINGS = make_settings(num_learners=3, startup_wait_s=0.0, grace=False)
@@ -91,7 +91,7 @@ async def trained(fleet, folder, num_rounds=6, **options):
 
 @pytest.mark.parametrize("name", ["a", "renamed"])
 async def test_a_stopped_fleet_keeps_its_optimizer_state(tmp_path, caplog, name):
-    store = MemoryStore()
+    store = StoreInMemory()
     async with serving(settings=SETTINGS, store=store) as fleet:
         first = await trained(fleet, tmp_path)
     async with (

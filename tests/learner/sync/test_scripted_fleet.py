@@ -14,10 +14,10 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.service.synchronizer import SynchronizerService
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.learner.memory_transport import InMemoryTransport
 from tests.support.learner.one_thread import TrainingThread, run_ready_tasks
 from tests.support.synchronizer.inline_runner import InlineRunner
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 STEP_S = 0.1
 
@@ -66,7 +66,7 @@ async def fleet(dtype: torch.dtype, periods: tuple[int, ...], num_ticks: int):
     now = [0.0]
     settings = RunSettings(num_learners=len(periods), num_fragments=5, sync_interval=5, overlap=2)
     outside = Resources(
-        store=MemoryStore(),
+        store=StoreInMemory(),
         membership=MemoryMembership(lambda: now[0]),
         tensors_runner=InlineRunner(),
         store_runner=InlineRunner(),

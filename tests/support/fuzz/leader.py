@@ -46,9 +46,9 @@ from synchronizer_server.service.probe import ProbeService
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings
-from synchronizer_server.store.memory import MemoryStore
 from synchronizer_server.tape.recording import TapeOptions
 from tests.support.synchronizer.node_kit import Process
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 HONEST = ("honest-0", "honest-1", "honest-2")
 """Their ids are in no message but their own."""
@@ -189,7 +189,7 @@ class Leader:
             folder=folder / "tape", max_bytes=1 << 24, is_full=False, platform=this_platform()
         )
         self.process = Process(
-            folder / "store", self.lease_store, lease, MemoryStore(), settings, tape=tape
+            folder / "store", self.lease_store, lease, StoreInMemory(), settings, tape=tape
         )
         self.lease_store.term, self.lease_store.in_sync_revision = _TERM, 1
         self.lease_store.in_sync = frozenset({self.process.identity.store_id})

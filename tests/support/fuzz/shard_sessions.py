@@ -32,11 +32,12 @@ from decoupled_diloco.storage.range_files import Position, RangeFile, encode_che
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import DIGEST_BYTES, Version
-from diloco_fleet.simulation.shard_oracle import MemoryVolume
+from diloco_fleet.simulation.memory_volume import MemoryVolume
 from learner_client.sync.push_messages import encode
 from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.node.shard import ShardProcess
 from synchronizer_server.settings import ServerSettings
+from synchronizer_server.shards.folder import ShardFolder
 from synchronizer_server.shards.session import Shard
 from synchronizer_server.shards.store import RangeStore
 from synchronizer_server.shards.transfer import Outgoing
@@ -311,8 +312,8 @@ class Target:
         mutates_squares: bool = False,
     ) -> None:
         """Runs one session. Raises FaultError."""
-        volume = MemoryVolume("fuzzed")
-        self.shard.store, self.shard.ranges = RangeStore(volume), None
+        folder = ShardFolder(MemoryVolume().root)
+        self.shard.store, self.shard.ranges = RangeStore(folder), None
         try:
             await session.play(steps, mutated, mutates_squares=mutates_squares)
             await until(lambda: self.shard.session is None)
@@ -320,12 +321,12 @@ class Target:
             raise FaultError("a command got no result, or the session did not end") from None
         if wrong := [x for x in session.codes if x[1] in {HUNG, str(Reason.INTERNAL)}]:
             raise FaultError(f"calls ended with {wrong}")
-        await self.shard.workers.store.submit(lambda: _check_files(volume))
+        await self.shard.workers.store.submit(lambda: _check_files(folder))
 
 
-def _check_files(volume: MemoryVolume) -> None:
-    store = RangeStore(volume)
-    for file in filter(None, map(RangeFile.parse, volume.names())):
+def _check_files(folder: ShardFolder) -> None:
+    store = RangeStore(folder)
+    for file in filter(None, map(RangeFile.parse, folder.names())):
         try:
             if not file.is_entry:
                 store.rebuild(file)

@@ -22,6 +22,7 @@ from diloco_fleet.simulation.environment import Environment, observe
 from diloco_fleet.simulation.lease_store import LeaseStore
 from diloco_fleet.simulation.oracle import Oracle
 from diloco_fleet.simulation.rpc import Rpc
+from diloco_fleet.simulation.store import SimulatedStore
 from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
 from learner_client import ModuleParameters
 from learner_client.checkpoint.snapshots import SnapshotDirectory
@@ -83,6 +84,20 @@ async def _until(is_done: Callable[[], bool]) -> None:
         await settle()
 
 
+class _RecordingSynchronizer(SimulatedSynchronizer):
+    """Lists the records that all its runs commit."""
+
+    def _open_store(self) -> None:
+        records = self.store.records if self.num_starts else []
+        super()._open_store()
+        self.store.records = records
+        observe(
+            asyncio.get_running_loop(),
+            self.store.commit,
+            lambda _, x, *__, **___: records.append(x),
+        )
+
+
 class ScriptedFleet:
     """A fleet that follows a script; see ``scripted_fleet`` and ``run_fleet``.
 
@@ -91,26 +106,23 @@ class ScriptedFleet:
 
     Attributes:
         process: the synchronizer's process, dead or alive.
-        store: what survives it. Its ``records`` are all that were committed, in order.
         learners: learners that are there, by index.
     """
 
     def __init__(self, spec: FleetSpec) -> None:
         self.spec = spec
         self._environment = environment = _environment_of(spec)
-        self.process = SimulatedSynchronizer(environment, *environment.addresses)
-        self.store = store = self.process.store
-        store.records = []
-        observe(
-            asyncio.get_running_loop(),
-            store.commit,
-            lambda _, x, *__, **___: store.records.append(x),
-        )
+        self.process = _RecordingSynchronizer(environment, *environment.addresses)
         self.learners: dict[int, ScriptedLearner] = {}
         self._engines: list[Engine] = []
         self._past: list[LearnerResult] = []
         self._num_lives: Counter[int] = Counter()
         self._joining: dict[int, tuple[ScriptedLearner, asyncio.Task[None]]] = {}
+
+    @property
+    def store(self) -> SimulatedStore:
+        """The synchronizer's store. Its ``records`` are all that were committed, in order."""
+        return self.process.store
 
     @property
     def synchronizer(self) -> SimulatedSynchronizer | None:

@@ -37,8 +37,8 @@ from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.misdirected import add_misdirected
 from synchronizer_server.service.probe import ProbeService
 from synchronizer_server.service.synchronizer import SynchronizerService
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.run_settings import run_settings
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.support.synchronizer.vectors import vector_for
 
 ACCEPTED = pb.PUSH_OUTCOME_ACCEPTED
@@ -89,7 +89,7 @@ class Fleet:
     """One synchronizer at work in this process."""
 
     settings: RunSettings = field(default_factory=make_settings)
-    store: object = field(default_factory=MemoryStore)
+    store: object = field(default_factory=StoreInMemory)
     membership: object = field(default_factory=MemoryMembership)
     tensors_runner: Runner | None = None
     store_runner: Runner | None = None

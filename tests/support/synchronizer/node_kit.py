@@ -22,11 +22,11 @@ from synchronizer_server.node.node import Node
 from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.identity import StoreIdentity
-from synchronizer_server.store.memory import MemoryStore
 from synchronizer_server.tape.recording import TapeOptions
 from tests.support.scripted.environment import virtual
 from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.inline_runner import InlineRunner
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 KEY = b"a key of sixteen bytes"
 UNUSED_ADDRESS = "127.0.0.1:9"
@@ -36,7 +36,7 @@ class Process:
     """One synchronizer process without ports."""
 
     def __init__(
-        self, path: Path, server: MemoryLeaseServer, lease: MemoryLease, store: MemoryStore,
+        self, path: Path, server: MemoryLeaseServer, lease: MemoryLease, store: StoreInMemory,
         run: RunSettings | None = None, *, tape: TapeOptions | None = None,
         opener: ChannelOpener = open_channel,
     ) -> None:  # fmt: skip
@@ -105,10 +105,10 @@ class LeaseStoreFixture:
         self.processes: list[Process] = []
 
     def process(self, name: str, *, lease: type[MemoryLease] = MemoryLease,
-                store: MemoryStore | None = None,
+                store: StoreInMemory | None = None,
                 run: RunSettings | None = None) -> tuple[Process, MemoryLease]:  # fmt: skip
         lease_store = lease(self.server)
-        store = store or MemoryStore()
+        store = store or StoreInMemory()
         made = Process(self.path / name, self.server, lease_store, store, run, opener=self._opener)
         self.processes.append(made)
         return made, lease_store

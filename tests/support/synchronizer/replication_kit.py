@@ -9,6 +9,7 @@ import dataclasses
 import functools
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -25,6 +26,7 @@ from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.raw_chunks import serialize
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
+from decoupled_diloco.storage.fragment_log import FileId
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from decoupled_diloco.values.versions import Version
@@ -44,9 +46,9 @@ from synchronizer_server.replication.staging import Transfer
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.replicate import ReplicationService
-from synchronizer_server.store import MemoryStore, RoundStore
-from synchronizer_server.store.memory import MemoryFiles
+from synchronizer_server.store import DiskStore
 from tests.support.synchronizer.fake_learner import make_settings
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 KEY = b"a key that only synchronizers hold"
 SETTINGS = make_settings(num_fragments=3)
@@ -92,12 +94,11 @@ class Lineage:
     Args:
         term: the term of the seed.
         is_fresh: whether the seed has zero residual and momentum, as a real one does.
-        options: arguments of its `MemoryStore`.
+        options: arguments of its `StoreInMemory`.
 
     Attributes:
         record: the newest record.
         states: its fragments.
-        files: the files of its store.
     """
 
     def __init__(self, term: int = 1, *, is_fresh: bool = False, **options: Any) -> None:
@@ -114,8 +115,11 @@ class Lineage:
         self._open_store(**options)
 
     def _open_store(self, **options: Any) -> None:
-        self.files = MemoryFiles()
-        self._store = store_with(self, MemoryStore(self.files, **options))
+        self._store = store_with(self, StoreInMemory(**options))
+
+    def files(self) -> dict[FileId, Path]:
+        """Returns the checkpoints and log entries of its store."""
+        return self._store.files()
 
     def fork(self) -> Lineage:
         other = copy.copy(self)
@@ -168,7 +172,7 @@ def bits(fragments: Mapping[int, FragmentState]) -> dict[int, dict[str, bytes]]:
     }
 
 
-def assert_equal(store: RoundStore, lineage: Lineage) -> None:
+def assert_equal(store: DiskStore, lineage: Lineage) -> None:
     """The store holds the leader's cut, all three tensors bit for bit."""
     loaded = store.load()
     assert loaded is not None
@@ -176,9 +180,9 @@ def assert_equal(store: RoundStore, lineage: Lineage) -> None:
     assert bits(loaded[1]) == bits(lineage.states)
 
 
-def store_with(lineage: Lineage, store: RoundStore | None = None) -> RoundStore:
+def store_with(lineage: Lineage, store: DiskStore | None = None) -> DiskStore:
     """A store that holds a lineage's newest cut."""
-    made = store if store is not None else MemoryStore()
+    made = store if store is not None else StoreInMemory()
     made.load()
     made.open_run(DESCRIPTION)
     made.install(lineage.record, lineage.states)
@@ -385,10 +389,10 @@ class Standby:
     """
 
     def __init__(
-        self, store: RoundStore | None = None, *, standby_id: str = "standby-1",
+        self, store: DiskStore | None = None, *, standby_id: str = "standby-1",
         settings: RunSettings = SETTINGS,
     ) -> None:  # fmt: skip
-        self.store = store if store is not None else MemoryStore()
+        self.store = store if store is not None else StoreInMemory()
         self.standby_id = standby_id
         self.runner = ThreadRunner(standby_id)
         self.follower = Follower(

@@ -8,7 +8,7 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store import RoundStore
+from synchronizer_server.store import DiskStore
 from tests.support.synchronizer.store_scenario import (
     DESCRIPTION,
     Fragments,
@@ -39,7 +39,7 @@ def differing(record: RoundRecord, held: RoundRecord | None) -> Fragments:
     }
 
 
-def follow(store: RoundStore, record: RoundRecord) -> None:
+def follow(store: DiskStore, record: RoundRecord) -> None:
     """Installs a record on top of what the store holds."""
     loaded = store.load()
     store.open_run(DESCRIPTION)

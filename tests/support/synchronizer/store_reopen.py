@@ -6,28 +6,27 @@ import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from synchronizer_server.store import DiskStore, MemoryStore
-from synchronizer_server.store.base import RoundStore
+from diloco_fleet.simulation.memory_volume import MemoryVolume
+from synchronizer_server.store import DiskStore
 from tests.support.synchronizer.store_scenario import RUN
 
-Reopen = Callable[[], RoundStore]
+Reopen = Callable[[], DiskStore]
 
 
 @contextlib.contextmanager
 def reopening(kind: str, path: Path, **options) -> Iterator[Reopen]:
     """Gives the store as a restarted synchronizer finds it; the one before is closed.
 
-    ``kind`` is ``memory`` or a durability. ``options`` are arguments of both stores.
+    ``kind`` is ``memory`` or a durability. ``options`` are arguments of the store.
     """
-    opened: list[RoundStore] = []
+    opened: list[DiskStore] = []
+    if kind == "memory":
+        kind, path = "disk", MemoryVolume().root
 
-    def restart() -> RoundStore:
+    def restart() -> DiskStore:
         if opened:
             opened[-1].close()
-        if kind == "memory":
-            opened.append(opened[-1] if opened else MemoryStore(**options))
-        else:
-            opened.append(DiskStore(path / "store", RUN, durability=kind, **options))
+        opened.append(DiskStore(path / "store", RUN, durability=kind, **options))
         return opened[-1]
 
     yield restart

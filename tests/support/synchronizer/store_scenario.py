@@ -12,7 +12,7 @@ from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.records import ContributionRecord, DropRecord, RoundRecord
-from synchronizer_server.store import RoundStore
+from synchronizer_server.store import DiskStore
 
 RUN = "run-1"
 SIZES = (5, 1, 64)
@@ -124,7 +124,7 @@ def following(record: RoundRecord, *, logged: bool = True) -> tuple[RoundRecord,
     return made, {fragment: tensors}
 
 
-def begin(store: RoundStore) -> RoundRecord:
+def begin(store: DiskStore) -> RoundRecord:
     """Seeds a fresh store in term 1, or takes an old one over in the next term."""
     loaded = store.load()
     term = 1 + store.highest_term()
@@ -146,14 +146,14 @@ def entries_of(record: RoundRecord) -> dict[int, LogEntry]:
     return {record.fragment: _LOGGED[version][1]}
 
 
-def commit(store: RoundStore, record: RoundRecord, *, force: bool = False) -> None:
+def commit(store: DiskStore, record: RoundRecord, *, force: bool = False) -> None:
     """Commits a round that `following` has made, with its log entry."""
     fragments = {record.fragment: state_of(record)[record.fragment]}
     store.commit(record, fragments, entries_of(record), force=force)
 
 
 def rounds(
-    store: RoundStore, record: RoundRecord, count: int, *, logged: bool = True
+    store: DiskStore, record: RoundRecord, count: int, *, logged: bool = True
 ) -> RoundRecord:
     for _ in range(count):
         record, _ = following(record, logged=logged)
@@ -176,7 +176,7 @@ def bits(fragments: Mapping[int, FragmentState]) -> dict[int, dict[str, bytes]]:
     }
 
 
-def assert_holds(store: RoundStore, record: RoundRecord) -> None:
+def assert_holds(store: DiskStore, record: RoundRecord) -> None:
     """The store gives back exactly this record, with its tensors bit for bit."""
     loaded = store.load()
     assert loaded is not None

@@ -22,9 +22,9 @@ from synchronizer_server.leader.status import status_message
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.stats import metric_table
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import REFUSED, Fleet, make_settings, serving
 from tests.support.synchronizer.fake_watcher import FakeWatcher
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.support.synchronizer.vectors import vector_for
 
 ALONE = make_settings(num_learners=1)
@@ -284,7 +284,7 @@ async def test_every_name_is_in_the_table_and_every_series_is_one_of_a_few():
     assert len(values) < 400
 
 
-class FailingStore(MemoryStore):
+class FailingStore(StoreInMemory):
     failing = False
 
     def commit(self, *args):

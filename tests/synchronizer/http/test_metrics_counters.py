@@ -12,8 +12,8 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.http import metrics
 from synchronizer_server.http.metrics import Metrics, Source
 from synchronizer_server.stats import metric_table
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import Fleet, make_settings, serving
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.synchronizer.http.test_metrics import ALONE, Scrape, Values, metrics_of, scraped
 
 COUNTERS = {spec.name for spec in metric_table.TABLE if spec.kind is Kind.COUNTER}
@@ -56,7 +56,7 @@ def test_any_learner_id_is_escaped_in_its_label(name):
 @pytest.mark.asyncio
 async def test_counters_of_a_term_begin_at_zero_whatever_the_run_had_counted():
     """A record lags behind the last scrape, so resuming from it would look like a counter reset."""
-    store = MemoryStore()
+    store = StoreInMemory()
     first = await Fleet(settings=ALONE, store=store).start()
     [learner] = await first.seeded("a")
     for step in range(1, 4):

@@ -16,12 +16,14 @@ from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferReceiv
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import buffers_pb2 as pb
 from decoupled_diloco.values.versions import digest_of
+from diloco_fleet.simulation.memory_volume import MemoryVolume
 from learner_client.model.buffer_payloads import decode_buffers, encode_buffers
 from synchronizer_server.node.restore import restore_snapshot
-from synchronizer_server.store import DiskStore, Manifest, MemoryStore
+from synchronizer_server.store import DiskStore, Manifest
 from tests.support.synchronizer import store_scenario
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, refusal, serving
 from tests.support.synchronizer.replication_kit import Lineage, Standby, hello, leading, raw_stream
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 
 def buffers(value: float, global_step: int, size: int = 2) -> BufferSet:
@@ -151,7 +153,7 @@ async def test_set_that_cannot_be_stored_is_not_served_and_may_be_offered_again(
     def no_room(_buffers):
         raise DilocoError(Reason.DISK_FULL, "no room")
 
-    store = MemoryStore()
+    store = StoreInMemory()
     async with at_step_nine(store=store) as (held, a, _):
         with monkeypatch.context() as patch:
             patch.setattr(store, "keep_buffers", no_room)
@@ -164,7 +166,7 @@ async def test_set_that_cannot_be_stored_is_not_served_and_may_be_offered_again(
 @pytest.mark.parametrize("at_snapshot", [buffers(1.0, 2), None])
 @pytest.mark.parametrize("kind", ["memory", "disk"])
 def test_restoring_a_snapshot_restores_its_buffers(tmp_path, kind, at_snapshot):
-    store = MemoryStore() if kind == "memory" else DiskStore(tmp_path, store_scenario.RUN)
+    store = DiskStore(MemoryVolume().root if kind == "memory" else tmp_path, store_scenario.RUN)
     with contextlib.closing(store):
         record = store_scenario.rounds(store, store_scenario.begin(store), 3)
         if at_snapshot is not None:
@@ -219,7 +221,7 @@ async def test_standby_of_an_earlier_release_is_sent_no_buffers():
 
 @pytest.mark.asyncio
 async def test_merged_buffers_become_the_stored_mean_once_all_learners_have_offered():
-    store = MemoryStore()
+    store = StoreInMemory()
     async with at_step_nine(store=store) as (held, a, b):
         await offer(a, learned(1.0, 8), num_tokens=1)
         await offer(a, learned(9.0, 8), num_tokens=1)  # repeated after a lost answer

@@ -16,7 +16,6 @@ from decoupled_diloco.v1 import admin_pb2
 from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.replication.messages import check_settings, run_message
 from synchronizer_server.service.replicate import ReplicationService
-from synchronizer_server.store import MemoryStore
 from synchronizer_server.store.run_layout import layout_from
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.recording import TapeOptions
@@ -29,6 +28,7 @@ from tests.support.synchronizer.fake_learner import (
     serving,
 )
 from tests.support.synchronizer.node_kit import Process, running_nodes
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ async def test_learners_are_served_the_chosen_strategy(large_model):
 @pytest.mark.parametrize("floor", [0, 1 << 20], ids=["large", "small"])
 async def test_a_stored_run_keeps_its_layout(monkeypatch, strategy, floor):
     monkeypatch.setattr(strategies, "_MIN_CUT_ELEMENTS", floor)
-    store = MemoryStore()
+    store = StoreInMemory()
     first = await Fleet(store=store, settings=make_settings(strategy=strategy)).start()
     await first.seeded("a")
     await first.stop()
@@ -95,7 +95,7 @@ async def test_the_choice_suits_the_connected_standby_and_is_taped(
     tape = TapeOptions(folder=folder, max_bytes=1 << 20, is_full=True, platform=this_platform())
     async with running_nodes(tmp_path) as nodes:
         _, lease = nodes.process("unused")
-        leader = Process(tmp_path / "leader", nodes.server, lease, MemoryStore(), tape=tape)
+        leader = Process(tmp_path / "leader", nodes.server, lease, StoreInMemory(), tape=tape)
         nodes.processes.append(leader)
         nodes.names(leader)
         nodes.start(leader)

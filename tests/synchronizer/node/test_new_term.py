@@ -13,7 +13,6 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim
 from synchronizer_server.membership import MemoryLease
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.inline_runner import InlineRunner
 from tests.support.synchronizer.node_kit import (
@@ -24,11 +23,12 @@ from tests.support.synchronizer.node_kit import (
     with_virtual_leases,
 )
 from tests.support.synchronizer.replication_kit import Lineage, bits, store_with
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 RUN = make_settings(num_fragments=3, lease_timeout_s=0.4, replication="one")
 
 
-class FullDisk(MemoryStore):
+class FullDisk(StoreInMemory):
     """No term can be begun while it is full."""
 
     full = True
@@ -147,7 +147,7 @@ async def test_a_leader_keeps_its_lease_while_a_slow_store_begins_the_term(
 ) -> None:
     is_beginning, may_begin = asyncio.Event(), asyncio.Event()
 
-    class SlowStore(MemoryStore):
+    class SlowStore(StoreInMemory):
         def begin_term(self, *args):
             is_beginning.set()
             super().begin_term(*args)
@@ -201,7 +201,7 @@ async def test_a_deposed_leader_frees_its_model_before_it_loads_the_store(tmp_pa
     """This needs a real loop, because a virtual one keeps all of its tasks."""
     models, is_freed = [], []
 
-    class Watched(MemoryStore):
+    class Watched(StoreInMemory):
         def load(self):
             is_freed.extend(model() is None for model in models)
             return super().load()

@@ -17,7 +17,6 @@ from synchronizer_server.core.election import SPREAD, TERM_GAP, Role
 from synchronizer_server.membership import MemoryLease
 from synchronizer_server.node import promotion
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.node_kit import (
     KEY,
     LeaseStoreFixture,
@@ -26,6 +25,7 @@ from tests.support.synchronizer.node_kit import (
     with_virtual_leases,
 )
 from tests.support.synchronizer.replication_kit import SETTINGS, Lineage, store_with
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 RUN = dataclasses.replace(SETTINGS, lease_timeout_s=0.4, replication="one")
 
@@ -66,7 +66,7 @@ class FailingLease(MemoryLease):
             raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "Redis does not answer")
 
 
-class Disk(MemoryStore):
+class Disk(StoreInMemory):
     """A store that can begin a term only while it has room."""
 
     full = False
@@ -82,14 +82,14 @@ def lease_store(tmp_path: Path) -> LeaseStoreFixture:
     return virtual_nodes(tmp_path)
 
 
-def standby(lease_store: LeaseStoreFixture, store: MemoryStore) -> Process:
+def standby(lease_store: LeaseStoreFixture, store: StoreInMemory) -> Process:
     """Returns a standby that holds rounds but can reach neither the leader nor Redis."""
     process, _ = lease_store.process("far", lease=SilentLease, store=store, run=RUN)
     lease_store.start(process)
     return process
 
 
-def rounds(store: MemoryStore, number: int = 3) -> Lineage:
+def rounds(store: StoreInMemory, number: int = 3) -> Lineage:
     lineage = Lineage()
     for _ in range(number):
         lineage.round()
@@ -113,7 +113,7 @@ async def refused(process: Process, name: str = "b", **changes: Any) -> Reason:
 async def test_it_leads_from_its_last_complete_cut_and_a_repetition_gets_the_same_answer(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    store = MemoryStore()
+    store = StoreInMemory()
     lineage = rounds(store)
     far = standby(lease_store, store)
     await until(lambda: "does not answer" in far.waits[1])
@@ -139,7 +139,7 @@ async def test_it_leads_from_its_last_complete_cut_and_a_repetition_gets_the_sam
 async def test_a_store_without_a_complete_cut_is_never_promoted(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    far = standby(lease_store, MemoryStore())
+    far = standby(lease_store, StoreInMemory())
     await until(lambda: "does not answer" in far.waits[1])
     assert await refused(far) is Reason.STORE_LOST
     assert far.identity.forced_term == 0
@@ -173,7 +173,7 @@ async def test_a_failed_earlier_term_is_not_reported_as_the_promotion_result(
     lease_store: LeaseStoreFixture,
 ) -> None:
     """Redis fails during a failover. The outcome of that term is not the promotion's outcome."""
-    store = MemoryStore()
+    store = StoreInMemory()
     rounds(store)
     far, lease = lease_store.process("far", lease=FailingLease, store=store, run=RUN)
     assert isinstance(lease, FailingLease)
@@ -209,7 +209,7 @@ async def test_a_forced_term_that_ends_before_it_begins_is_reported(
 ) -> None:
     """The operator gets an error and can promote again."""
     monkeypatch.setattr(promotion, "_OUTCOME_TIMEOUT_S", 0.1)
-    store = MemoryStore()
+    store = StoreInMemory()
     rounds(store)
     far, _ = lease_store.process("far", lease=SilentLease, store=store, run=RUN)
     leadership = far.leadership

@@ -17,7 +17,8 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.commits import Committer
 from synchronizer_server.membership import MembershipState, MemoryMembership
-from synchronizer_server.store import DiskStore, MemoryStore
+from synchronizer_server.store import DiskStore
+from synchronizer_server.store.envelope import encode_run
 from tests.support.messages import log_lines
 from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.fake_learner import (
@@ -30,6 +31,7 @@ from tests.support.synchronizer.fake_learner import (
     serving,
 )
 from tests.support.synchronizer.fake_watcher import FakeWatcher
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
 
@@ -204,7 +206,7 @@ async def test_an_empty_store_of_a_run_that_has_merged_is_never_seeded_again() -
 
 
 async def test_a_restart_marks_the_seed_that_the_membership_missed() -> None:
-    store, membership = MemoryStore(), MemoryMembership()
+    store, membership = StoreInMemory(), MemoryMembership()
     first = await Fleet(store=store).start()
     await first.seeded("a")
     await first.stop()
@@ -216,7 +218,7 @@ async def test_a_restart_marks_the_seed_that_the_membership_missed() -> None:
 async def test_settings_that_change_the_layout_of_a_run_are_refused(
     changes: dict[str, object],
 ) -> None:
-    store = MemoryStore()
+    store = StoreInMemory()
     first = await Fleet(store=store).start()
     await first.seeded("a")
     await first.stop()
@@ -227,7 +229,7 @@ async def test_settings_that_change_the_layout_of_a_run_are_refused(
 
 
 async def test_the_quorum_of_an_operator_outlives_a_restart() -> None:
-    store, membership = MemoryStore(), MemoryMembership()
+    store, membership = StoreInMemory(), MemoryMembership()
     first = await Fleet(store=store, membership=membership).start()
     await first.seeded("a")
     await first.stop()
@@ -243,7 +245,7 @@ async def test_without_membership_the_quorum_comes_from_the_record_then_the_sett
     async def away(self: MemoryMembership) -> MembershipState:
         raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "redis does not answer")
 
-    store = MemoryStore()
+    store = StoreInMemory()
     first = await Fleet(store=store).start()
     if operator_set:
         first.engine.handle(ev.QuorumSet(quorum=3))
@@ -257,11 +259,11 @@ async def test_without_membership_the_quorum_comes_from_the_record_then_the_sett
 
 @pytest.mark.parametrize("layout", [None, {}, {"tensors": [{}], "fingerprint": "x"}])
 async def test_a_layout_that_cannot_be_read_is_a_corrupt_store(layout: object) -> None:
-    store = MemoryStore()
+    store = StoreInMemory()
     first = await Fleet(store=store).start()
     await first.seeded("a")
     await first.stop()
-    store._run = {"layout": layout}
+    store.volume.plant(store.volume.root / "run.json", encode_run("run", {"layout": layout}))
     with pytest.raises(DilocoError) as caught:
         await Fleet(store=store).start()
     assert caught.value.reason is Reason.STORE_CORRUPT

@@ -18,12 +18,13 @@ from learner_client import load_published
 from synchronizer_server.cli import cli
 from synchronizer_server.node import snapshot_folder
 from synchronizer_server.node.restore import complete_snapshots, restore_store
-from synchronizer_server.store import DiskStore, MemoryStore
+from synchronizer_server.store import DiskStore
 from tests.support.learner.published_kit import StoredRun, tied_model
 from tests.support.messages import mentions
 from tests.support.object_storage import begin_snapshot, end_snapshot
 from tests.support.synchronizer.fake_learner import PATIENCE_S, FakeLearner, refusal, serving
 from tests.support.synchronizer.shard_kit import running, settings_for, training
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.support.synchronizer.store_scenario import DESCRIPTION, RUN, begin, rounds
 
 
@@ -73,7 +74,7 @@ async def test_a_uid_survives_a_restart_and_keeps_learners_out_of_another_run():
 @pytest.mark.parametrize("num_rounds", [0, 1])
 def test_a_standby_adopts_another_uid_only_before_the_first_round(tmp_path, on_disk, num_rounds):
     other = {**DESCRIPTION, UID_KEY: "other"}
-    with contextlib.closing(DiskStore(tmp_path, RUN) if on_disk else MemoryStore()) as store:
+    with contextlib.closing(DiskStore(tmp_path, RUN) if on_disk else StoreInMemory()) as store:
         rounds(store, begin(store), num_rounds)
         assert store.open_run(other) == (DESCRIPTION if num_rounds else other)
 

@@ -12,14 +12,14 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.runner import ThreadRunner
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import make_settings, serving
 from tests.support.synchronizer.fake_watcher import FakeWatcher
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
 
 
-class FailingStore(MemoryStore):
+class FailingStore(StoreInMemory):
     """A store that can be made to fail."""
 
     reason: Reason | None = None
@@ -80,7 +80,7 @@ async def test_a_record_counts_the_tokens_of_its_own_cut_alone(
 def only_round_1(self: FailingStore, record: RoundRecord, *args: object) -> None:
     if record.global_step > 1:
         raise DilocoError(Reason.DISK_FULL, "no space left on the disk")
-    MemoryStore.commit(self, record, *args)
+    StoreInMemory.commit(self, record, *args)
 
 
 class GatedRunner(ThreadRunner):

@@ -16,6 +16,8 @@ from decoupled_diloco.outer import GatedAdam, OuterStep
 from decoupled_diloco.rpc.wire import held_to
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.values.versions import digest_of
+from diloco_fleet.simulation.machine import kind_of
+from diloco_fleet.simulation.memory_volume import MemoryVolume
 from synchronizer_server.compat.peers import StandbySupport
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.replication.messages import GRADIENT, TENSOR_NAMES
@@ -24,7 +26,6 @@ from synchronizer_server.replication.progress import ProgressReporter
 from synchronizer_server.replication.shipping import Shipper
 from synchronizer_server.replication.staging import RecordStager
 from synchronizer_server.replication.trail import LogTrail
-from synchronizer_server.store.memory import MemoryFiles, MemoryStore
 from synchronizer_server.store.record_json import record_from_json
 from tests.support.synchronizer.inline_runner import InlineRunner
 from tests.support.synchronizer.replication_kit import (
@@ -43,6 +44,7 @@ from tests.support.synchronizer.replication_kit import (
     store_with,
     stream_of,
 )
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
 
@@ -70,26 +72,26 @@ def states_of(*fragments):
     return [(fragment, name) for fragment in fragments for name in TENSOR_NAMES]
 
 
-class CountedFiles(MemoryFiles):
+class CountedVolume(MemoryVolume):
     num_reads = 0
 
-    def open(self, file):
-        self.num_reads += 1
-        return super().open(file)
+    def read(self, path):
+        self.num_reads += kind_of(path) in {"entry", "checkpoint"}
+        return super().read(path)
 
 
 async def test_standby_that_keeps_up_gets_only_log_entries_and_fails_over_from_memory(received):
-    lineage, files = Lineage(), CountedFiles()
-    standby = Standby(store_with(lineage, MemoryStore(files)))
+    lineage, volume = Lineage(), CountedVolume()
+    standby = Standby(store_with(lineage, StoreInMemory(volume=volume)))
     async with leading(lineage) as led, standby.following(led.address):
         await until(lambda: led.heard.has_acked("standby-1", lineage.record))
-        files.num_reads = 0
+        volume.num_reads = 0
         for _ in range(6):
             led.send(lineage.round())
             await until(lambda: led.heard.has_acked("standby-1", lineage.record))
     assert received == [(step % 3, GRADIENT) for step in range(1, 7)]
     record, states = standby.follower.hand_over()
-    assert files.num_reads == 0
+    assert volume.num_reads == 0
     assert (record, bits(states)) == (lineage.record, bits(lineage.states))
     # The thread that decoded the last entry holds its result until it is scheduled again.
     await asyncio.get_running_loop().shutdown_default_executor()
@@ -146,7 +148,7 @@ async def test_catch_up_is_complete_although_the_leader_goes_on_and_prunes(is_em
         claim_of(1), InlineRunner(), lineage.whole, set(), trail=LogTrail(), support=support
     )
     messages = shipper.messages(shipment)
-    sent, files = [await anext(messages)], set(lineage.files.contents)
+    sent, files = [await anext(messages)], set(lineage.files())
     lineage.round(30)
     sent += [message async for message in messages]
     assert (GRADIENT in {x.tensor.name for x in sent}) != is_empty
@@ -154,7 +156,7 @@ async def test_catch_up_is_complete_although_the_leader_goes_on_and_prunes(is_em
         await standby.has(shipped)
     del shipment
     lineage.round()
-    assert not files & set(lineage.files.contents), "only the shipment kept them"
+    assert not files & set(lineage.files()), "only the shipment kept them"
 
 
 async def test_standby_whose_entry_gives_another_result_asks_for_the_state(received):
@@ -172,17 +174,16 @@ async def test_standby_whose_entry_gives_another_result_asks_for_the_state(recei
 
 async def test_standby_that_cannot_read_the_base_of_an_entry_asks_for_the_state():
     """A failed write leaves the state in memory ahead of the store, which is then read."""
-    files = MemoryFiles()
 
-    class FailingOnce(MemoryStore):
+    class FailingOnce(StoreInMemory):
         def install(self, record, *args):
             if record.global_step == 1 and not standby.errors:
-                files.contents.update({x: b"" for x in files.contents if x.fragment == 1})
+                self.damage(1)
                 raise DilocoError(Reason.STORAGE_FAILED, "the disk failed")
             super().install(record, *args)
 
     lineage = without_checkpoints()
-    standby = Standby(store_with(lineage, FailingOnce(files)))
+    standby = Standby(store_with(lineage, FailingOnce()))
     lineage.round()
     async with leading(lineage) as led, standby.following(led.address):
         await standby.has(lineage)
@@ -194,8 +195,8 @@ async def test_leader_with_a_damaged_log_sends_the_state_from_memory(global_step
     lineage = without_checkpoints()
     standby = Standby(store_with(lineage))
     lineage.round(6)
-    (entry,) = (x for x in lineage.files.contents if x.global_step == global_step)
-    del lineage.files.contents[entry]
+    (entry,) = (path for x, path in lineage.files().items() if x.global_step == global_step)
+    entry.unlink()
     async with leading(lineage) as led, standby.following(led.address):
         await standby.has(lineage)
     assert [error.reason for error in standby.errors] == [Reason.UNAVAILABLE]
@@ -203,8 +204,8 @@ async def test_leader_with_a_damaged_log_sends_the_state_from_memory(global_step
 
 
 async def test_entry_that_is_applied_after_its_stream_ended_changes_nothing(monkeypatch):
-    lineage, files = Lineage(), CountedFiles()
-    standby, before = Standby(store_with(lineage, MemoryStore(files))), lineage.fork()
+    lineage, volume = Lineage(), CountedVolume()
+    standby, before = Standby(store_with(lineage, StoreInMemory(volume=volume))), lineage.fork()
     lineage.round()
     is_applying, may_finish, apply = threading.Event(), threading.Event(), OuterStep.apply
 
@@ -219,9 +220,9 @@ async def test_entry_that_is_applied_after_its_stream_ended_changes_nothing(monk
         await until(is_applying.is_set)
     may_finish.set()
     await asyncio.get_running_loop().shutdown_default_executor()
-    files.num_reads = 0
+    volume.num_reads = 0
     record, states = standby.follower.hand_over()
-    assert (record, bits(states), files.num_reads) == (before.record, bits(before.states), 0)
+    assert (record, bits(states), volume.num_reads) == (before.record, bits(before.states), 0)
 
 
 async def test_standby_without_applies_log_gets_whole_states_and_sha256_digests():
@@ -262,7 +263,7 @@ async def test_standby_reports_progress_for_a_bounded_time_while_its_disk_hangs(
     settings = dataclasses.replace(SETTINGS, lease_timeout_s=0.2)
     lineage, is_repaired = Lineage(), threading.Event()
 
-    class Hanging(MemoryStore):
+    class Hanging(StoreInMemory):
         def install(self, *args):
             is_repaired.wait(20)
             super().install(*args)

@@ -11,7 +11,7 @@ from decoupled_diloco.v1 import replication_pb2 as pb
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.outbox import MAX_RECORDS, Outbox
-from synchronizer_server.store import MemoryStore, RoundStore
+from synchronizer_server.store import DiskStore
 from tests.support.properties import examples
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,
@@ -20,6 +20,7 @@ from tests.support.synchronizer.replication_kit import (
     assert_equal,
     store_with,
 )
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 FIRST_HELD = st.sampled_from(["nothing", "seed", "behind", "tail"])
 STEPS = st.lists(
@@ -37,7 +38,7 @@ class Pair:
 
     def __init__(self, held: str) -> None:
         self.lineage = Lineage()
-        self.store: RoundStore = MemoryStore()
+        self.store: DiskStore = StoreInMemory()
         self.store.load()
         self.store.open_run(DESCRIPTION)
         self.unacked: list[RoundRecord] = []

@@ -15,7 +15,6 @@ from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.replication.leader import MAX_STANDBYS
 from synchronizer_server.replication.messages import run_message
-from synchronizer_server.store import MemoryStore
 from tests.support.messages import mentions
 from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.replication_kit import (
@@ -33,6 +32,7 @@ from tests.support.synchronizer.replication_kit import (
     serve,
     stream_of,
 )
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
 
@@ -203,7 +203,7 @@ async def test_standby_that_knows_only_the_term_follows_its_leader() -> None:
 
 
 async def test_a_leader_of_a_lower_term_than_the_stores_is_not_followed() -> None:
-    store = MemoryStore()
+    store = StoreInMemory()
     store.load()
     store.begin_term(4)
     error = await refused_by_standby(run(claim_of(3)), standby=Standby(store))
@@ -232,7 +232,7 @@ async def test_settings_that_differ_are_refused_and_named() -> None:
 
 
 async def test_a_store_of_another_model_is_refused() -> None:
-    store = MemoryStore()
+    store = StoreInMemory()
     store.load()
     store.open_run({"layout": "another"})
     store.install(Lineage().record, Lineage().states)

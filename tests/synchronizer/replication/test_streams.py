@@ -13,7 +13,7 @@ import pytest
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.replication.outbox import MAX_RECORDS
-from synchronizer_server.store import DiskStore, MemoryStore, RoundStore
+from synchronizer_server.store import DiskStore
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,
     SETTINGS,
@@ -26,6 +26,7 @@ from tests.support.synchronizer.replication_kit import (
     store_with,
     stream_of,
 )
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
 
@@ -37,7 +38,7 @@ def lineage_of(rounds: int = 4) -> Lineage:
     return lineage
 
 
-def started(store: RoundStore, what: str, lineage: Lineage) -> RoundStore:
+def started(store: DiskStore, what: str, lineage: Lineage) -> DiskStore:
     """A store in one of the states in which a standby may start."""
     match what:
         case "behind":
@@ -59,7 +60,7 @@ def started(store: RoundStore, what: str, lineage: Lineage) -> RoundStore:
 @pytest.mark.parametrize("kind", ["memory", "disk"])
 async def test_a_standby_catches_up_and_keeps_up(what: str, kind: str, tmp_path: Path) -> None:
     lineage = lineage_of()
-    store: RoundStore = MemoryStore()
+    store: DiskStore = StoreInMemory()
     if kind == "disk":
         store = DiskStore(tmp_path, SETTINGS.run_id, durability="standby", keep_rounds=2)
     started(store, what, lineage)
@@ -175,7 +176,7 @@ async def test_a_header_that_claims_too_much_is_refused_before_its_first_chunk()
     standby.runner.close()
 
 
-class HeldStore(MemoryStore):
+class HeldStore(StoreInMemory):
     """Installs wait until they are let through, or fail."""
 
     def __init__(self) -> None:

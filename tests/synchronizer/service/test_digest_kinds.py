@@ -8,9 +8,9 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import DigestKind
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import ACCEPTED, make_settings, serving
 from tests.support.synchronizer.fake_watcher import FakeWatcher
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
 
@@ -55,7 +55,7 @@ async def test_sha256_is_not_computed_without_an_old_peer():
 
 
 async def test_learner_that_resumes_with_sha256_digests_gets_no_whole_fragment():
-    store = MemoryStore()
+    store = StoreInMemory()
     async with serving(settings=SETTINGS, store=store) as fleet:
         (a,) = await fleet.seeded("a")
         old = FakeWatcher(fleet, checks_xxh3=False).start()

@@ -14,7 +14,6 @@ from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.leader import joining
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
     FakeLearner,
@@ -24,6 +23,7 @@ from tests.support.synchronizer.fake_learner import (
     serving,
 )
 from tests.support.synchronizer.lease_stores import members_of
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
 
@@ -103,7 +103,7 @@ async def test_silent_learner_loses_its_leases_and_is_notified():
 
 
 async def test_claims_after_a_restart_are_kept_and_nothing_is_leased_before():
-    store = MemoryStore()
+    store = StoreInMemory()
     settings = make_settings(**LEASES, num_learners=1)
     async with serving(settings=settings, store=store) as fleet:
         (learner,) = await fleet.seeded("a")
@@ -145,7 +145,7 @@ async def test_invalid_lease_claim_is_refused(fleet, claim):
 
 
 async def test_claims_give_a_new_leader_the_length_that_no_record_has():
-    store, settings = MemoryStore(), make_settings(data_mode="leases", num_learners=1)
+    store, settings = StoreInMemory(), make_settings(data_mode="leases", num_learners=1)
     async with serving(settings=settings, store=store) as fleet:
         (learner,) = await fleet.seeded("a")
     async with serving(settings=settings, store=store) as fleet:
@@ -218,7 +218,7 @@ async def test_invalid_sources_are_refused_and_not_recorded(fleet):
 
 
 async def test_claims_give_a_new_leader_a_source_and_unknown_extensions_survive():
-    store, settings = MemoryStore(), make_settings(**LEASES, num_learners=1)
+    store, settings = StoreInMemory(), make_settings(**LEASES, num_learners=1)
     async with serving(settings=settings, store=store) as fleet:
         core_of(fleet).extensions = Extensions(unknown={"later": "[1]"})
         (learner,) = await fleet.seeded("a")

@@ -11,7 +11,6 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1 import admin_pb2
-from synchronizer_server.store.memory import MemoryFiles, MemoryStore
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
     PATIENCE_S,
@@ -19,6 +18,7 @@ from tests.support.synchronizer.fake_learner import (
     refusal,
     serving,
 )
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
 
@@ -52,7 +52,7 @@ async def test_push_on_an_older_base_is_rebased(age):
         num_learners=2, codec_up="fp32", codec_down="fp32", retained_updates=4, startup_wait_s=0.0,
         merge="average", outer_optimizer="nesterov",
     )  # fmt: skip
-    async with serving(settings=settings, store=MemoryStore(checkpoint_every=2)) as fleet:
+    async with serving(settings=settings, store=StoreInMemory(checkpoint_every=2)) as fleet:
         (a,) = await fleet.seeded("a")
         await rounds(fleet, a, 4)
         updates = fleet.engine.updates
@@ -71,25 +71,25 @@ async def test_push_on_an_older_base_is_rebased(age):
 
 
 async def test_damaged_store_fails_the_rollback_and_not_the_leader():
-    files = MemoryFiles()
-    async with serving(settings=make_settings(num_learners=1), store=MemoryStore(files)) as fleet:
+    store = StoreInMemory()
+    async with serving(settings=make_settings(num_learners=1), store=store) as fleet:
         (a,) = await fleet.seeded("a")
         await rounds(fleet, a, 8)
-        files.contents.update({file: b"" for file in files.contents if file.fragment == 3})
+        store.damage(3)
         assert (await refusal(roll_back(fleet, 3))).reason is Reason.STORE_CORRUPT
         await rounds(fleet, a, 4)
 
 
 async def test_accepted_rollback_does_not_depend_on_the_store():
-    files = MemoryFiles()
-    async with serving(settings=make_settings(num_learners=1), store=MemoryStore(files)) as fleet:
+    store = StoreInMemory()
+    async with serving(settings=make_settings(num_learners=1), store=store) as fleet:
         (a,) = await fleet.seeded("a")
         await rounds(fleet, a, 4)
         _, expected = fleet.published()[0]
         await rounds(fleet, a, 4)
         answer = asyncio.ensure_future(roll_back(fleet, 0))
         await until(lambda: fleet.engine.core.state.roll_backs)
-        files.contents.update({file: b"" for file in files.contents if file.fragment == 0})
+        store.damage(0)
         await rounds(fleet, a, 3)
         await answer
         assert fleet.published()[0][1] == expected

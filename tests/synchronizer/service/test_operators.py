@@ -15,7 +15,6 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2
 from synchronizer_server.core import events as ev
 from synchronizer_server.membership.memory import MemoryMembership
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.messages import mentions, numbers
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
@@ -25,6 +24,7 @@ from tests.support.synchronizer.fake_learner import (
     refusal,
     serving,
 )
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
 
@@ -92,7 +92,7 @@ async def test_quorum_above_the_fixed_shards_is_refused() -> None:
 async def test_the_quorum_outlives_a_restart_in_the_membership_or_in_the_record(
     kept: bool,
 ) -> None:
-    store, membership = MemoryStore(), MemoryMembership()
+    store, membership = StoreInMemory(), MemoryMembership()
     settings = make_settings(num_learners=2)
     first = await Fleet(settings=settings, store=store, membership=membership).start()
     a, b = await first.seeded("a", "b")
@@ -126,7 +126,7 @@ async def test_a_learner_is_asked_to_leave_on_its_report_stream() -> None:
 
 
 async def test_drained_state_survives_a_restart() -> None:
-    store, settings = MemoryStore(), make_settings(num_learners=2)
+    store, settings = StoreInMemory(), make_settings(num_learners=2)
     async with serving(settings=settings, store=store) as fleet:
         a, b = await fleet.seeded("a", "b")
         await drain(fleet, "b")
@@ -158,7 +158,7 @@ async def trained(fleet: Fleet, rounds: int) -> FakeLearner:
 
 
 async def test_rollback_is_exact_persisted_and_sent_as_a_full_fragment() -> None:
-    store = MemoryStore()
+    store = StoreInMemory()
     async with serving(settings=make_settings(num_learners=1), store=store) as fleet:
         a = await trained(fleet, 8)
         engine = fleet.engine

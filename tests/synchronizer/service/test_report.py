@@ -14,7 +14,6 @@ from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.compat.peers import ReporterSupport
 from synchronizer_server.core import events as ev
 from synchronizer_server.leader.streams import ReportStream
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
     FakeLearner,
@@ -23,6 +22,7 @@ from tests.support.synchronizer.fake_learner import (
     refusal,
     serving,
 )
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
 
@@ -87,7 +87,7 @@ async def test_invalid_report_ends_the_stream_and_changes_nothing(
 
 
 async def test_incarnation_from_before_a_restart_must_rejoin() -> None:
-    store = MemoryStore()
+    store = StoreInMemory()
     fleet = await Fleet(store=store).start()
     (a,) = await fleet.seeded("a")
     await fleet.stop()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 
 import pytest
 import torch
@@ -12,16 +13,17 @@ from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
     REFUSED,
     FakeLearner,
     Fleet,
     chunk_at,
+    refusal,
     serving,
 )
 from tests.support.synchronizer.fake_watcher import FakeWatcher
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.support.synchronizer.vectors import vector_for
 
 pytestmark = pytest.mark.asyncio
@@ -133,7 +135,7 @@ async def test_only_the_seeder_seeds_and_only_once() -> None:
         assert (answer.outcome, answer.reason) == (REFUSED, "ALREADY_MERGED")
 
 
-class FullStore(MemoryStore):
+class FullStore(StoreInMemory):
     """A store on a disk that is full until ``num_failures`` commits have failed."""
 
     num_failures = 1
@@ -158,6 +160,21 @@ async def test_a_seed_that_cannot_be_persisted_is_not_published_and_tried_again(
         assert await published == "persist"
         await until(watcher.follows)
         await watcher.stop()
+
+
+async def test_first_learner_is_asked_to_retry_while_the_leaders_disk_is_full(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    async with serving() as fleet:
+        with monkeypatch.context() as patch:
+            patch.setattr(fleet.store.volume, "write", refuse)
+            error = await refusal(FakeLearner(fleet, "a").join())
+        assert error.entry.retry
+        assert "free some space" in error.message
+        await fleet.seeded("a")
 
 
 async def watch_state(fleet: Fleet) -> str:

@@ -17,7 +17,7 @@ from synchronizer_server.core.events import DrainStarted
 from synchronizer_server.core.snapshots import NO_DIRECTORY
 from synchronizer_server.leader import snapshotting
 from synchronizer_server.node.restore import choose, restore_snapshot
-from synchronizer_server.store import DiskStore, Manifest, MemoryStore
+from synchronizer_server.store import DiskStore, Manifest
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
     FakeLearner,
@@ -26,6 +26,7 @@ from tests.support.synchronizer.fake_learner import (
     refusal,
     serving,
 )
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
 
@@ -178,7 +179,7 @@ async def test_leader_warns_of_a_failed_checkpoint_until_a_snapshot_has_it() -> 
         assert [x.resolved for x in (await fleet.status()).warnings] == [True]
 
 
-class FullStore(MemoryStore):
+class FullStore(StoreInMemory):
     """A store whose chosen operations fail with a full disk."""
 
     full = ""

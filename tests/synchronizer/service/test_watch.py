@@ -14,7 +14,6 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.leader.watching import watch
-from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import (
     FakeLearner,
     Fleet,
@@ -23,6 +22,7 @@ from tests.support.synchronizer.fake_learner import (
     serving,
 )
 from tests.support.synchronizer.fake_watcher import FakeWatcher
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
 
@@ -203,7 +203,7 @@ async def test_invalid_watch_is_refused_with_a_reason() -> None:
 
 
 async def test_watchers_are_notified_of_a_stop_and_follow_the_next_synchronizer() -> None:
-    store = MemoryStore()
+    store = StoreInMemory()
     fleet = await Fleet(**alone(), store=store).start()
     (a,) = await fleet.seeded("a")
     watcher = FakeWatcher(fleet).start()

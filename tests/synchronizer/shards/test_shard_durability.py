@@ -24,7 +24,7 @@ PERIOD = MAX_UNSYNCED_ROUNDS + 1
 def unsynced(fleet):
     """Returns the log entries of shard 1 that a power cut may take, by their round."""
     process, _ = fleet.replica.shards[1]
-    paths = process.shard.store._volume._unsynced
+    paths = process.shard.store._folder._unsynced
     return {RangeFile.parse(x.name).position.global_step: x for x in paths}
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from decoupled_diloco import memory
 from decoupled_diloco.storage.fragment_files import checksum_of, read_entry
-from synchronizer_server.store import files
+from synchronizer_server.store import volume
 from synchronizer_server.store.files import write_atomic
 from tests.support.synchronizer.store_scenario import entries_of, following, seed
 
@@ -57,7 +57,7 @@ def test_gradient_of_a_large_log_entry_is_written_without_a_copy(size, disk_path
         is_shared.append(np.shares_memory(data, gradient))
         return write(descriptor, data)
 
-    monkeypatch.setattr(files, "_bypass_cache", lambda _: True)
+    monkeypatch.setattr(volume, "_bypass_cache", lambda _: True)
     monkeypatch.setattr(os, "write", spied)
     write_atomic(disk_path / "file", entry.header(), step.gradient, sync=True)
     assert any(is_shared)

@@ -14,10 +14,12 @@ from hypothesis import strategies as st
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import FragmentState
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store import DiskStore, MemoryStore, RoundStore
+from synchronizer_server.store import DiskStore
 from tests.support.properties import examples
 from tests.support.synchronizer.store_faults import open_disk
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.support.synchronizer.store_lineage import differing, follow, history, reason_of
+from tests.support.synchronizer.store_reopen import Reopen, reopening
 from tests.support.synchronizer.store_scenario import (
     DESCRIPTION,
     RUN,
@@ -32,27 +34,12 @@ from tests.support.synchronizer.store_scenario import (
     takeover,
 )
 
-Reopen = Callable[[], RoundStore]
-
 
 @pytest.fixture(params=["memory", "disk", "standby", "async"])
 def reopen(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Reopen]:
     """Gives the store as a restarted synchronizer finds it; the one before is closed."""
-    opened: list[RoundStore] = []
-
-    def restart() -> RoundStore:
-        if opened:
-            opened[-1].close()
-        if request.param == "memory":
-            opened.append(opened[-1] if opened else MemoryStore())
-        else:
-            store = DiskStore(tmp_path / "store", RUN, durability=request.param, keep_rounds=2)
-            opened.append(store)
-        return opened[-1]
-
-    yield restart
-    if opened:
-        opened[-1].close()
+    with reopening(request.param, tmp_path, keep_rounds=2) as restart:
+        yield restart
 
 
 def test_an_empty_store_takes_any_record_of_a_lineage(reopen: Reopen) -> None:
@@ -214,7 +201,7 @@ STEPS = st.lists(
 )
 
 
-def play(store: RoundStore, restart: Callable[[], RoundStore], steps: list[str]) -> None:
+def play(store: DiskStore, restart: Callable[[], DiskStore], steps: list[str]) -> None:
     """A store that leads and follows in turn, beside a lineage kept as a plain value."""
     store.load()
     store.open_run(DESCRIPTION)
@@ -253,12 +240,12 @@ def play(store: RoundStore, restart: Callable[[], RoundStore], steps: list[str])
 def test_any_sequence_of_leading_and_following_keeps_the_newest_cut(
     tmp_path_factory, steps: list[str]
 ) -> None:
-    memory = MemoryStore()
+    memory = StoreInMemory(RUN)
     play(memory, lambda: memory, steps)
     with tempfile.TemporaryDirectory(dir=tmp_path_factory.getbasetemp()) as scratch:
         opened = [open_disk(Path(scratch), durability="standby")]
 
-        def restart() -> RoundStore:
+        def restart() -> DiskStore:
             opened[-1].close()
             opened.append(open_disk(Path(scratch), durability="standby"))
             return opened[-1]

@@ -10,10 +10,10 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import DigestKind
-from synchronizer_server.store import DiskStore, MemoryStore
+from synchronizer_server.store import DiskStore
 from synchronizer_server.store.logs import at_once
-from synchronizer_server.store.memory import MemoryFiles
 from tests.support.synchronizer.store_faults import open_disk
+from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.support.synchronizer.store_lineage import follow, reason_of
 from tests.support.synchronizer.store_scenario import (
     RUN,
@@ -38,8 +38,8 @@ def make(request, tmp_path):
     def make(**options):
         options = {"background": at_once, "checkpoint_every": 4, "num_retained": 2, **options}
         if request.param == "memory":
-            files = MemoryFiles()
-            return MemoryStore(files, **options), lambda: {file.name for file in files.contents}
+            store = StoreInMemory(RUN, **options)
+            return store, lambda: {file.name for file in store.files()}
         stores.append(open_disk(tmp_path, request.param, **options))
         return stores[-1], lambda: {path.name for path in tmp_path.rglob("*-????-*")}
 
@@ -145,8 +145,8 @@ def test_checkpoint_of_an_abandoned_history_is_not_adopted(make):
 
 
 def test_checkpoints_continue_after_an_unexpected_error(monkeypatch, caplog):
-    files = MemoryFiles()
-    store = MemoryStore(files, checkpoint_every=4)
+    store = StoreInMemory(RUN, checkpoint_every=4)
+    files = store._files
     record, write = begin(store), files.write
 
     def write_only_entries(file, parts, *, sync):
@@ -190,8 +190,8 @@ def test_state_at_rebuilds_the_retained_versions_and_no_others(make):
 
 
 def test_version_that_is_removed_while_it_is_read_is_stale_and_not_lost(monkeypatch):
-    files = MemoryFiles()
-    store = MemoryStore(files, checkpoint_every=2, num_retained=1)
+    store = StoreInMemory(RUN, checkpoint_every=2, num_retained=1)
+    files = store._files
     record = rounds(store, begin(store), 3)
 
     def open_late(file):

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 from decoupled_diloco.storage.fragment_log import FileId
-from synchronizer_server.store import files
+from synchronizer_server.store import volume
 from synchronizer_server.store.disk_files import DiskFiles
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.priority import CommitPriority
@@ -34,7 +34,7 @@ def test_only_a_background_checkpoint_pauses(tmp_path, monkeypatch, is_entry, in
     paths, file, pauses = StorePaths(tmp_path, 0, None), FileId(1, 0, 7, is_entry), []
     paths.term(1).mkdir(parents=True)
     disk, parts = DiskFiles(paths), [b"header", os.urandom(5 << 20)]
-    monkeypatch.setattr(files, "_bypass_cache", lambda _: True)  # not every file system can
+    monkeypatch.setattr(volume, "_bypass_cache", lambda _: True)  # not every file system can
     monkeypatch.setattr(disk.priority, "give_way", pauses.append)
     with (disk.priority if in_commit else CommitPriority()).hold():
         disk.write(file, parts, sync=True)

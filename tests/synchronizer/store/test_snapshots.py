@@ -14,7 +14,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.snapshots import MANIFEST, SnapshotName
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store import Manifest, RoundStore
+from synchronizer_server.store import DiskStore, Manifest
 from tests.support.synchronizer.store_faults import Crash, failing, open_disk
 from tests.support.synchronizer.store_reopen import Reopen, reopening
 from tests.support.synchronizer.store_scenario import (
@@ -51,18 +51,18 @@ def manifest_of(record: RoundRecord) -> Manifest:
     )
 
 
-def snapshot(store: RoundStore, record: RoundRecord, keep: int = 2) -> SnapshotName:
+def snapshot(store: DiskStore, record: RoundRecord, keep: int = 2) -> SnapshotName:
     assert store.cut().record == record
     store.pin(store.cut())
     store.keep_snapshot(manifest_of(record), keep)
     return name_of(record)
 
 
-def names(store: RoundStore) -> list[SnapshotName]:
+def names(store: DiskStore) -> list[SnapshotName]:
     return [manifest.name for manifest in store.snapshots()]
 
 
-def restore_snapshot(store: RoundStore, name: SnapshotName) -> RoundRecord:
+def restore_snapshot(store: DiskStore, name: SnapshotName) -> RoundRecord:
     """Restores a snapshot under a new term, as a resume does."""
     record, fragments = store.restore_snapshot(name)
     assert bits(fragments) == bits(state_of(record))

@@ -1,0 +1,246 @@
+"""A simulated synchronizer's store: the shipped `DiskStore` on a simulated disk."""
+
+from __future__ import annotations
+
+import json
+import random
+import weakref
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+
+from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.storage.snapshots import SnapshotName
+from diloco_fleet.simulation.lineages import Key
+from diloco_fleet.simulation.machine import CHECKPOINT_EVERY, Disk, Machine, kind_of
+from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.store.base import NO_ENTRIES, Entries, RunDescription
+from synchronizer_server.store.disk import DiskStore
+from synchronizer_server.store.envelope import decode_record
+from synchronizer_server.store.identity import Flags, StoreIdentity
+from synchronizer_server.store.lineage import load_lineage
+from synchronizer_server.store.logs import Cut
+from synchronizer_server.store.paths import StorePaths
+
+
+class StoreDisk(Disk):
+    """A disk with one store, which is empty at first.
+
+    Args:
+        machine: the synchronizer that it belongs to.
+        store_id: the store's id, which the shipped code would draw at random.
+
+    Attributes:
+        paths: the names in the store.
+        rng: draws the store's settings and the times of its checkpoints.
+        num_boots: how often its machine has started.
+        on_record: called with the path of each new record, as soon as a restart would find it.
+    """
+
+    def __init__(self, machine: Machine, store_id: str) -> None:
+        super().__init__(machine)
+        self.store_id = store_id
+        self.paths = StorePaths(self.root, 0)
+        self.rng = random.Random(machine.environment.rng.random())
+        self.num_boots = 1
+        self.on_record: Callable[[Path], None] | None = None
+        identity = {"store_id": store_id, "in_sync": True}
+        self.plant(self.root / "identity.json", json.dumps(identity).encode())
+
+    def read(self, path: Path) -> bytes:
+        """Fails the simulation at a file that was pruned, which the shipped code would survive."""
+        if not self.exists(path) and kind_of(path) in {"entry", "checkpoint"} and self.is_in_use:
+            self.machine.scheduler.fail(AssertionError(f"{path} is read after it was removed"))
+        return super().read(path)
+
+    def on_changed(self, path: Path) -> None:
+        """See `Disk`."""
+        if self.on_record is not None and kind_of(path) == "record" and self.exists(path):
+            self.on_record(path)
+
+    def cut_power(self, rng: random.Random) -> None:
+        """Shows the oracle the record that a restart will load."""
+        super().cut_power(rng)
+        self.num_boots += 1
+        self.check(self._check_survivors)
+
+    def _check_survivors(self) -> None:
+        environment = self.machine.environment
+        run_id = environment.settings.run_id
+        kept, _ = load_lineage(self.paths, run_id, in_memory=False, on_fragment=lambda: None)
+        environment.oracle.on_power_cut(self.store_id, _key_of(kept[-1].record) if kept else None)
+
+
+class SimulatedStore(DiskStore):
+    """The store of one process run. Each call that uses the disk has fault points around it.
+
+    A checkpoint is written after a drawn time, or in the middle of a commit, as a thread might.
+
+    Args:
+        disk: its disk.
+        process_id: identifies the run.
+    """
+
+    def __init__(self, disk: StoreDisk, process_id: str) -> None:
+        self._disk = disk
+        self._machine = disk.machine
+        self._oracle = disk.machine.environment.oracle
+        self._process_id = process_id
+        self._rng = rng = disk.rng
+        self._checkpoints: list[Callable[[], None]] = []
+        self._cuts_in_use: weakref.WeakSet[Cut] = weakref.WeakSet()
+        self._incoming: Mapping[int, FragmentState] = {}
+        environment = disk.machine.environment
+        settings = environment.settings
+        super().__init__(
+            disk.root,
+            settings.run_id,
+            durability=environment.durability,
+            # Older records keep files alive, which would hide a mistake in pruning.
+            keep_rounds=rng.choice((1, 1, 4)),
+            keep_terms=rng.choice((1, 3)),
+            num_retained=settings.retained_updates,
+            checkpoint_every=rng.choice(CHECKPOINT_EVERY),
+            background=self._begin_checkpoint,
+        )
+        disk.on_record = self._on_record
+
+    def load(self) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
+        """See `DiskStore`."""
+
+        def load() -> tuple[RoundRecord, dict[int, FragmentState]] | None:
+            loaded = DiskStore.load(self)
+            if loaded is not None:
+                self._oracle.on_loaded(self._disk.store_id, *loaded)
+                self._check_kept()
+            return loaded
+
+        return self._machine.access_disk("load", load)
+
+    def cut(self) -> Cut:
+        """See `DiskStore`."""
+        cut = super().cut()
+        self._cuts_in_use.add(cut)
+        return cut
+
+    def restore_snapshot(
+        self, name: SnapshotName
+    ) -> tuple[RoundRecord, Mapping[int, FragmentState]]:
+        """See `DiskStore`."""
+        restored = super().restore_snapshot(name)
+        self._oracle.on_snapshot_restored(self._disk.store_id, *restored)
+        return restored
+
+    def open_run(self, description: RunDescription) -> RunDescription:
+        """See `DiskStore`."""
+        return self._machine.access_disk("open_run", partial(super().open_run, description))
+
+    def begin_term(self, term: int, record: RoundRecord | None = None) -> None:
+        """See `DiskStore`."""
+
+        def begin() -> None:
+            DiskStore.begin_term(self, term, record)
+            if record is None:
+                self._oracle.on_term_begun(self._disk.store_id, self._process_id, term, None)
+
+        self._machine.access_disk("begin_term", begin)
+
+    def commit(
+        self,
+        record: RoundRecord,
+        fragments: Mapping[int, FragmentState],
+        entries: Entries = NO_ENTRIES,
+        *,
+        force: bool = False,
+    ) -> None:
+        """See `DiskStore`."""
+        commit = partial(super().commit, record, fragments, entries, force=force)
+        if not fragments:  # the first record of a term, written by `begin_term`
+            self._store(commit, fragments)
+        else:
+            name = "commit" if record.global_step else "commit_seed"
+            self._machine.access_disk(name, partial(self._store, commit, fragments))
+
+    def install(
+        self,
+        record: RoundRecord,
+        fragments: Mapping[int, FragmentState],
+        entries: Entries = NO_ENTRIES,
+    ) -> None:
+        """See `DiskStore`."""
+        install = partial(super().install, record, fragments, entries)
+        self._machine.access_disk("install", partial(self._store, install, fragments))
+
+    def flush(self) -> None:
+        """See `DiskStore`."""
+        super().flush()
+        if self._durability == "standby":
+            self._disk.check(partial(self._check_kept, is_flushed=True))
+
+    def _store(self, write: Callable[[], None], fragments: Mapping[int, FragmentState]) -> None:
+        self._incoming = fragments
+        write()
+        self._check_kept()
+
+    def _on_record(self, path: Path) -> None:
+        oracle = self._oracle
+        store_id = self._disk.store_id
+        stored = decode_record(self._disk.read(path))
+        record = stored.record
+        cut = Cut(record, stored.logs, self._files, stored.num_shards)
+        if self._term is None:
+            oracle.on_installed(store_id, record, self._incoming)
+        elif self._incoming:
+            oracle.on_committed(store_id, cut, self._incoming)
+        else:
+            oracle.on_term_begun(store_id, self._process_id, record.term, record)
+        oracle.on_logs_changed(() if self._tip is None else self._tip.logs, cut)
+        if self._checkpoints and self._rng.random() < 0.3:
+            self._finish_checkpoint(self._checkpoints[0])
+
+    def _check_kept(self, *, is_flushed: bool = False) -> None:
+        """Checks the files that the caller relies on from now on, even if no power cut follows."""
+        disk = self._disk
+        if not disk.is_in_use or (tip := self._tip) is None:
+            return
+        files = [disk.paths.run, self._record_path(tip.record), *self._fragment_paths(tip)]
+        in_use = {x for cut in self._cuts_in_use for log in cut.logs for x in log.files}
+        missing = [x for x in (*files, *map(disk.paths.file, in_use)) if not disk.exists(x)]
+        assert not missing, f"a record names the missing {min(missing)}"
+        if self._durability == "disk" or tip.forced or is_flushed:
+            unsynced = [x for x in files if not disk.is_durable(x)]
+            assert not unsynced, f"a durable record relies on the unsynced {min(unsynced)}"
+            self._oracle.on_synced(disk.store_id)
+
+    def _begin_checkpoint(self, job: Callable[[], None]) -> None:
+        self._checkpoints.append(job)
+        delay_s = self._rng.uniform(0.0, self._rng.choice((0.05, 0.5, 3.0)))
+        delay_s += self._machine.disk_delay_s
+        self._machine.loop.call_later(delay_s, self._finish_checkpoint, job)
+
+    def _finish_checkpoint(self, job: Callable[[], None]) -> None:
+        if self._machine.disk_hangs:
+            self._machine.loop.call_later(0.1, self._finish_checkpoint, job)
+        elif job in self._checkpoints:
+            self._checkpoints.remove(job)
+            job()
+
+
+class SimulatedIdentity(StoreIdentity):
+    """The identity of the store on a disk, with fault points around each change."""
+
+    def __init__(self, disk: StoreDisk) -> None:
+        self._disk = disk
+        defers_sync = disk.machine.environment.durability != "disk"
+        super().__init__(disk.root, defers_sync=defers_sync, boot=f"boot-{disk.num_boots}")
+
+    def _write(self, flags: Flags) -> None:
+        name = "write_identity" if flags.forced_term == self.forced_term else "write_promotion"
+        if self._disk.is_in_use:
+            self._disk.machine.access_disk(name, partial(super()._write, flags))
+        else:
+            super()._write(flags)
+
+
+def _key_of(record: RoundRecord) -> Key:
+    return record.term, record.global_step
