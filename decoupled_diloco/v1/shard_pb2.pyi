@@ -196,6 +196,7 @@ class ControlResponse(_message.Message):
     SAMPLE_FIELD_NUMBER: _builtins.int
     ENCODING_FIELD_NUMBER: _builtins.int
     FLATTENING_SECONDS_FIELD_NUMBER: _builtins.int
+    BUSY_SECONDS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The command whose result this is; 0 for a heartbeat, or for squares that await an answer."""
     reason: _builtins.str
@@ -214,6 +215,10 @@ class ControlResponse(_message.Message):
     """
     flattening_seconds: _builtins.float
     """The time that a prepared round spent on whole matrices, with their exchange."""
+    busy_seconds: _builtins.float
+    """The time for which its threads have had work for rounds since it started, including a write
+    that hangs. It stands still while the shard waits for others. 0 before release 0.8.0.
+    """
     @_builtins.property
     def info(self) -> Global___ShardInfo:
         """With the result of a hello, and with every heartbeat."""
@@ -250,10 +255,11 @@ class ControlResponse(_message.Message):
         sample: _builtins.bytes = ...,
         encoding: _types_pb2.Encoding | None = ...,
         flattening_seconds: _builtins.float = ...,
+        busy_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["encoding", b"encoding", "info", b"info", "squares", b"squares"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["encoding", b"encoding", "flattening_seconds", b"flattening_seconds", "info", b"info", "is_skipped", b"is_skipped", "is_whole", b"is_whole", "message", b"message", "number", b"number", "reason", b"reason", "sample", b"sample", "slab_digests", b"slab_digests", "squares", b"squares", "staged_bytes", b"staged_bytes", "update_bytes", b"update_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_seconds", b"busy_seconds", "encoding", b"encoding", "flattening_seconds", b"flattening_seconds", "info", b"info", "is_skipped", b"is_skipped", "is_whole", b"is_whole", "message", b"message", "number", b"number", "reason", b"reason", "sample", b"sample", "slab_digests", b"slab_digests", "squares", b"squares", "staged_bytes", b"staged_bytes", "update_bytes", b"update_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -369,7 +369,9 @@ class ReplicationCore:
             is_overdue = standby.owes_since is not None and now >= self._due_at(standby)
             if is_overdue or not standby.connected:
                 standby.pace.give_up(now)
-            elif standby.standby_id in self.members or self.is_forced:
+            elif standby.standby_id in self.members:
+                standby.pace.on_entered(now)
+            elif self.is_forced:
                 standby.pace.stop_waiting()
 
     def _due_at(self, standby: Standby) -> float:
@@ -377,7 +379,11 @@ class ReplicationCore:
         assert standby.owes_since is not None, "it owes an acknowledgement"
         # Until the next round is due, even a slow link costs no pace.
         earned_s = max(standby.received_bytes / LEAST_BYTES_PER_S, self.round_s)
-        return min(standby.progressed_at, standby.owes_since + earned_s) + self.ack_timeout_s
+        busy_until = min(standby.progressed_at, standby.owes_since + earned_s)
+        if standby.pace.is_awaited:  # It keeps pace, so it needs as long as those rounds took.
+            owed_s = (self.position - standby.acked) * self.round_s
+            busy_until = max(busy_until, standby.owes_since + owed_s)
+        return busy_until + self.ack_timeout_s
 
     def _wanted(self, now: float) -> frozenset[str]:
         """The stores that keep up and therefore belong in the in-sync set."""

@@ -11,6 +11,7 @@ attempt doubles with each failure.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -39,6 +40,7 @@ class StandbyPace:
     dropped_for: Slowdown | None = None
     _meter: SlowMeter = field(default_factory=SlowMeter)
     _sample: tuple[int, int] | None = None  # the leader's position, and the lag then
+    _entered_at: float = -math.inf
     _paused_until: float = 0.0
     _pause_s: float = FIRST_PAUSE_S
 
@@ -49,6 +51,8 @@ class StandbyPace:
 
     def on_acked(self, position: int, lag: int, now: float) -> None:
         """Takes an acknowledgement from outside the set, ``lag`` rounds behind ``position``."""
+        if now < self._entered_at + FIRST_PAUSE_S:
+            self.give_up(now)  # It was too slow to stay, so the wait was in vain.
         if self.is_awaited or now < self._paused_until:
             return
         is_near = self._is_steady(position, lag) and lag <= MAX_AWAITED_ROUNDS
@@ -76,10 +80,16 @@ class StandbyPace:
             self._meter = SlowMeter()
             self.give_up(now)
 
+    def on_entered(self, now: float) -> None:
+        """Ends the wait, because the standby has entered the set."""
+        self.stop_waiting()
+        self._entered_at = now
+
     def stop_waiting(self) -> None:
-        """Ends the wait, because the standby has entered the set or has left."""
+        """Ends the wait without a verdict, as a new stream does."""
         self.is_awaited = False
         self._sample = None
+        self._entered_at = -math.inf
 
     def give_up(self, now: float) -> None:
         """Ends the wait as a failure, and pauses before the next one."""

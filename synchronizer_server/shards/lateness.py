@@ -34,11 +34,28 @@ class _Command:
     took_s: dict[int, float] = field(default_factory=dict)
 
 
+@dataclass(slots=True)
+class _Timing:
+    """What is known about one shard's time, as of its last heartbeat and the last round."""
+
+    view: ShardView
+    beat_at: float
+    progress: tuple[int, int] = (0, 0)
+    is_busy: bool = False
+    busy_at_beat_s: float = 0.0
+    busy_at_round_s: float = 0.0
+    behind_s: float = 0.0
+    meter: SlowMeter = field(default_factory=SlowMeter)
+
+
 class Lateness:
     """Times the commands of one connection to the shards, and keeps its verdicts in their views.
 
     Only the oldest open command can stall, because later ones may be waiting behind it. Its time
     passes with a shard's heartbeats, so a stall of this process counts against no shard.
+
+    Shards wait for each other's norms and matrices, so one can make all of them late. The blame
+    then goes to those whose threads are busy.
 
     Args:
         views: the shards.
@@ -51,17 +68,13 @@ class Lateness:
     """
 
     def __init__(self, views: Sequence[ShardView], timeout_s: float) -> None:
-        self._views = views
         self._timeout_s = timeout_s
         self._clock = asyncio.get_running_loop().time
+        self._shards = [_Timing(view, self._clock()) for view in views]
+        self._commands: list[_Command] = []
         self.largest_range = 0
         self.flattening_s = 0.0
         self.on_change: Callable[[], None] = lambda: None
-        self._commands: list[_Command] = []
-        self._beat_at = [self._clock()] * len(views)
-        self._progress = [(0, 0)] * len(views)
-        self._behind_s = [0.0] * len(views)
-        self._meters = [SlowMeter() for _ in views]
 
     @property
     def patience_s(self) -> float:
@@ -82,10 +95,8 @@ class Lateness:
             self._commands.remove(command)
             for shard in command.owed_s:
                 self._set_stalled(shard, 0.0)
-        if took_s := command.took_s:
-            usual_s = median_low(took_s.values()) if len(took_s) > 1 else 0.0
-            for shard, own_s in took_s.items():
-                self._behind_s[shard] += max(own_s - usual_s, 0.0)
+        for shard, behind_s in _beyond_usual(command.took_s).items():
+            self._shards[shard].behind_s += behind_s
 
     def _on_result(self, command: _Command, shard: int, _: Result) -> None:
         command.took_s[shard] = self._clock() - command.asked_at
@@ -95,43 +106,62 @@ class Lateness:
 
     def on_heartbeat(self, shard: int) -> None:
         """Notes a heartbeat, whose report the shard's view already has."""
-        now = self._clock()
-        passed_s = min(now - self._beat_at[shard], 2 * self._timeout_s / BEATS_PER_TIMEOUT)
-        self._beat_at[shard] = now
-        info = self._views[shard].info
-        before = self._progress[shard]
-        self._progress[shard] = info.num_loaded, info.bytes_copied
+        timing = self._shards[shard]
+        view = timing.view
+        beat_s = self._timeout_s / BEATS_PER_TIMEOUT
+        passed_s = min(self._clock() - timing.beat_at, 2 * beat_s)
+        progress = view.info.num_loaded, view.info.bytes_copied
+        has_progressed = progress != timing.progress
+        timing.beat_at = self._clock()
+        timing.progress = progress
+        timing.is_busy = view.busy_s - timing.busy_at_beat_s > beat_s / 2
+        timing.busy_at_beat_s = view.busy_s
         if self._commands and shard in (owed_s := self._commands[0].owed_s):
-            owed_s[shard] = owed_s[shard] + passed_s if self._progress[shard] == before else 0.0
-            self._set_stalled(shard, owed_s[shard] if owed_s[shard] > self.patience_s else 0.0)
+            owed_s[shard] = 0.0 if has_progressed else owed_s[shard] + passed_s
+            is_stalled = owed_s[shard] > self.patience_s and shard in self._awaited()
+            self._set_stalled(shard, owed_s[shard] if is_stalled else 0.0)
+
+    def _awaited(self) -> list[int]:
+        """Returns the shards that owe the oldest result, without those that wait for them."""
+        owing = sorted(self._commands[0].owed_s) if self._commands else []
+        return [x for x in owing if self._shards[x].is_busy] or owing
 
     def _set_stalled(self, shard: int, seconds: float) -> None:
-        view = self._views[shard]
+        view = self._shards[shard].view
         is_news = bool(seconds) != bool(view.stalled_s)
         view.stalled_s = seconds
         if is_news:
             self.on_change()
 
     def on_round(self, round_s: float) -> None:
-        """Judges how far each shard was behind the others in a round that is now committed.
+        """Judges how much later or busier than the others each shard was, now that a round is over.
 
         Args:
             round_s: the planned time between two rounds, seconds; 0 if it is unknown.
         """
         now = self._clock()
-        for view, meter, behind_s in zip(self._views, self._meters, self._behind_s, strict=True):
-            meter.add_round(behind_s, round_s=round_s, now=now)
-            view.slowdown = meter.slowdown
-        self._behind_s = [0.0] * len(self._views)
+        busy_s = {i: x.view.busy_s - x.busy_at_round_s for i, x in enumerate(self._shards)}
+        for shard, busier_s in _beyond_usual(busy_s).items():
+            timing = self._shards[shard]
+            timing.meter.add_round(max(timing.behind_s, busier_s), round_s=round_s, now=now)
+            timing.view.slowdown = timing.meter.slowdown
+            timing.busy_at_round_s = timing.view.busy_s
+            timing.behind_s = 0.0
         self.on_change()
 
     def describe_awaited(self) -> str:
-        """Names the shards that owe the oldest result; empty if none does."""
-        owing = sorted(self._commands[0].owed_s) if self._commands else []
-        names = [f"shard {x} at {self._views[x].address}" for x in owing[:_MAX_NAMED]]
-        if len(owing) > _MAX_NAMED:
-            names.append(f"{len(owing) - _MAX_NAMED} more")
+        """Names the shards that the oldest command waits for; empty if there is none."""
+        awaited = self._awaited()
+        names = [f"shard {x} at {self._shards[x].view.address}" for x in awaited[:_MAX_NAMED]]
+        if len(awaited) > _MAX_NAMED:
+            names.append(f"{len(awaited) - _MAX_NAMED} more")
         return ", ".join(names)
+
+
+def _beyond_usual(seconds: Mapping[int, float]) -> dict[int, float]:
+    """Returns by how much each shard exceeds the median. A single shard counts in full."""
+    usual_s = median_low(seconds.values()) if len(seconds) > 1 else 0.0
+    return {shard: max(own_s - usual_s, 0.0) for shard, own_s in seconds.items()}
 
 
 def shard_warnings(views: Sequence[ShardView]) -> dict[tuple[Reason, str], str]:
@@ -142,8 +172,8 @@ def shard_warnings(views: Sequence[ShardView]) -> dict[tuple[Reason, str], str]:
         if view.stalled_s:
             warnings[Reason.SHARD_STALLED, subject] = (
                 f"{subject} at {view.address} answers heartbeats, but has not finished its work "
-                f"for {view.stalled_s:.0f} s. Its disk probably hangs; repair that, and restart "
-                "the shard"
+                f"for {view.stalled_s:.0f} s. Check its disk and its links, and restart it if its "
+                "disk hangs"
             )
         elif view.slowdown is not None:
             warnings[Reason.SHARD_SLOW, subject] = (

@@ -46,6 +46,7 @@ class ShardView:
         num_relayed: ranges of pushes that reached it through this synchronizer.
         damage: the damaged file that it last reported; empty if its files are intact.
         on_damage: called with ``damage`` when that changes.
+        busy_s: the seconds for which its threads have worked, as it last reported.
         slowdown: how much it slows the rounds; None if it does not.
         stalled_s: how long it has owed a result, seconds; 0 unless that is far too long.
     """
@@ -61,6 +62,7 @@ class ShardView:
     num_relayed: int = 0
     damage: str = ""
     on_damage: Callable[[str], None] = lambda _: None
+    busy_s: float = 0.0
     slowdown: Slowdown | None = None
     stalled_s: float = 0.0
 
@@ -234,6 +236,7 @@ class ShardLink(Commands):
     def _take(
         self, response: pb.ControlResponse, on_message: Callable[[pb.ControlResponse], None]
     ) -> None:
+        self.view.busy_s = response.busy_seconds
         if response.HasField("info"):
             view = self.view
             if not view.is_connected and view.error is not None and view.error.entry.retry:

@@ -8,6 +8,7 @@ import math
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -39,6 +40,7 @@ from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.merge.flattening import threads_for, warn_of_one_thread
 from synchronizer_server.rpc.stripes import StripedWatches
+from synchronizer_server.shards.busy import BusyClock, TimedRunner
 from synchronizer_server.shards.control_stream import Obeying
 from synchronizer_server.shards.description import read_run
 from synchronizer_server.shards.exchange import MatrixExchange
@@ -83,6 +85,7 @@ class Shard:
         session: the connection to its synchronizer, if there is one.
         stripes: its streams of responses, which stripes may join.
         totals: the bytes that it has moved.
+        busy: times the workers that rounds wait for.
         failure: completes with an error that only a restart can clear.
         scrubber: checks and repairs its files.
         damage: the scrubber's last finding, which heartbeats carry; empty after a pass without any.
@@ -102,7 +105,13 @@ class Shard:
         self.threads = threads
         self._cores = min(threads or math.inf, machine.cores())
         self.store = store
-        self.workers = workers
+        self.busy = BusyClock()
+        self.workers = replace(
+            workers,
+            tensors=TimedRunner(workers.tensors, self.busy),
+            store=TimedRunner(workers.store, self.busy),
+            reads=TimedRunner(workers.reads, self.busy),
+        )
         self.dial = dial
         self.dial_extras = dial_extras
         self.stripes = StripedWatches()
@@ -272,6 +281,7 @@ class Session(Obeying):
             self._spawn(self._read(requests))
             self._spawn(self._beat())
         while not isinstance(response := await self._outbox.get(), Exception):
+            response.busy_seconds = self._shard.busy.seconds()
             yield response
         raise response
 

@@ -75,6 +75,26 @@ def test_standby_exports_its_shards_without_unknown_values():
     assert value("diloco_shard_memory_limit_bytes", shard="0") is None
 
 
+def test_slow_and_stalled_processes_are_named_in_the_metrics():
+    shards = [
+        pb.ShardStatus(address="c:1", slowdown=0.5),
+        pb.ShardStatus(address="d:1", stalled_seconds=9.0),
+    ]
+    replicas = [
+        pb.ReplicaStatus(standby_id="b", slowdown=0.75),
+        pb.ReplicaStatus(standby_id="c", dropped=True),
+    ]
+    status = pb.GetStatusResponse(role="leading", shards=shards, replication={"replicas": replicas})
+    values = scraped(Metrics(Source(status=lambda: status)))
+    endings = ("_slowdown", "_stalled_seconds", "_standby_dropped")
+    assert {key: x for key, x in values.items() if x and key[0].endswith(endings)} == {
+        ("diloco_shard_slowdown", frozenset({("shard", "0"), ("address", "c:1")})): 0.5,
+        ("diloco_shard_stalled_seconds", frozenset({("shard", "1"), ("address", "d:1")})): 9.0,
+        ("diloco_standby_slowdown", frozenset({("standby", "b")})): 0.75,
+        ("diloco_standby_dropped", frozenset({("standby", "c")})): 1,
+    }
+
+
 def test_status_command_lists_the_shards_of_leader_and_standby_once():
     info = ShardInfo(memory_bytes=3 * 10**9, memory_limit_bytes=5 * 10**9, disk_free_bytes=0)
     leader = pb.GetStatusResponse(
