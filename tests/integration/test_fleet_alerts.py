@@ -34,7 +34,10 @@ class Prometheus:
         config["rule_files"] = [str(FOLDER / "alerts.yml")]
         config["scrape_configs"] = [{"job_name": "synchronizer", "static_configs": targets}]
         (folder / "prometheus.yml").write_text(yaml.safe_dump(config))
-        command = ["prometheus", f"--web.listen-address={self._address}"]
+        command = [
+            *("prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=tsdb"),
+            f"--web.listen-address={self._address}",
+        ]
         Process(stack, command, folder / "prometheus", cwd=folder)
 
     def labels(self, query: str, label: str) -> set[str]:
