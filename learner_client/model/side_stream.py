@@ -4,6 +4,9 @@ Only the training stream touches parameters. It copies them to or from a flat ve
 The side streams transfer only that vector, so they cannot race an optimizer step. A fragment that
 is too large for one vector travels in *portions*, which take turns in the same memory.
 
+The flat vectors are allocated at one size, that of the longest. PyTorch keeps a freed block for
+reuse, and cannot grow it, so each greater size would reserve further memory on the device.
+
 On the host, the vector lies in pinned buffers. PyTorch rounds each pinned allocation up to a power
 of two and never frees it, so a whole fragment could pin twice its size. Buffers are a power of two
 themselves and serve fragments of any size.
@@ -74,8 +77,13 @@ class SideStream:
         """The end of a boundary's first upload. Unlike later ones, it does not wait for a step."""
         self._boundary: StreamEvent | None = None
         self._num_copies = 0
+        self._flat_elements = 0
         self._max_uploads = 1  # Before the first step, the host has no work to run ahead of.
         weakref.finalize(self, _release, self._loans).atexit = False
+
+    def expect(self, size: int) -> None:
+        """Notes that a vector of ``size`` elements is going to travel. Any thread may call it."""
+        self._flat_elements = max(self._flat_elements, min(size, MAX_FLAT_ELEMENTS))
 
     def begin_boundary(self) -> None:
         """Waits until the device has finished the previous step boundary and its transfers."""
@@ -182,9 +190,13 @@ class SideStream:
         """
         _end_loans(self._loans, keep=MAX_ON_DEVICE - count)
         size = sum(map(Tensor.numel, portion))
+        self.expect(size)
+        # A single oversized fragment must not make the vectors of all the others as large.
+        room = self._flat_elements if size < self._flat_elements < 2 * size else size
         with using(self._inward):
             return [
-                torch.empty(size, dtype=torch.float32, device=self.device) for _ in range(count)
+                torch.empty(room, dtype=torch.float32, device=self.device)[:size]
+                for _ in range(count)
             ]
 
     @property

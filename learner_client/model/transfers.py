@@ -128,6 +128,7 @@ class Transfers:
 
     def pin(self, vector: Tensor) -> Staged:
         """Does the host's work for `write` ahead of time. It may wait for a running upload."""
+        self._expect(vector)
         side = self._pinning
         if side is None:
             return Staged(vector)
@@ -142,6 +143,7 @@ class Transfers:
 
     def stage(self, fragment: int, vector: Tensor) -> None:
         """Pins an update for `take_staged`, if there is room. For one thread."""
+        self._expect(vector)
         with self._lock:
             self._staged.pop(fragment, None)
             if self._pinning is None or len(self._staged) >= MAX_STAGED:
@@ -193,6 +195,11 @@ class Transfers:
             vector = host_vector(sum(x.numel() for x in sources))
             pack(sources, vector)
             _write_runs(self._divide(targets, vector))
+
+    def _expect(self, vector: Tensor) -> None:
+        """Tells a model's only device of an update. A join receives all before it writes one."""
+        if len(sides := list(self._sides.values())) == 1:
+            sides[0].expect(len(vector))
 
     def _divide(
         self, tensors: Sequence[Tensor], vector: Tensor

@@ -193,6 +193,34 @@ def test_keeping_steps_waits_for_no_device_and_takes_no_more_of_its_memory(on_st
     assert 0 < pinned <= most_pinned(2, keeps_steps=True)
 
 
+def allocate_for_unequal_fragments() -> tuple[list[int], list[int]]:
+    """Returns the sizes of the device's flat vectors from the join on, and of the fragments."""
+    # Pairs of these tensors make later fragments larger than the first.
+    model = nn.Sequential(*(nn.Linear(32, x, bias=False) for x in (30, 22, 21, 20, 19, 18, 17)))
+    allocate, sizes = side_stream.SideStream._allocate, set()
+
+    def record(side, count, portion):
+        flats = allocate(side, count, portion)
+        sizes.update(flat.untyped_storage().nbytes() // 4 for flat in flats)
+        return flats
+
+    side_stream.SideStream._allocate = record
+    model.cuda()
+    with served(num_fragments=4, sync_interval=4) as server:
+        for _ in ("seeds", "returns"):
+            with Learner(model, learner_id=NAME, address=server.address) as learner:
+                for _ in range(3):
+                    learner.step(num_tokens=1)
+                layout = learner._session.exchange.layout
+    return sorted(sizes), [x.num_elements for x in layout.fragments]
+
+
+def test_unequal_fragments_share_one_size_that_the_allocator_can_reuse(on_standin):
+    ((sizes, fragments),) = on_standin.run(allocate_for_unequal_fragments)
+    assert fragments[0] < max(fragments)
+    assert sizes == [max(fragments)]
+
+
 def stage_all() -> list[bool]:
     transfers, vector = Transfers(), torch.ones(16)
     transfers.write([vector.cuda()], transfers.pin(vector))
