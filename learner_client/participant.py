@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import hashlib
 import logging
 import math
@@ -227,7 +228,8 @@ class Participant(ABC):
         If the optimizer is hooked, call this before ``optimizer.step()``. A tensor on a GPU is read
         and reported one step later, so that the GPU does not idle.
         """
-        self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
+        # The script may overwrite the tensor before the step, as the replay of a CUDA graph does.
+        self._loss = loss.detach().clone() if isinstance(loss, torch.Tensor) else copy.copy(loss)
         self._watchdog.activity.on_iteration(self._loss)
 
     def record_learning_rate(self, rate: float) -> None:

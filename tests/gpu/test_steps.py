@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -45,6 +46,26 @@ def count_on(device: str, journal: Path) -> list[list[float | None]]:
 )
 def test_only_numbers_on_a_device_are_reported_late(on_standin, tmp_path, device, tokens, losses):
     assert on_standin.run(count_on, device, tmp_path / "journal") == [[tokens, losses]]
+
+
+def overwrite_recorded_loss(device: str, journal: Path) -> list[float]:
+    output = np.zeros(()) if device == "numpy" else torch.zeros((), device=device)
+    with alone(make_model(), journal=journal) as learner:
+        for _ in range(3):
+            output[...] = 2.0
+            learner.record_loss(output)
+            output[...] = 7.0
+            learner.step(num_tokens=1)
+    lines = map(json.loads, journal.read_text().splitlines())
+    return sorted({x["loss"] for x in lines if x.get("loss") is not None})
+
+
+def overwrite_everywhere(folder: Path) -> list[list[float]]:
+    return [overwrite_recorded_loss(x, folder / x) for x in ("cuda", "cpu", "numpy")]
+
+
+def test_a_recorded_loss_survives_a_replay_into_the_same_memory(on_standin, tmp_path):
+    assert on_standin.run(overwrite_everywhere, tmp_path) == [[[2.0]] * 3]
 
 
 def train_ahead(address: str, device: str, kind: str) -> list[str]:
