@@ -110,12 +110,13 @@ class Evaluator:
             of memory.
         stop: ends the loop like SIGTERM, for which no handler is then installed.
         on_move: called in the background on every switch to another synchronizer.
-        check_frozen: whether to compare the frozen weights that the run does not hold, such as an
-            adapter's base, with the learners'.
+        check_frozen: how to treat frozen weights that the run does not hold, such as an adapter's
+            base, if they differ from the learners'. True refuses them, False does not compare
+            them, and the default warns.
 
     Raises:
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT for an argument. In the loop, LAYOUT_MISMATCH
-            if the model does not fit the run, or has other frozen weights.
+            if the model does not fit the run, or if ``check_frozen`` refuses it.
         DilocoError: in the loop, a permanent refusal, or UNAVAILABLE if a rank has died.
     """
 
@@ -129,7 +130,7 @@ class Evaluator:
         scratch: str | os.PathLike[str] | None = None,
         stop: threading.Event | None = None,
         on_move: Callable[[Move], None] | None = None,
-        check_frozen: bool = True,
+        check_frozen: bool | None = None,
     ) -> None:
         defaults = read_environment(os.environ)
         self._model = model
@@ -146,7 +147,7 @@ class Evaluator:
         self._handles_signal = stop is None
         self._stop = stop or threading.Event()
         self._on_move = on_move
-        self._checks_frozen = check_frozen
+        self._check_frozen = check_frozen
         self._open: contextlib.ExitStack | None = None
         self._ranks: Ranks | None = None
         self._follower: Follower | None = None
@@ -275,9 +276,9 @@ class Evaluator:
             return targets
 
         targets = self._on_each(find)
-        if self._checks_frozen and unshared:
+        if self._check_frozen is not False and unshared:
             frozen = self._on_root(lambda: self._follower.list_frozen() if self._follower else [])
-            self._on_each(lambda: targets.check_frozen(frozen))
+            self._on_each(lambda: targets.check_frozen(frozen, is_strict=bool(self._check_frozen)))
         return targets
 
     def _send(self, copy: PublishedCopy, values: Mapping[str, float]) -> None:

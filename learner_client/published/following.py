@@ -15,7 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.tensor_lists import unpacked
@@ -152,6 +152,21 @@ class Follower:
 
     def record(self, term: int, step: int, num_tokens: int, values: Mapping[str, float]) -> bool:
         """Sends the figures of a copy to the leader. Returns False if the run has abandoned it."""
+        try:
+            return self._record_at_once(term, step, num_tokens, values)
+        except DilocoError as error:
+            if error.reason is not Reason.OVERSIZED or len(values) == 1:
+                raise
+        # Older leaders take less in one call, so the refusal decides. Short names go first, because
+        # the leader prefers them when it has no room for all.
+        names = sorted(values, key=lambda name: (len(name), name))
+        middle = len(names) // 2
+        halves = ({name: values[name] for name in x} for x in (names[:middle], names[middle:]))
+        return all(self.record(term, step, num_tokens, half) for half in halves)
+
+    def _record_at_once(
+        self, term: int, step: int, num_tokens: int, values: Mapping[str, float]
+    ) -> bool:
         request = admin_pb2.RecordEvaluationRequest(
             term=term, global_step=step, num_tokens=num_tokens, values=values
         )

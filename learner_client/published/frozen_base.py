@@ -32,15 +32,16 @@ class RecordedWeight(NamedTuple):
 
 
 def check_frozen_base(
-    parameters: Mapping[str, torch.Tensor], recorded: Iterable[RecordedWeight]
+    parameters: Mapping[str, torch.Tensor], recorded: Iterable[RecordedWeight], *, is_strict: bool
 ) -> None:
     """Compares the parameters that both sides have. With DTensors, it is a collective.
 
-    A digest cannot tell other weights from the same ones in another precision. A difference is
-    therefore only a warning, unless the dtypes are known to be equal.
+    A difference is a warning, because the model may never read the tensor: PEFT, for example, keeps
+    a classifier's random head beside the trained copy. A digest also cannot tell other weights from
+    the same ones in another precision.
 
     Raises:
-        UsageError: LAYOUT_MISMATCH.
+        UsageError: LAYOUT_MISMATCH with ``is_strict``, for a difference at equal dtypes.
     """
     different = []
     doubtful = []
@@ -57,13 +58,14 @@ def check_frozen_base(
         elif not is_plain or bytes.fromhex(digest) not in casts:
             doubtful.append(name)
     if different:
-        raise UsageError(
-            Reason.LAYOUT_MISMATCH,
+        message = (
             f"the frozen parameters {some_of(different)} differ between this evaluator and the "
             "run's first learner; load the same weights, or seed their initialization alike. If "
-            "they are meant to differ, pass check_frozen=False",
-            tensor=different[0],
+            "they are meant to differ or are never read, pass check_frozen=False"
         )
+        if is_strict:
+            raise UsageError(Reason.LAYOUT_MISMATCH, message, tensor=different[0])
+        _LOG.warning("the figures may be another model's: %s", message)
     if doubtful:
         _LOG.warning(
             "the frozen parameters %s are not those of the run's first learner, so the figures may "

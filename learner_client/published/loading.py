@@ -104,9 +104,9 @@ class Targets:
         for name, values in buffers.items():
             _check_tensor("buffer", name, own.get(name), tuple(values.shape))
 
-    def check_frozen(self, recorded: Sequence[RecordedWeight]) -> None:
+    def check_frozen(self, recorded: Sequence[RecordedWeight], *, is_strict: bool) -> None:
         """See `check_frozen_base`."""
-        check_frozen_base(self._parameters, recorded)
+        check_frozen_base(self._parameters, recorded, is_strict=is_strict)
 
     def write(
         self,

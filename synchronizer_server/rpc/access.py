@@ -155,10 +155,7 @@ RULES: Final[dict[str, Rule]] = {
     _ADMIN + "Promote": Rule(roles=OPERATORS, weight=HEAVY),
     # Other viewers, such as a dashboard's, stay read-only.
     _ADMIN + "RecordEvaluation": Rule(
-        roles=OPERATORS | {Role.VIEWER},
-        viewer_prefix="evaluator",
-        weight=HEAVY,
-        max_bytes=16 * 1024,
+        roles=OPERATORS | {Role.VIEWER}, viewer_prefix="evaluator", weight=HEAVY
     ),
     _REPLICATION + "Replicate": Rule(
         roles=_SYNCHRONIZERS, max_bytes=MAX_MESSAGE_BYTES, begins=True

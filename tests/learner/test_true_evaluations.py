@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
+from dataclasses import replace
 
 import pytest
 import torch
@@ -14,6 +16,7 @@ from decoupled_diloco.values.curves import MAX_NAMES
 from decoupled_diloco.values.endings import TRAINED_VARIABLE
 from learner_client import Evaluator, Learner, UsageError, load_published
 from learner_client.model.derived import replacing_weights
+from synchronizer_server.rpc.access import MAX_BYTES, RULES
 from tests.support.learner.published_kit import synchronizer
 
 INPUTS = torch.ones(1, 4)
@@ -115,7 +118,7 @@ def on_base(seed, dtype=torch.bfloat16):
     return model
 
 
-def test_an_evaluator_on_another_frozen_base_is_refused(caplog):
+def test_an_evaluator_on_another_frozen_base_is_warned_or_on_request_refused(caplog):
     def evaluate(model, **options):
         with Evaluator(model, address=fleet.address, **options) as evaluator:
             next(iter(evaluator))
@@ -126,9 +129,24 @@ def test_an_evaluator_on_another_frozen_base_is_refused(caplog):
         evaluate(on_base(1), check_frozen=False)
         assert "frozen" not in caplog.text
         with pytest.raises(UsageError, match=r"LAYOUT_MISMATCH: the frozen .*0\.weight"):
-            evaluate(on_base(1))
-        evaluate(on_base(1, torch.float32))
-        assert "may be another model's" in caplog.text
+            evaluate(on_base(1), check_frozen=True)
+        evaluate(on_base(1))
+        assert caplog.text.count("may be another model's") == 1
+        evaluate(on_base(1, torch.float32), check_frozen=True)
+        assert caplog.text.count("may be another model's") == 2
+
+
+@pytest.mark.parametrize("max_bytes", [MAX_BYTES, 16 * 1024], ids=["today", "0.7.0"])
+def test_one_call_records_any_number_of_the_longest_names(max_bytes, monkeypatch):
+    method = "/decoupled_diloco.v1.AdminService/RecordEvaluation"
+    assert RULES[method].max_bytes == MAX_BYTES
+    monkeypatch.setitem(RULES, method, replace(RULES[method], max_bytes=max_bytes))
+    monkeypatch.setattr("synchronizer_server.leader.curves._POINTS_PER_S", math.inf)
+    suite = {f"{number:04}".rjust(64, "\N{ROCKET}"): 0.25 for number in range(2100)}
+    with seeded_hub(new_model()) as fleet, Evaluator(new_model(), address=fleet.address) as copies:
+        copies.peek().record(suite, loss=2.0)
+        stored = fleet.store.read_curves().evaluations
+    assert set(stored) == {"loss", *list(suite)[: MAX_NAMES - 1]}
 
 
 def test_names_beyond_the_limit_are_left_out_with_one_warning(caplog):
