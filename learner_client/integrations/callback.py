@@ -67,6 +67,7 @@ from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.deepspeed import is_engine
 from learner_client.model.parts import Model, parts_of
 from learner_client.model.placement import PlacementProvider
+from learner_client.services.saved_model import MarkPlace
 from learner_client.services.schedule_driver import ScheduleDriver
 from learner_client.services.spans import has_own_function, stated_span
 from learner_client.services.trainer_record import STAGE_ADVICE
@@ -718,7 +719,8 @@ class LearnerCallback:
                 then lies beside the folder, as ``NOT_FINAL.<folder>.txt``.
         """
         if self._learner is not None:
-            self._trainer_record.ending.claim(folder, holds_checkpoints=holds_checkpoints)
+            place = MarkPlace.BESIDE if holds_checkpoints else MarkPlace.INSIDE
+            self._trainer_record.ending.claim(folder, place=place)
 
     def _advance_schedules(self) -> None:
         """Advances the schedules by one local step, but never past the next global step."""

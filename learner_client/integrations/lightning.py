@@ -36,6 +36,7 @@ from learner_client.integrations.schedule import Span, can_follow, move
 from learner_client.integrations.splitting import loader_of_share
 from learner_client.integrations.tokens import CountTokens, choose_count
 from learner_client.integrations.unchanged import own_folder_name
+from learner_client.services.saved_model import MarkPlace
 
 
 class DilocoCallback(LearnerCallback, Callback):
@@ -222,19 +223,23 @@ class DilocoCallback(LearnerCallback, Callback):
         return importlib.import_module(f"{self._package}.{name}")
 
     def _mark_weight_folders(self, trainer: Trainer) -> None:
-        """Marks the folders with weights unless those are final. No mark lies among checkpoints."""
+        """Marks the folders with weights unless those are final."""
+        if self._learner is None:
+            return
+        ending = self._trainer_record.ending
         paths = (getattr(x, "dirpath", None) for x in trainer.checkpoint_callbacks)
         folders = {Path(x).resolve() for x in paths if x and os.path.isdir(x)}
         for folder in sorted(folders):
-            if folders.isdisjoint(folder.parents):
-                self.saved_to(folder, holds_checkpoints=True)
+            # Released programs look for the outermost folder's mark in either place.
+            is_outermost = folders.isdisjoint(folder.parents)
+            ending.claim(folder, place=MarkPlace.BOTH if is_outermost else MarkPlace.INSIDE)
         root = Path(trainer.default_root_dir).resolve()
         is_covered = any(map(root.is_relative_to, folders))
         # Lightning's default is the working directory, which is no folder of one learner.
         if not (is_covered or root == Path.cwd() or "://" in trainer.default_root_dir):
             # A script that has named the folder may be about to save its first file there.
             is_named = root != Path.cwd() / own_folder_name()
-            self._trainer_record.ending.claim(root, may_create=is_named)
+            ending.claim(root, may_create=is_named)
 
     def _split_loaders_of(self, trainer: Trainer) -> None:
         """Makes the trainer read only this learner's part of each training loader.

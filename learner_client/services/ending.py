@@ -6,14 +6,12 @@ import contextlib
 import logging
 import os
 import sys
-import time
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.values.versions import Version
 from learner_client.options import LearnerOptions
-from learner_client.services.saved_model import RECORD_SUFFIX, Finality, SavedModel
+from learner_client.services.saved_model import RECORD_SUFFIX, Finality, MarkPlace, SavedModel
 from learner_client.session import Session
 from learner_client.state.view import count_not_final
 
@@ -68,7 +66,7 @@ class Ending:
         self,
         folder: str | os.PathLike[str],
         *,
-        holds_checkpoints: bool = False,
+        place: MarkPlace = MarkPlace.INSIDE,
         may_create: bool = False,
     ) -> None:
         """Declares that a folder holds the last weights, and marks it unless they are final.
@@ -77,7 +75,7 @@ class Ending:
 
         Args:
             folder: its path.
-            holds_checkpoints: whether its mark must lie beside it.
+            place: where its mark lies.
             may_create: whether to create it, because the script has yet to save.
         """
         if self._saved is None:
@@ -89,10 +87,7 @@ class Ending:
             return
         path = Path(os.path.abspath(folder))
         is_new = str(path) not in self._saved.folders
-        saved = replace(self._saved, folders=self._saved.folders | {str(path): time.time()})
-        if holds_checkpoints:
-            saved = replace(saved, marked_beside=sorted({*saved.marked_beside, str(path)}))
-        self._saved = saved
+        saved = self._saved = self._saved.with_folder(path, place)
         saved.mark(path)
         self._record(saved)
         if is_new and saved.finality is not Finality.FINAL:

@@ -9,8 +9,9 @@ import contextlib
 import json
 import logging
 import os
-from dataclasses import asdict, dataclass, field
-from enum import StrEnum
+import time
+from dataclasses import asdict, dataclass, field, replace
+from enum import Enum, StrEnum, auto
 from pathlib import Path
 from typing import Final, Self
 
@@ -22,6 +23,17 @@ _LOG: Final = logging.getLogger("learner_client")
 MARK_FILE: Final = "NOT_FINAL.txt"
 RECORD_SUFFIX: Final = ".model.json"
 EXPORT_ADVICE: Final = "`diloco export` writes the run's model"
+
+_CLOCK_TICK_S: Final = 0.02
+"""Linux gives files the same time if they change within one tick, which takes at most 10 ms."""
+
+
+class MarkPlace(Enum):
+    """Where a folder's mark lies: in it as `MARK_FILE`, or beside it with the folder's name."""
+
+    INSIDE = auto()
+    BESIDE = auto()
+    BOTH = auto()
 
 
 class Finality(StrEnum):
@@ -48,7 +60,8 @@ class SavedModel:
         global_step: likewise.
         folders: the absolute paths in which its trainer saves, each with the unix time at which
             it last did. Learners may share one.
-        marked_beside: those of them in which any file may be taken for a checkpoint.
+        marked_beside: the folders whose mark lies beside them instead of inside.
+        marked_twice: the folders that get a mark in both places.
     """
 
     learner_id: str
@@ -57,6 +70,7 @@ class SavedModel:
     global_step: int
     folders: dict[str, float] = field(default_factory=dict)
     marked_beside: list[str] = field(default_factory=list)
+    marked_twice: list[str] = field(default_factory=list)
 
     @classmethod
     def read(cls, path: Path) -> Self | None:
@@ -70,6 +84,7 @@ class SavedModel:
                 global_step=int(values["global_step"]),
                 folders={name: float(x) for name, x in values["folders"].items()},
                 marked_beside=list(values.get("marked_beside", ())),
+                marked_twice=list(values.get("marked_twice", ())),
             )
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             _LOG.warning("%s cannot be read: %r", path, error)
@@ -95,29 +110,41 @@ class SavedModel:
             f"run's final model; {EXPORT_ADVICE}",
         }[self.finality]
 
+    def with_folder(self, folder: Path, place: MarkPlace) -> Self:
+        """Returns the record with a folder to which the trainer has just saved."""
+        saved = replace(self, folders=self.folders | {str(folder): time.time()})
+        if place is MarkPlace.BESIDE:
+            return replace(saved, marked_beside=sorted({*self.marked_beside, str(folder)}))
+        if place is MarkPlace.BOTH:
+            return replace(saved, marked_twice=sorted({*self.marked_twice, str(folder)}))
+        return saved
+
     def name_mark(self, folder: Path) -> str:
         """Returns the words for a folder's mark, in a sentence about that folder."""
-        mark = self._locate_mark(folder)
+        mark, *_ = self._locate_marks(folder)
         return f"its {mark.name}" if mark.parent == folder else f"{mark.name} beside it"
 
     def mark(self, folder: Path) -> None:
         """Adds a folder's mark, or removes it if this model is final. A failure is logged."""
-        mark = self._locate_mark(folder)
-        is_final = self.finality is Finality.FINAL
+        marks = [] if self.finality is Finality.FINAL else self._locate_marks(folder)
         try:
             # An earlier process or release may have used the other location.
             for path in (folder / MARK_FILE, _mark_beside(folder)):
-                if (is_final or path != mark) and os.path.exists(path):
+                if path in marks:
+                    write_file(path, f"{self.describe()}.\n")
+                    _backdate(path)
+                elif os.path.exists(path):
                     with storage_errors(path, "removing"):
                         path.unlink(missing_ok=True)
-            if not is_final:
-                write_file(mark, f"{self.describe()}.\n")
-                _backdate(mark)
+            if folder / MARK_FILE in marks:
+                _touch_newest_checkpoint(folder)
         except DilocoError as error:
             _LOG.warning("%s; %s", error.message, self.describe())
 
-    def _locate_mark(self, folder: Path) -> Path:
-        return _mark_beside(folder) if str(folder) in self.marked_beside else folder / MARK_FILE
+    def _locate_marks(self, folder: Path) -> list[Path]:
+        if str(folder) in self.marked_twice:
+            return [folder / MARK_FILE, _mark_beside(folder)]
+        return [_mark_beside(folder) if str(folder) in self.marked_beside else folder / MARK_FILE]
 
 
 def _mark_beside(folder: Path) -> Path:
@@ -129,3 +156,16 @@ def _backdate(mark: Path) -> None:
     with contextlib.suppress(OSError):  # Some file systems cannot set a time.
         before = min(x.lstat().st_mtime for x in mark.parent.iterdir()) - 1
         os.utime(mark, (mark.stat().st_atime, before))
+
+
+def _touch_newest_checkpoint(folder: Path) -> None:
+    """Makes a checkpoint newer than the mark by `os.path.getctime` too, which cannot be set back.
+
+    Setting a file's times to what they already are renews only that one.
+    """
+    with contextlib.suppress(OSError, ValueError):  # The folder may hold nothing else.
+        others = (path for path in folder.iterdir() if path.name != MARK_FILE)
+        newest = max(others, key=lambda path: path.lstat().st_ctime_ns)
+        stat = newest.lstat()
+        time.sleep(_CLOCK_TICK_S)
+        os.utime(newest, ns=(stat.st_atime_ns, stat.st_mtime_ns), follow_symlinks=False)

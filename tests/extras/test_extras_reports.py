@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import json
+import os
 from pathlib import Path
 
 import lightning.pytorch as pl
@@ -109,13 +111,21 @@ def test_an_island_with_uneven_batches_reports_the_logged_loss(serve, tmp_path, 
     assert reported == pytest.approx([x["loss"] for x in log], rel=1e-5)
 
 
-def test_lightning_marks_its_root_and_puts_no_mark_among_checkpoints(serve, tmp_path, monkeypatch):
+def test_lightning_marks_its_folders_but_never_with_the_newest_file(serve, tmp_path, monkeypatch):
     run = serve(num_learners=2, quorum=2)
     monkeypatch.setenv("DILOCO_LEARNER_ID", "a")
     cases = [
         ("out", [], {"out/NOT_FINAL.txt"}),
-        ("out", ["out/all"], {"out/NOT_FINAL.txt", "out/NOT_FINAL.all.txt"}),
-        ("out", ["out", "out/best"], {"NOT_FINAL.out.txt"}),
+        (
+            "out",
+            ["out/all"],
+            {"out/NOT_FINAL.txt", "out/NOT_FINAL.all.txt", "out/all/NOT_FINAL.txt"},
+        ),
+        (
+            "out",
+            ["out", "out/best"],
+            {"NOT_FINAL.out.txt", "out/NOT_FINAL.txt", "out/best/NOT_FINAL.txt"},
+        ),
         (None, [], set()),
         ("a", [], set()),  # The launcher's default is not created for a mark alone.
     ]
@@ -137,3 +147,5 @@ def test_lightning_marks_its_root_and_puts_no_mark_among_checkpoints(serve, tmp_
         ).fit(Module(diloco))
         run.left()
         assert set(map(str, Path().rglob("NOT_FINAL*"))) == marks
+        for folder, age in itertools.product(folders, (os.path.getmtime, os.path.getctime)):
+            assert max(Path(folder).iterdir(), key=age).name != "NOT_FINAL.txt"

@@ -16,7 +16,13 @@ from diloco_fleet.local.final_model import name_final_model
 from diloco_fleet.run_files import RunFiles
 from learner_client import Learner
 from learner_client.integrations.callback import LearnerCallback
-from learner_client.services.saved_model import MARK_FILE, RECORD_SUFFIX, Finality, SavedModel
+from learner_client.services.saved_model import (
+    MARK_FILE,
+    RECORD_SUFFIX,
+    Finality,
+    MarkPlace,
+    SavedModel,
+)
 from tests.support.learner.published_kit import bits, exported, synchronizer, tied_model
 
 ENDLESS = {"total_global_steps": 0, "quorum": 1, "sync_interval": 3}
@@ -126,6 +132,19 @@ def test_a_mark_is_never_the_newest_entry_of_its_folder(judge, tmp_path):
     (checkpoint := tmp_path / "out/checkpoint-5").mkdir(parents=True)
     judge(a=(Finality.BEHIND, 8, {"out": 1}))
     assert os.path.getmtime(tmp_path / "out" / MARK_FILE) < os.path.getmtime(checkpoint)
+    assert os.path.getctime(tmp_path / "out" / MARK_FILE) < os.path.getctime(checkpoint)
+
+
+def test_the_launcher_keeps_both_marks_of_a_folder_until_its_model_is_final(judge, tmp_path):
+    judge(a=(Finality.OPEN, 8, {"out": 1}))
+    [record] = tmp_path.rglob(f"*{RECORD_SUFFIX}")
+    model = SavedModel.read(record).with_folder(tmp_path / "out", MarkPlace.BOTH)
+    model.write(record)
+    assert judge()[1] == f"not final: out (global step 8; see its {MARK_FILE})"
+    assert {x.name for x in tmp_path.rglob("NOT_FINAL*")} == {MARK_FILE, "NOT_FINAL.out.txt"}
+    replace(model, global_step=9).write(record)
+    judge()
+    assert not list(tmp_path.rglob("NOT_FINAL*"))
 
 
 def test_the_launcher_keeps_a_mark_beside_a_folder_of_checkpoints(judge, tmp_path):
