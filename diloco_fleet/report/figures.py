@@ -90,6 +90,7 @@ class Report:
         problems: the warnings but for passing ones that ended, and unreadable lines in the metrics.
         training_loss_first: see `training_losses`; None for the shipped trainer.
         training_loss_last: likewise.
+        training_loss_lowest: see `lowest_training_loss`; None for the shipped trainer.
         export_command: writes the model of a run that has no evaluator; empty for other runs.
         evaluations: the curves of a user's evaluator, by title.
         given_up: processes that failed and were not started again.
@@ -137,6 +138,7 @@ class Report:
     problems: tuple[str, ...]
     training_loss_first: float | None = None
     training_loss_last: float | None = None
+    training_loss_lowest: float | None = None
     export_command: str = ""
     evaluations: Mapping[str, Curve] = field(default_factory=dict)
     given_up: tuple[str, ...] = ()
@@ -231,6 +233,12 @@ def training_losses(metrics: RunMetrics) -> tuple[float | None, float | None]:
         return None, None
     count = max(sum(x.num_losses for x in blocks) // 20, 1)
     return _mean_loss(blocks, count), _mean_loss(reversed(blocks), count)
+
+
+def lowest_training_loss(metrics: RunMetrics) -> float | None:
+    """Returns the lowest loss of any step. Summarized steps count with their mean."""
+    means = (x.loss_sum / x.num_losses for x in _steps(metrics) if x.num_losses)
+    return min(filter(math.isfinite, means), default=None)
 
 
 def _mean_loss(blocks: Iterable[StepBlock], count: int) -> float:

@@ -43,8 +43,8 @@ _DEFINITIONS: Final = f"""\
   share), before the first round and after the last one. An image counts as one token.
 - **training loss** (of a user's command): mean of the losses that the script reported in the first
   and in the last twentieth of its inner steps.
-- **training time**: from the beginning of the fleet's first inner step to the last committed round;
-  for a run that was resumed, the sum over its sessions.
+- **training time**, **window**: from the beginning of the fleet's first inner step to the last
+  committed round; for a run that was resumed, the sum over its sessions.
 - **goodput**: time that the learners spent in inner steps, divided by planned learners times
   training time. A step lasts from the end of the previous one, with the pause of `--pace`. After a
   process start, or a gap of more than {GAP_FACTOR:g} median steps, it counts only its own duration,
@@ -69,6 +69,7 @@ _DEFINITIONS: Final = f"""\
   trained token is merged, overwritten in the ordinary delay between a push and its update, or
   discarded by a longer delay, a missed round or a crash. Those that were trained after a fragment's
   last round are still awaiting one, which matters only in a short run.
+- **work**: the shares of the same account, without the tokens that are awaiting a round.
 - **tokens per second**: the tokens in the learners' journals over the training time.
 - **data** (where it is leased): a sample is merged once it has reached a fragment and can reach no
   further one; open samples were on lease, or waited for a new holder, when the run ended. Samples
@@ -107,14 +108,14 @@ def _plain(value: object) -> object:
 def markdown(report: Report) -> str:
     """Returns the content of ``report.md``."""
     verdict, *reasons = judge_run(report)
+    figures = [*_figures(report), *_former_figures(report)]
     parts = [
         f"# Run {escaped(report.run_id)}\n\n**{verdict}**\n",
         "".join(f"- {escaped(reason)}\n" for reason in reasons),
+        f"Outcome: {escaped(report.outcome)}.\n",
         _problems(report),
         "## Figures\n",
-        markdown_table(
-            ("figure", "value"), [(escaped(k), escaped(v)) for k, v in _figures(report)]
-        ),
+        markdown_table(("figure", "value"), [(escaped(k), escaped(v)) for k, v in figures]),
         f"![Curves]({PLOT})\n" if report.evaluations else "",
         "![Losses](loss.png)\n",
         "![Learning rates](learning_rate.png)\n" if report.has_learning_rates else "",
@@ -177,6 +178,18 @@ def _figures(report: Report) -> list[tuple[str, str]]:
         *_data(report),
         *([("export the model", report.export_command)] if report.export_command else []),
     ]
+
+
+def _former_figures(report: Report) -> list[tuple[str, str]]:
+    """Returns the rows that programs read from the reports of earlier releases."""
+    rows = [("tokens", f"{report.tokens:,}"), ("window", _number(report.window_s, "s"))]
+    if (work := report.work) is None:
+        return rows
+    fates = (
+        f"{work.merged:.1%} merged, {work.overwritten:.1%} overwritten, "
+        f"{work.discarded:.1%} discarded"
+    )
+    return [*rows, ("work", fates)]
 
 
 def _losses(report: Report) -> list[tuple[str, str]]:

@@ -11,6 +11,8 @@ from decoupled_diloco.recipes import CLASSIC
 from diloco_fleet.report.figures import Report
 
 _MAX_LOSS_RISE: Final = 0.05
+_NEAR_ZERO: Final = 0.5
+"""Bounds the swings of a loss whose level is zero, such as the mean of normalized advantages."""
 _MAX_DISCARDED: Final = 0.1
 _MIN_GOODPUT: Final = 0.5
 _MAX_H_FACTOR: Final = 2.0
@@ -29,7 +31,15 @@ def judge_run(report: Report) -> list[str]:
     concerns = [*_find_faults(report), *_find_waste(report)]
     is_healthy = not concerns and report.outcome not in ("ended early", "killed", "failed")
     changes = []
-    for title, first, last in _list_losses(report):
+    for title, first, last, lowest in _list_losses(report):
+        # A policy-gradient loss stays at zero while the model learns, and a relative rise is noise.
+        is_near_zero = abs(first) < _NEAR_ZERO and abs(last) < _NEAR_ZERO
+        if is_near_zero and last > first and min(first, lowest) <= 0:
+            changes.append(
+                f"The {title} went from {first:.4g} to {last:.4g}. It lies around zero, so this "
+                "says nothing about the model."
+            )
+            continue
         is_fine = math.isfinite(last) and not last > first + _MAX_LOSS_RISE * abs(first)
         is_healthy &= is_fine
         verb = "went" if is_fine else "got worse,"
@@ -43,17 +53,18 @@ def judge_run(report: Report) -> list[str]:
     ]
 
 
-def _list_losses(report: Report) -> Iterator[tuple[str, float, float]]:
-    """Yields the title, the first and the last value of the training and the evaluated loss."""
-    for title, first, last in (
-        ("training loss", report.training_loss_first, report.training_loss_last),
-        ("held-out loss", report.evaluation_loss_before, report.evaluation_loss_after),
+def _list_losses(report: Report) -> Iterator[tuple[str, float, float, float]]:
+    """Yields the title and the first, last and lowest value of each loss that is judged."""
+    training = report.training_loss_first, report.training_loss_last, report.training_loss_lowest
+    for title, first, last, lowest in (
+        ("training loss", *training),
+        ("held-out loss", report.evaluation_loss_before, report.evaluation_loss_after, None),
     ):
         if first is not None and last is not None:
-            yield title, first, last
+            yield title, first, last, first if lowest is None else lowest
     for title, curve in report.evaluations.items():
         if title.lower().endswith("loss"):
-            yield title, curve[0].value, curve[-1].value
+            yield title, curve[0].value, curve[-1].value, min(x.value for x in curve)
             return
 
 

@@ -9,7 +9,12 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, UsageError
 from diloco_fleet.local.settings import COMMAND_ONLY, TRAINER_ONLY, Resolved, resolve_resumed
 from diloco_fleet.report.curves import curve_files, named, read_curves, write_curves
-from diloco_fleet.report.figures import Report, compute_report, training_losses
+from diloco_fleet.report.figures import (
+    Report,
+    compute_report,
+    lowest_training_loss,
+    training_losses,
+)
 from diloco_fleet.report.plots import draw_learning_rates, plot_losses, save_figure
 from diloco_fleet.report.records import RunMetrics, read_metrics
 from diloco_fleet.report.sample import sample_text
@@ -50,6 +55,7 @@ def make_report(files: RunFiles) -> Report:
             report,
             training_loss_first=first,
             training_loss_last=last,
+            training_loss_lowest=lowest_training_loss(metrics),
             export_command=shlex.join(
                 ["diloco", "export", str(files.root), "--out", str(files.model)]
             ),

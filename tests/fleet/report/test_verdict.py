@@ -52,6 +52,44 @@ def test_the_verdict_gives_its_reason(change, reason):
     assert reason in text
 
 
+@pytest.mark.parametrize(
+    ("losses", "is_healthy"),
+    [
+        ((-0.003, 0.002), True),
+        ((0.0, 0.01), True),
+        ((-0.04, -0.01), True),
+        ((0.001, -0.1, 0.02), True),
+        ((2.0, -3.0), True),
+        ((0.001, 0.0005, 0.02), False),
+        ((-0.003, 40.0), False),
+        ((-3.0, 0.002), False),
+        ((-0.003, math.nan), False),
+    ],
+)
+def test_a_loss_around_zero_may_swing_but_not_diverge(losses, is_healthy):
+    training = {
+        "training_loss_first": losses[0],
+        "training_loss_last": losses[-1],
+        "training_loss_lowest": min(losses),
+    }
+    curve = tuple(Point(step, step, loss) for step, loss in enumerate(losses))
+    for change in (training, {"evaluations": {"evaluation loss": curve}}):
+        assert judge_run(replace(HEALTHY, **change))[0].startswith("Healthy") == is_healthy
+
+
+def test_the_page_keeps_the_rows_that_programs_read_in_earlier_releases():
+    layout = {"kind": "layout", "time": 0, "num_parameters": 9, "num_fragments": 3}
+    report = report_of(fleet=[layout], synchronizer=[account(1, a=[1000, 2700, 0, 300])])
+    assert set(markdown(replace(report, outcome="complete", window_s=8.0)).splitlines()) >= {
+        "Outcome: complete.",
+        "| tokens | 1,000 |",
+        "| tokens trained | 1,000 |",
+        "| window | 8 s |",
+        "| training time | 8 s |",
+        "| work | 90.0% merged, 0.0% overwritten, 10.0% discarded |",
+    }
+
+
 def test_the_fates_add_up_to_the_trained_tokens():
     layout = {"kind": "layout", "time": 0, "num_parameters": 9, "num_fragments": 3}
     report = report_of(fleet=[layout], synchronizer=[account(1, a=[1000, 2702, 0, 152])])
