@@ -203,7 +203,8 @@ class _Planner:
         """The learners as processes of the shipped trainer."""
         fleet = self.resolved.fleet.value
         specs = []
-        for index, device in enumerate(_devices(self.resolved)):
+        devices = _devices(self.resolved)
+        for index, device in enumerate(devices):
             name = _learner_name(index)
             # Address and id repeat the variables, so that `ps` distinguishes the learners.
             arguments = ["train", "--address", address, "--learner-id", name]
@@ -212,6 +213,9 @@ class _Planner:
                 arguments += [f"--data-cache-mb={fleet.data_cache_mb}"]
             arguments += [f"--tracker={kind}" for kind in fleet.tracker]
             variables = self.learner_variables(index, address)
+            if len(devices) > 1 and (wandb_id := self.environment.get("WANDB_RUN_ID")):
+                # Learners with one id would replace each other's curves.
+                variables["WANDB_RUN_ID"] = f"{wandb_id}-{name}"
             specs.append(self.spec(name, _TRAINER, *arguments, **variables))
         return tuple(specs)
 

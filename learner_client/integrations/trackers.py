@@ -185,6 +185,7 @@ def _open_wandb(folder: Path, learner: Learner | Island, name: str) -> Iterator[
     release = tuple(map(int, wandb.__version__.split(".")[:2]))
     can_resume = options["mode"] != "offline" or release >= _WANDB_RESUMES_OFFLINE
     resumed = _wandb_identity(learner, name) if can_resume else {}
+    _warn_of_shared_id(learner, name, options["mode"])
     try:
         run = wandb.init(**options, **resumed)
     except wandb.Error as error:
@@ -195,6 +196,20 @@ def _open_wandb(folder: Path, learner: Learner | Island, name: str) -> Iterator[
         run = wandb.init(**options)
     with run:
         yield lambda values, step: run.log(dict(values), step=step)
+
+
+def _warn_of_shared_id(learner: Learner | Island, name: str, mode: str) -> None:
+    """Warns if the user's id may be another learner's too, which no learner can find out."""
+    given = os.environ.get("WANDB_RUN_ID")
+    has_peers = learner.settings.num_learners > 1 or learner.shard > 0
+    if given and has_peers and name not in given and mode in ("offline", "online"):
+        _LOG.warning(
+            "WANDB_RUN_ID is %s. If other learners have it too, their curves replace each other; "
+            "unset it, or put each learner's name in its id, as in %s-%s",
+            given,
+            given,
+            name,
+        )
 
 
 def _wandb_identity(learner: Learner | Island, name: str) -> dict[str, Any]:

@@ -276,6 +276,19 @@ def test_a_restarted_learner_continues_its_wandb_run(serve, tmp_path, monkeypatc
     assert (first[1], anew) == ("allow", (None, None))
 
 
+def test_a_given_wandb_id_is_kept_with_a_warning_if_learners_may_share_it(
+    serve, tmp_path, monkeypatch, caplog
+):
+    run, calls = serve(num_learners=2), []
+    monkeypatch.setattr(wandb, "init", lambda **x: calls.append(x) or contextlib.nullcontext())
+    with Learner(ByteModel(), address=run.address, learner_id="east") as learner:
+        for given, num_warnings in (("job7-east", 0), ("job7", 1)):
+            monkeypatch.setenv("WANDB_RUN_ID", given)
+            with Trackers(learner, ["wandb"], folder=tmp_path, name="east"):
+                assert caplog.text.count("as in job7-east") == num_warnings
+    assert [x.get("id") for x in calls] == [None, None]
+
+
 @pytest.mark.parametrize(("release", "resume"), [("0.21.4", None), ("0.32.0", "allow")])
 def test_offline_parts_share_an_id_only_if_they_resume(
     release, resume, serve, tmp_path, monkeypatch

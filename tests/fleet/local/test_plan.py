@@ -98,6 +98,13 @@ def test_processes_share_the_cores_and_get_no_settings_from_the_environment() ->
     assert child_environment({"OMP_NUM_THREADS": "7"}, num_learners=1)["OMP_NUM_THREADS"] == "7"
 
 
+def test_each_shipped_trainer_gets_its_own_wandb_id(tmp_path: Path) -> None:
+    resolved = settled(num_learners=2)
+    plan = make_plan(resolved, RunFiles(tmp_path), {"WANDB_RUN_ID": "job7"})
+    ids = [x.environment["WANDB_RUN_ID"] for x in plan.learners]
+    assert ids == ["job7-learner-0", "job7-learner-1"]
+
+
 def test_the_trainer_follows_the_run() -> None:
     resolved = settled(num_learners=6, total_global_steps=50)
     trainer = resolved.trainer.value
