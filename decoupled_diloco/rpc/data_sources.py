@@ -17,6 +17,11 @@ def source_from(message: pb.DataSource) -> DataSource:
     length = check_count(message.length, "the length of a data source")
     if message.name and not (SOURCE_NAME.fullmatch(message.name) and length):
         raise malformed(f"a data source named {message.name[:80]!r} with {length} samples")
-    if not SOURCE_SEED.fullmatch(message.seed):
-        raise malformed(f"the seed {message.seed[:80]!r} is no integer of up to 200 digits")
-    return DataSource(message.name, length, message.seed)
+    return DataSource(message.name, length, seed_from(message.seed))
+
+
+def seed_from(text: str) -> str:
+    """Reads a shuffle seed, which may be empty. Raises MALFORMED if it is invalid."""
+    if not SOURCE_SEED.fullmatch(text):
+        raise malformed(f"the seed {text[:80]!r} is no integer of up to 200 digits")
+    return text

@@ -564,10 +564,13 @@ class LeaseWish(_message.Message):
 
     SOURCE_FIELD_NUMBER: _builtins.int
     NUM_SAMPLES_FIELD_NUMBER: _builtins.int
+    SCRIPT_SEED_FIELD_NUMBER: _builtins.int
     num_samples: _builtins.int
     """The length of the lease. It is shorter at the end of a returned range, and at the end of an epoch
     of the unnamed source.
     """
+    script_seed: _builtins.str
+    """For data that the script has not named, its own seed, even if the learner follows the run's."""
     @_builtins.property
     def source(self) -> Global___DataSource:
         """The source as the script declares it."""
@@ -577,10 +580,11 @@ class LeaseWish(_message.Message):
         *,
         source: Global___DataSource | None = ...,
         num_samples: _builtins.int = ...,
+        script_seed: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["num_samples", b"num_samples", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["num_samples", b"num_samples", "script_seed", b"script_seed", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

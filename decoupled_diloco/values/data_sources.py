@@ -57,6 +57,11 @@ class DataSource:
         return None if match is None else cls(match[1], int(match[2]), match[3])
 
 
+def is_nameless(name: str) -> bool:
+    """Whether a source holds data that its script has not named."""
+    return name == UNNAMED or name.startswith(BY_LENGTH)
+
+
 def describe_source(name: str) -> str:
     """Returns the words by which a message refers to a source."""
     return f"source {name!r}" if name else "the unnamed source"

@@ -42,7 +42,7 @@ from torch.utils.data import get_worker_info
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.data_sources import UNNAMED, DataSource, describe_source
+from decoupled_diloco.values.data_sources import UNNAMED, DataSource, describe_source, is_nameless
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.data.lease_queue import LeaseQueue
 from learner_client.data.leased_sources import LeasedSources
@@ -164,8 +164,8 @@ class LeasedData:
             length: the samples of the whole data set, by which the run tells it from others. 0
                 accepts the run's first data without a name, or else endless data.
             shuffle_seed: shuffles each epoch in an order that depends only on a seed and the
-                epoch. The run records the first seed, and all learners follow that. None keeps the
-                original order.
+                epoch. The run records the first seed, and all learners follow that. Only a restore
+                or a branch may change it. None keeps the original order.
 
         Raises:
             UsageError: CONFIG_CONFLICT if the run does not lease its data, in a loader's worker, or
@@ -452,7 +452,9 @@ class LeasedData:
         with self._lock:
             self._sources.unnamed.restore(saved)
             for source, own in saved.named.items():
-                self._sources.open(source).restore(own)
+                # The script may have changed the seed of nameless data since the snapshot.
+                seed = "" if is_nameless(source.name) else source.seed
+                self._sources.open(replace(source, seed=seed)).restore(own)
 
     def _count_trained(self, num_samples: int | None) -> bool:
         """Does the counting of `trained`. Returns whether any of the samples' leases is lost."""
@@ -539,6 +541,11 @@ class LeasedData:
                 )
                 for queue in self._find_queues_to_refill()
             }
+
+    def find_script_seed(self, name: str) -> str:
+        """Returns the shuffle seed that the script has given for nameless data, or else nothing."""
+        with self._lock:
+            return self._sources.queues[name].own_seed if is_nameless(name) else ""
 
     def on_requested(self) -> None:
         """Notes that a request for leases is sent now."""

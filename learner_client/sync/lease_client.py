@@ -78,7 +78,11 @@ class Leaser:
             data_length=data.length,
             returned=source_leases_to(returned),
             wishes=[
-                synchronizer_pb2.LeaseWish(source=source_to(source), num_samples=num_samples)
+                synchronizer_pb2.LeaseWish(
+                    source=source_to(source),
+                    num_samples=num_samples,
+                    script_seed=data.find_script_seed(source.name),
+                )
                 for source, num_samples in wishes.items()
             ],
         )

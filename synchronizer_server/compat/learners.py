@@ -21,7 +21,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.admin_pb2 import GetRunRequest
 from decoupled_diloco.v1.synchronizer_pb2 import JoinRequest
-from decoupled_diloco.values.data_sources import BY_LENGTH
+from decoupled_diloco.values.data_sources import BY_LENGTH, UNNAMED, DataSource, is_nameless
 
 
 def release_of(request: JoinRequest) -> str:
@@ -43,11 +43,22 @@ def schedule_warning(request: JoinRequest, settings: RunSettings) -> str:
     )
 
 
-def named_sources_error(names: Iterable[str]) -> DilocoError:
-    """Returns the refusal of a learner that knows only the unnamed one among these sources."""
-    name = next(filter(None, names))
+def check_unnamed_suffices(unnamed: DataSource, names: Iterable[str]) -> None:
+    """Raises PROTOCOL_MISMATCH unless a learner can train on the unnamed source alone.
+
+    It can if the other ``names`` are only those of nameless data with other lengths. One site with
+    a wrong copy of the data then keeps no other site out of the run.
+    """
+    same_data = f"{BY_LENGTH}{unnamed.length}"
+    needed = (
+        name
+        for name in names
+        if name != UNNAMED and (name == same_data or not (unnamed.length and is_nameless(name)))
+    )
+    if (name := next(needed, None)) is None:
+        return
     origin = " (a further or very long data set gets such a name)"
-    return DilocoError(
+    raise DilocoError(
         Reason.PROTOCOL_MISMATCH,
         "this run has named data sources, which the learner's release cannot read, such as "
         f"{name!r}{origin if name.startswith(BY_LENGTH) else ''}; upgrade the learner to 0.7.0 "
@@ -63,3 +74,17 @@ def waiting_learner(request: GetRunRequest, context: ServicerContext[Any, Any]) 
     if request.HasField("waiting_learner_id"):
         return request.waiting_learner_id
     return context.peer().rpartition(":")[0]
+
+
+def second_source_error(source: DataSource, run_length: int, older_id: str) -> DilocoError:
+    """Returns the refusal of further nameless data, while a learner knows only the first."""
+    problem = f"data of {source.length} samples needs a source of its own"
+    remedy = f"serve a new run with data_length = {source.length}"
+    if run_length not in (0, source.length):
+        problem = f"the run leases {run_length} samples, the data has {source.length}"
+        remedy = "give every learner the same data set"
+    return DilocoError(
+        Reason.CONFIG_CONFLICT,
+        f"{problem}, and the release of {older_id} cannot read a second source; {remedy}, or "
+        "upgrade all learners to 0.7.0 or later first",
+    )

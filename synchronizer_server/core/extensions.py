@@ -27,6 +27,7 @@ from synchronizer_server.core.strict_json import corrupt, expect, form_of
 
 _SOURCES: Final = form_of(tuple[SourceRecord, ...])
 _PLACES: Final = form_of(Mapping[str, PackedPlaces])
+_FLAGS: Final = form_of(Mapping[str, bool])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +39,7 @@ class Extensions:
         sources: the named sources.
         merged_to: by learner id, the places up to which its leases of them are merged. The leases
             in ``sources`` may lag behind these.
+        seeds_agree: by the name of a nameless source, whether all scripts have given its seed.
         unknown: the JSON text of each extension of a later release, by its key.
     """
 
@@ -45,6 +47,7 @@ class Extensions:
     trained: tuple[DataRange, ...] = ()
     sources: tuple[SourceRecord, ...] = ()
     merged_to: Mapping[str, PackedPlaces] = field(default_factory=dict)
+    seeds_agree: Mapping[str, bool] = field(default_factory=dict)
     unknown: Mapping[str, str] = field(default_factory=dict)
 
     def write_json(self) -> dict[str, object]:
@@ -54,6 +57,7 @@ class Extensions:
             "trained": form_of(Rows).write(write_ranges(self.trained)),
             "sources": _SOURCES.write(self.sources),
             "merged_to": _PLACES.write(self.merged_to),
+            "seeds_agree": _FLAGS.write(self.seeds_agree),
         }
         unknown = {key: json.loads(text) for key, text in self.unknown.items()}
         return unknown | {key: value for key, value in known.items() if value}
@@ -66,6 +70,7 @@ class Extensions:
         trained = form_of(Rows).read(left.pop("trained", []), f"{where}.trained")
         sources = _SOURCES.read(left.pop("sources", []), f"{where}.sources")
         merged_to = _PLACES.read(left.pop("merged_to", {}), f"{where}.merged_to")
+        seeds_agree = _FLAGS.read(left.pop("seeds_agree", {}), f"{where}.seeds_agree")
         if len({x.source.name for x in sources}) < len(sources):
             raise corrupt(f"{where}.sources", "a name appears twice")
         try:
@@ -74,6 +79,7 @@ class Extensions:
                 trained=read_ranges(trained),
                 sources=sources,
                 merged_to=merged_to,
+                seeds_agree=seeds_agree,
                 unknown={key: canonical_json(value) for key, value in left.items()},
             )
         except ValueError as error:  # Unpacking raises it for a row of the wrong length.

@@ -7,6 +7,8 @@ from dataclasses import replace
 
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.leases import DataLeases
+from synchronizer_server.core.data.source import SourceLeases
+from synchronizer_server.core.data.source_record import SourceRecord
 from synchronizer_server.core.records import RoundRecord
 
 
@@ -20,9 +22,13 @@ def resume_leases(
 
 
 def skip_samples(cut: RoundRecord, num_samples: int) -> RoundRecord:
-    """Skips all that the unnamed source had leased at the snapshot, and so many further samples."""
-    data = cut.data.skipped_to(cut.data.num_issued + num_samples)
-    return replace(cut, data=data, leases=(), extensions=replace(cut.extensions, trained=()))
+    """Skips all that a run's only source had leased at the snapshot, and so many more samples."""
+    leases = _load(cut)
+    [name] = leases.totals_by_source()
+    before = leases.sources[name].record
+    data = before.data.skipped_to(before.data.num_issued + num_samples)
+    leases.sources[name] = SourceLeases(SourceRecord(source=before.source, data=data))
+    return _store(leases, cut)
 
 
 def skip_trained(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
@@ -51,6 +57,11 @@ def skip_trained(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
             further.skip(free.without(behind.find_free(free)))
         restored.sources[name] = further
     return _store(restored, cut)
+
+
+def count_sources(record: RoundRecord) -> int:
+    """Returns the number of sources in use, and at least 1."""
+    return len(_load(record).totals_by_source())
 
 
 def count_merged(record: RoundRecord) -> int:

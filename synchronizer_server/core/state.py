@@ -299,6 +299,7 @@ def new_state(
         state.claimants = _claimants(restored, settings)
         state.committed_term = max((version.term for version in restored.versions), default=0)
         state.claims_until = now + _claims_s(restored, settings)
+        _reopen_seeds(state, restored)
         state.quorum = restored.quorum
         state.last_opened = state.committed = restored.global_step
         state.first_step = restored.global_step + 1
@@ -319,6 +320,13 @@ def new_state(
         state.inherited_tokens = restored.inherited_tokens
         state.length = RunLength(settings, restored.global_step, state.num_tokens)
     return state
+
+
+def _reopen_seeds(state: CoreState, restored: Restored) -> None:
+    """Lets scripts change their shuffle seeds, if no round has been merged since a restore."""
+    went_back = restored.data.went_back
+    if state.data is not None and went_back is not None and state.committed_term < went_back.term:
+        state.data.seeds.reopen()
 
 
 def _account(pace: Pace, roster: Roster, restored: Restored | None) -> Account:

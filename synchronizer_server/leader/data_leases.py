@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.data_sources import source_to
 from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.data_sources import DataSource, check_num_sources
-from synchronizer_server.compat.learners import named_sources_error
+from decoupled_diloco.values.data_sources import DataSource, check_num_sources, is_nameless
+from synchronizer_server.compat.learners import check_unnamed_suffices, second_source_error
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.data.records import DataLease
+from synchronizer_server.core.data.records import DataLease, LeaseWish
+from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.core.waits import claimants_text
 from synchronizer_server.leader.engine import Engine
@@ -22,15 +23,23 @@ from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.rpc.convert import check_id, source_claims_from, wishes_from
 
 
-def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
+def lease_data(
+    engine: Engine, request: pb.LeaseDataRequest, older_ids: Collection[str]
+) -> pb.LeaseDataResponse:
     """Leases the next range of each wanted source. A repeated request gets the same ones again.
 
     A source gives none if the learner must first train on the data that it holds.
 
+    Args:
+        engine: the leader.
+        request: a learner's wishes, or the leases that it gives back.
+        older_ids: the learners that know only the unnamed source.
+
     Raises:
-        DilocoError: CONFIG_CONFLICT if the run uses fixed shards; STARTING while learners reclaim
-            their data leases after a restart; UNKNOWN_LEARNER, STALE_TERM, FENCED, LEASE_LOST,
-            MALFORMED, or an error of `check_sources`.
+        DilocoError: CONFIG_CONFLICT if the run uses fixed shards, or for further nameless data
+            beside an older learner; STARTING while learners reclaim their data leases after a
+            restart; UNKNOWN_LEARNER, STALE_TERM, FENCED, LEASE_LOST, MALFORMED, or an error of
+            `check_sources`.
     """
     state = engine.core.state
     if state.data is None:
@@ -46,13 +55,10 @@ def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
         return _take_back(engine, request)
     wishes = wishes_from(request.wishes)
     check_sources(state, (x.source for x in wishes), knows_sources=bool(wishes))
-    wait_s = state.claims_until - engine.deps.clock()
-    if wait_s > 0:
-        raise DilocoError(
-            Reason.STARTING,
-            f"data is leased once {claimants_text(state)} reclaimed the data leases from before "
-            f"the restart, in at most {wait_s:.1f} s",
-        )
+    _check_claims_ended(state, engine.deps.clock())
+    _check_further_data(state, wishes, older_ids)
+    sources = state.data.sources
+    before = [sources[x.source.name].source for x in wishes if x.source.name in sources]
     effects = engine.handle(
         ev.DataRequested(
             learner_id=request.learner_id,
@@ -65,10 +71,19 @@ def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
     leases = [x.lease for x in effects if isinstance(x, fx.GrantData)]
     require_current(engine, request.learner_id, incarnation)  # it may have lost its leases
     if wishes:
-        recorded = (state.data.sources[x.source.name].source for x in wishes)
+        for source in before:
+            _warn_of_new_order(engine, request.learner_id, source, sources[source.name].source)
+        recorded = (state.data.seeds.announce(sources[x.source.name].source) for x in wishes)
         granted = map(_grant_message, recorded, leases)
         return pb.LeaseDataResponse(granted=granted, clock=engine.clock_message())
     [lease] = leases
+    return _single_lease_response(engine, lease, state.data.length)
+
+
+def _single_lease_response(
+    engine: Engine, lease: DataLease | None, data_length: int
+) -> pb.LeaseDataResponse:
+    """Answers a request without wishes."""
     if lease is None:
         return pb.LeaseDataResponse(clock=engine.clock_message())
     return pb.LeaseDataResponse(
@@ -77,8 +92,46 @@ def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
         start=lease.where.start,
         stop=lease.where.stop,
         clock=engine.clock_message(),
-        data_length=state.data.length,
+        data_length=data_length,
     )
+
+
+def _check_claims_ended(state: CoreState, now: float) -> None:
+    if (wait_s := state.claims_until - now) > 0:
+        raise DilocoError(
+            Reason.STARTING,
+            f"data is leased once {claimants_text(state)} reclaimed the data leases from before "
+            f"the restart, in at most {wait_s:.1f} s",
+        )
+
+
+def _check_further_data(
+    state: CoreState, wishes: Sequence[LeaseWish], older_ids: Collection[str]
+) -> None:
+    """Refuses a new nameless source while an older learner trains, which only a mistake explains.
+
+    That learner's script has one data set, so a site with another length has a wrong copy of it.
+    """
+    assert state.data is not None, "checked"
+    for source in (x.source for x in wishes):
+        if source.name in state.data.sources or not is_nameless(source.name):
+            continue
+        for learner in filter(None, map(state.roster.find, sorted(older_ids))):
+            if not (learner.state.has_left or learner.state is LearnerState.GONE):
+                raise second_source_error(source, state.data.length, learner.learner_id)
+
+
+def _warn_of_new_order(
+    engine: Engine, learner_id: str, before: DataSource, now: DataSource
+) -> None:
+    if before.length == now.length and before.seed not in ("", now.seed):
+        engine.deps.warnings.warn(
+            Reason.SEED_DIFFERS,
+            learner_id,
+            f"this script's seed is {now.seed}, and the snapshot's was {before.seed}, so the run "
+            "takes a new order. Until this pass over the data ends, some samples repeat and others "
+            "stay unread",
+        )
 
 
 def _take_back(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
@@ -113,16 +166,18 @@ def check_sources(state: CoreState, stated: Iterable[DataSource], *, knows_sourc
     """
     if state.data is None:
         return
-    if state.data.has_named and not knows_sources:
-        raise named_sources_error(state.data.sources)
+    if not knows_sources:
+        check_unnamed_suffices(state.data.unnamed.source, state.data.sources)
     if new := [x.name for x in stated if x.name not in state.data.sources]:
         check_num_sources([*state.data.sources, *new])
 
 
 def sources_for_learners(state: CoreState) -> list[pb.DataSource]:
     """Returns the recorded sources. Those of a branch include its parent's."""
-    sources = () if state.data is None else state.data.sources.values()
-    return [source_to(x.source) for x in sources if x.source.length]
+    if state.data is None:
+        return []
+    recorded = (x.source for x in state.data.sources.values() if x.source.length)
+    return [source_to(state.data.seeds.announce(source)) for source in recorded]
 
 
 def settings_for_learners(state: CoreState) -> RunSettings:

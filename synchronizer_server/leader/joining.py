@@ -115,6 +115,8 @@ class JoinHandler:
         self._ended: dict[str, Incarnation] = {}
         self.labels: dict[str, dict[str, str]] = {}
         self.releases: dict[str, str] = {}
+        self.without_sources: set[str] = set()
+        """The ids whose newest process knows only the unnamed source."""
 
     async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
         """Admits a learner. A repeated request gets the same incarnation again.
@@ -150,6 +152,10 @@ class JoinHandler:
                 self._remember((learner_id, request.request_id), known)
                 self.labels[learner_id] = {k[:64]: v[:256] for k, v in request.labels.items()}
                 self.releases[learner_id] = one_line(release_of(request))[:_MAX_RELEASE_CHARACTERS]
+                if request.knows_sources:
+                    self.without_sources.discard(learner_id)
+                else:
+                    self.without_sources.add(learner_id)
                 warning = self._fingerprints.warning(request)
                 self._engine.deps.warnings.set(Reason.DATA_MISMATCH, learner_id, warning)
                 self._fingerprints.add(request)

@@ -23,6 +23,7 @@ from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.restored_data import (
     count_merged,
+    count_sources,
     resume_leases,
     skip_samples,
     skip_trained,
@@ -412,10 +413,11 @@ def _num_to_skip(skip_data: str, cut: RoundRecord, newest: RoundRecord | None) -
         )
     is_leased = cut.has_leased
     if skip_data != DISCARDED:
-        if cut.extensions.sources:
+        if count_sources(cut) > 1:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"a number for --skip-data does not fit a run with named sources; give {DISCARDED}",
+                "a number for --skip-data does not fit a run with several named sources; give "
+                f"{DISCARDED}",
             )
         if is_leased:
             return int(skip_data)
@@ -426,7 +428,7 @@ def _num_to_skip(skip_data: str, cut: RoundRecord, newest: RoundRecord | None) -
         )
     if newest is None:
         remedy = "give --skip-data a number of samples"
-        takes_number = is_leased and not cut.extensions.sources
+        takes_number = is_leased and count_sources(cut) == 1
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             "this store does not hold the discarded rounds, so their data is not known; "

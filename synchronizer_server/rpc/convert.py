@@ -8,7 +8,7 @@ from typing import Final
 
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.layout.parts import check_num_tensors
-from decoupled_diloco.rpc.data_sources import source_from
+from decoupled_diloco.rpc.data_sources import seed_from, source_from
 from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -128,7 +128,9 @@ def source_claims_from(messages: Sequence[pb.SourceLeases]) -> tuple[SourceClaim
 def wishes_from(messages: Sequence[pb.LeaseWish]) -> tuple[LeaseWish, ...]:
     """Returns the leases that a learner asks for. Raises MALFORMED."""
     _check_source_names([x.source.name for x in messages])
-    return tuple(LeaseWish(source_from(x.source), x.num_samples) for x in messages)
+    return tuple(
+        LeaseWish(source_from(x.source), x.num_samples, seed_from(x.script_seed)) for x in messages
+    )
 
 
 def places_from(step: pb.InnerStep) -> PackedPlaces | None:

@@ -120,6 +120,10 @@ def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = N
         return
     description = read_run(paths, settings.run_id)
     stored = stored_settings(store, tape_dir)
+    if not settings.data_length:  # It stands for whatever length the run has.
+        stored.pop("data_length", None)
+    elif stored.get("data_length") == 0 and (record := newest_record(paths)) is not None:
+        stored["data_length"] = record.data.length  # A script has declared it.
     conflicts = list(_conflicts(stored, settings))
     if "num_learners" not in stored and settings.data_mode == "shards" and not conflicts:
         record = newest_record(paths)

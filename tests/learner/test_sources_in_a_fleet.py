@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+import torch
 from torch.utils.data import ConcatDataset, DataLoader
 
 from benchmarks.harness.polling import until
@@ -14,10 +15,14 @@ from learner_client.integrations.loading import FleetBatchSampler
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.node.branch import branch_stores
 from tests.learner.checkpoint.test_restarts_in_a_fleet import Script
-from tests.learner.test_changing_sites import LEASES, LENGTH, Site, hub_in
+from tests.learner.test_changing_sites import LEASES, LENGTH, Site, hub_in, restore
 from tests.support.learner.learner_kit import descend
+from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.asyncio
+
+LONG = 244_000_000
+"""Nameless data of this length becomes a source of its own."""
 
 
 async def draw(site, length, size=4, **options):
@@ -66,6 +71,68 @@ async def test_a_branch_keeps_the_sources_and_seeds_and_may_add_more(tmp_path, c
             await draw(site, {"web": 401})
     assert "with seed 3" in caplog.text
     assert "seed is 9" in caplog.text
+
+
+async def train_and_snapshot(folder, length, seeds):
+    """Trains with the first seed, after further sites have stated the others."""
+    async with hub_in(folder, LEASES) as hub, Site(hub, folder) as site:
+        await draw(site, length, seed=seeds[0])
+        for seed in seeds[1:]:
+            async with Site(hub, folder, "b") as other:
+                for _ in range(2):  # It states its seed when it next asks for a lease.
+                    await draw(other, length, LEASES.data_lease_length, seed=seed)
+        sampler = FleetBatchSampler(site.learner, length, 2, seed=seeds[0])
+        site._loader = lambda _: map(torch.tensor, sampler)
+        await site.snapshot()
+
+
+def seeds_in(hub):
+    return {x.source.seed for x in hub.engine.core.state.data.sources.values() if x.source.length}
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        (LENGTH, [0], [1, 2], 1),
+        (LENGTH, [0, 1], [1, 0], 0),
+        (LONG, [0], [1], 1),
+        *for_release((LENGTH, [0], [0, 1], 0), ({"web": 400}, [0], [1], 0)),
+    ],
+)
+async def test_a_restore_obeys_a_new_seed_unless_the_sites_have_always_differed(
+    tmp_path, caplog, case
+):
+    length, before, after, expected = case
+    await train_and_snapshot(tmp_path, length, before)
+    restore(tmp_path, None)
+    async with hub_in(tmp_path, LEASES) as hub:
+        for name, seed in zip("ab", after, strict=False):
+            async with Site(hub, tmp_path, name) as site:
+                batch = await draw(site, length, seed=seed)
+                assert seeds_in(hub) == {str(expected)}
+                if length == LENGTH:
+                    order = SampleOrder(LENGTH, epoch=0, seed=expected)
+                    start = site.learner.data.progress.position
+                    assert batch[0] == order[start]
+    assert ("the run takes a new order" in caplog.text) == (expected != before[0])
+
+
+async def test_a_restart_without_a_restore_keeps_the_order(tmp_path):
+    await train_and_snapshot(tmp_path, LENGTH, [0])
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path) as site:
+        await draw(site, LENGTH, seed=1)
+        assert seeds_in(hub) == {"0"}
+
+
+@pytest.mark.parametrize("length", [LONG, *for_release({"web": 10**6})])
+async def test_a_restore_skips_a_number_of_samples_of_any_only_source(tmp_path, length):
+    await train_and_snapshot(tmp_path, length, [0])
+    assert restore(tmp_path, "5000").num_skipped >= 5000
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path) as site:
+        [skipped] = hub.engine.core.state.data.totals_by_source().values()
+        await draw(site, length)
+        [(_, position)] = site.learner.data.progress.named.values()
+    assert position == skipped.merged == skipped.issued > 5000
 
 
 async def test_unnamed_stages_are_quiet_until_they_take_turns(tmp_path, caplog):

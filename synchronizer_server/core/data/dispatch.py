@@ -49,7 +49,9 @@ class DataDispatcher:
             return
         for wish in event.wishes or [LeaseWish(DataSource(UNNAMED, event.data_length))]:
             name = wish.source.name
+            leases.seeds.before_wish(wish)
             self._declare(leases, wish.source)
+            leases.seeds.after_wish(wish, leases.sources[name].source)
             lease = None
             # A learner that states wishes learns the run's length without a lease.
             if not event.wishes or wish.source.length in (0, leases.sources[name].source.length):

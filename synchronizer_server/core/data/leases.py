@@ -48,6 +48,7 @@ from synchronizer_server.core.data.records import (
     SourceClaims,
 )
 from synchronizer_server.core.data.returning import Returning
+from synchronizer_server.core.data.seeds import Seeds
 from synchronizer_server.core.data.source import SourceLeases
 from synchronizer_server.core.data.source_record import SourceRecord
 from synchronizer_server.core.extensions import Extensions
@@ -76,6 +77,7 @@ class DataLeases:
 
     Attributes:
         returning: learners expected to resume from a restored snapshot.
+        seeds: decides which shuffle seed each source has.
         sources: by name, with the unnamed one first.
     """
 
@@ -94,6 +96,7 @@ class DataLeases:
         self._lease_length = lease_length
         self._lost: dict[str, Incarnation] = dict(record.lost)
         self.returning = Returning(record.went_back)
+        self.seeds = Seeds(extensions.seeds_agree)
         unnamed = SourceRecord(
             source=DataSource(UNNAMED, length, extensions.seed),
             data=record,
@@ -133,14 +136,16 @@ class DataLeases:
     # -- handing out -----------------------------------------------------------------------------
 
     def declare(self, source: DataSource) -> None:
-        """Begins a source with a new name, and records the first seed that is stated for it."""
+        """Begins a source with a new name, and records its seed unless it has one for good."""
         if source.name not in self.sources:
             self.begin_anew(source)
-        self.sources[source.name].record_seed(source)
+        known = self.sources[source.name]
+        known.record_seed(self.seeds.choose(known.source, source))
 
     def begin_anew(self, source: DataSource) -> None:
         """Begins a source at its first sample. No learner may hold a lease under its name."""
         self.sources[source.name] = _new_source(source)
+        self.seeds.forget(source.name)
 
     def grant(
         self,
@@ -464,6 +469,7 @@ class DataLeases:
             trained=self.unnamed.trained,
             sources=named,
             merged_to=dict(self._merged_to),
+            seeds_agree=dict(self.seeds.agree),
         )
 
     @property

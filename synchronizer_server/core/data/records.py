@@ -89,10 +89,17 @@ class SourceClaims:
 
 @dataclass(frozen=True, slots=True)
 class LeaseWish:
-    """A request for one lease of about ``num_samples``; 0 leaves the length to the settings."""
+    """A request for one lease.
+
+    Attributes:
+        source: with the run's seed if the learner knows it, and otherwise with the script's.
+        num_samples: the wanted length; 0 leaves it to the settings.
+        script_seed: the seed that the script has given; empty if the learner states none.
+    """
 
     source: DataSource
     num_samples: int = 0
+    script_seed: str = ""
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Final
 
-from decoupled_diloco.values.data_sources import UNNAMED, DataSource
+from decoupled_diloco.values.data_sources import UNNAMED
 from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.free_ranges import FreeRanges, overlapping
@@ -74,10 +74,10 @@ class SourceLeases:
 
     # -- handing out -----------------------------------------------------------------------------
 
-    def record_seed(self, declared: DataSource) -> None:
-        """Keeps the first seed that is declared for data of this length."""
-        if declared.length == self.source.length and not self.source.seed:
-            self.source = declared
+    def record_seed(self, seed: str) -> None:
+        """Sets the seed by which all learners shuffle it."""
+        if seed != self.source.seed:
+            self.source = replace(self.source, seed=seed)
             self._record = None
 
     def grant(self, holder: Holder, length: int, *, is_fresh: bool) -> DataLease:

@@ -203,6 +203,34 @@ async def test_named_sources_are_leased_idempotently_and_keep_earlier_learners_o
         assert "named data sources" in error.message
 
 
+SHORT = pb.DataSource(name="unnamed-39", length=39, seed="0")
+
+
+async def test_a_site_with_short_data_is_refused_while_an_earlier_learner_trains(fleet):
+    new, old = await fleet.learner("a"), await fleet.learner("b", knows_sources=False)
+    error = await refused(fleet, wish_for(new, SHORT))
+    assert error.reason is Reason.CONFIG_CONFLICT
+    assert "the run leases 40 samples, the data has 39, and the release of b" in error.message
+    assert await lease(fleet, old, "1") == (1, 0, 0, 10)
+    await FakeLearner(fleet, "b").join(request_id="upgraded")
+    response = await fleet.stub.LeaseData(wish_for(new, SHORT), timeout=PATIENCE_S)
+    assert response.granted[0].leases
+
+
+async def test_short_data_keeps_no_earlier_learner_out_that_was_away(fleet):
+    new = await fleet.learner("a")
+    await fleet.stub.LeaseData(wish_for(new, SHORT), timeout=PATIENCE_S)
+    old = await fleet.learner("b", knows_sources=False)
+    assert await lease(fleet, old, "1") == (1, 0, 0, 10)
+
+
+async def test_an_earlier_learner_is_kept_out_if_its_data_has_become_another_source(fleet):
+    same = pb.DataSource(name="unnamed-40", length=40)
+    await fleet.stub.LeaseData(wish_for(await fleet.learner("a"), same), timeout=PATIENCE_S)
+    error = await refusal(FakeLearner(fleet, "b").join(knows_sources=False))
+    assert error.reason is Reason.PROTOCOL_MISMATCH
+
+
 async def test_invalid_sources_are_refused_and_not_recorded(fleet):
     learner = await fleet.learner("a")
     many = [pb.DataSource(name=str(i), length=1) for i in range(1025)]

@@ -148,6 +148,17 @@ def test_harmless_change_is_accepted_and_stored(settings, changes, tmp_path):
     assert stored_settings(tmp_path) == {name: getattr(changed, name) for name in STORED}
 
 
+@pytest.mark.parametrize(
+    ("evidence", "stored"), [("file", 1000), ("file", 0), ("tape", 0), ("none", 0)]
+)
+def test_a_data_length_may_be_left_open_or_stated_as_the_leases_have_it(evidence, stored, tmp_path):
+    make_store(tmp_path, dataclasses.replace(LEASES, data_length=stored), evidence=evidence)
+    for length in (0, 1000):
+        check_settings(tmp_path, dataclasses.replace(LEASES, data_length=length))
+    with pytest.raises(UsageError, match="data_length = 1000, not 999"):
+        check_settings(tmp_path, dataclasses.replace(LEASES, data_length=999))
+
+
 def test_store_without_a_record_binds_nothing(tmp_path):
     assert stored_settings(tmp_path / "missing") == {}
     DiskStore(tmp_path, RUN).close()
