@@ -19,7 +19,7 @@ from diloco_fleet.doctor.client import Client
 from diloco_fleet.doctor.contact import Leader, explain
 from diloco_fleet.doctor.findings import Check, Finding
 from diloco_fleet.view.learner_table import size
-from diloco_fleet.view.live import shard_text
+from diloco_fleet.view.live import is_failing, shard_text
 from synchronizer_server.capacity import costs
 
 _MOST_AT_ONCE: Final = 32
@@ -74,7 +74,7 @@ def _check(security: Security, run: RunSettings, target: _Target) -> Finding:
     shard = target.status
     name = target.name
     values: dict[str, float | str] = {"address": target.address}
-    if shard is not None and (shard.reason or not shard.connected):
+    if shard is not None and is_failing(shard):
         found = Finding(Check.SHARDS, f"{name} at {shard.address}: {shard_text(shard)}", values)
         return found.warn("start or repair it; that synchronizer cannot merge without it")
     if problem := _route_problem(Client(parse_address(target.address), security), target):

@@ -145,8 +145,9 @@ def shard_lines(shards: Sequence[admin_pb2.ShardStatus]) -> list[str]:
     lines = [f"shard {i} at {x.address}: {shard_text(x)}" for i, x in enumerate(shards)]
     if len(shards) <= _MAX_LISTED_SHARDS:
         return lines
-    failing = [line for line, x in zip(lines, shards, strict=True) if x.reason or not x.connected]
-    summary = f"{len(shards) - len(failing)} of {len(shards)} synchronizer shards are serving"
+    failing = [line for line, x in zip(lines, shards, strict=True) if is_failing(x) or x.slowdown]
+    num_serving = len(shards) - sum(map(is_failing, shards))
+    summary = f"{num_serving} of {len(shards)} synchronizer shards are serving"
     return [summary, *failing[:_MAX_LISTED_SHARDS]]
 
 
@@ -163,12 +164,21 @@ def _other_shard_lines(
     ]
 
 
+def is_failing(shard: admin_pb2.ShardStatus) -> bool:
+    """Whether a shard keeps its synchronizer from storing rounds."""
+    return bool(shard.reason or shard.stalled_seconds or not shard.connected)
+
+
 def shard_text(shard: admin_pb2.ShardStatus) -> str:
     """Describes a shard's failure, or else its work and its use of its machine."""
     if shard.reason:
         return f"{shard.reason}: {shard.message}"
     if not shard.connected:
         return "not connected"
+    if shard.stalled_seconds:
+        return f"SHARD_STALLED: it has not finished its work for {shard.stalled_seconds:.0f} s"
+    if shard.slowdown:
+        return f"SHARD_SLOW: it costs the rounds {shard.slowdown:.0%} of their pace"
     info = shard.info
     parts = [f"{shard.num_parameters:,} parameters"]
     if shard.num_rounds or not info.bytes_copied:

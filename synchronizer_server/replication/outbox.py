@@ -129,6 +129,8 @@ class Outbox:
             lacks = tuple(p for p, x in versions if not x.may_equal(self._held.get(p)))
             shipment = Shipment(cut=newest, fragments=lacks, held=self._held)
             self._behind = False
+        elif self._catch_up in self._unacked and self._waiting[0].cut.num_shards > 1:
+            return None  # Its shards would fetch these one by one afterwards, when they are stale.
         else:
             shipment = self._waiting.popleft()
         record = shipment.cut.record

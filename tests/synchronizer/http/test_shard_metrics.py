@@ -9,7 +9,7 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.shard_pb2 import ShardInfo
 from diloco_fleet.admin.status import Seen
-from diloco_fleet.view.live import Scene, render
+from diloco_fleet.view.live import Scene, render, shard_lines
 from synchronizer_server.http.metrics import Metrics, Source
 from tests.support.messages import lines_mention, mentions
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS, running, training
@@ -93,6 +93,16 @@ def test_slow_and_stalled_processes_are_named_in_the_metrics():
         ("diloco_standby_slowdown", frozenset({("standby", "b")})): 0.75,
         ("diloco_standby_dropped", frozenset({("standby", "c")})): 1,
     }
+
+
+def test_status_command_says_which_shard_is_slow_or_stalled():
+    shards = [
+        pb.ShardStatus(address="c:1", connected=True, slowdown=0.5),
+        pb.ShardStatus(address="d:1", connected=True, stalled_seconds=9.0),
+    ]
+    assert lines_mention(
+        shard_lines(shards), ("c:1", "SHARD_SLOW", "50%"), ("d:1", "SHARD_STALLED", "9 s")
+    )
 
 
 def test_status_command_lists_the_shards_of_leader_and_standby_once():

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -166,6 +168,18 @@ def test_second_catch_up_waits_until_the_first_is_acknowledged() -> None:
     assert outbox.take(lineage.whole().cut) is None
     outbox.acked(ack_of(first.cut.record))
     assert outbox.take(lineage.whole().cut).cut.record == lineage.record
+
+
+def test_standby_with_shards_gets_no_record_during_a_catch_up() -> None:
+    """Such a record has no tensors, so it would arrive at once and be stale when its turn comes."""
+    lineage, outbox = Lineage(), Outbox("standby-1", {}, behind=True, applies_log=True)
+    first = outbox.take(replace(lineage.whole().cut, num_shards=2))
+    following = lineage.round()
+    newest = replace(following.cut, num_shards=2)
+    outbox.offer(replace(following, cut=newest))
+    assert outbox.take(newest) is None
+    outbox.acked(ack_of(first.cut.record))
+    assert outbox.take(newest).cut is newest
 
 
 def test_nothing_is_sent_while_too_much_is_not_acknowledged() -> None:
