@@ -3,15 +3,18 @@
 Without the variable ``DILOCO_FAULTS``, `reach` costs one comparison. The variable holds a JSON
 script (see `Faults.parse`). When the process reaches a scripted point, it appends a line to the
 fault log and then performs the action. Each fault fires once across all processes that share the
-log, including their restarts. The script can also skew each process's wall clock (see `wall`).
+log, including their restarts. The script can also skew each process's wall clock (see `wall`), and
+make its disk hang (see `Faults.wait_for_disk`).
 """
 
 from __future__ import annotations
 
 import fcntl
+import functools
 import json
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -24,6 +27,8 @@ from decoupled_diloco.errors import EXIT_INTERNAL, Reason, UsageError
 
 VARIABLE: Final = "DILOCO_FAULTS"
 """Environment variable that holds the fault script. It is not a setting and is unset by default."""
+
+_DISK_POLL_S: Final = 0.05
 
 
 class FaultPoint(StrEnum):
@@ -131,6 +136,8 @@ class Faults:
         faults: the script.
         clock: directory with one file per process name, holding its wall clock offset in seconds;
             None for no offset.
+        disks: directory with one symbolic link per process name, to a folder that hangs for that
+            process; None if no disk ever hangs.
         act: performs a fault's action; replaced in tests.
     """
 
@@ -138,6 +145,7 @@ class Faults:
     faults: Sequence[Fault]
     process: str = ""
     clock: Path | None = None
+    disks: Path | None = None
     act: Callable[[Fault], None] = _act
     _counts: dict[str, int] = field(default_factory=dict)
 
@@ -151,12 +159,13 @@ class Faults:
         try:
             values = json.loads(text)
             faults = [_fault_from(entry) for entry in values["faults"]]
-            clock = values.get("clock")
+            clock, disks = values.get("clock"), values.get("disks")
             return cls(
                 log=Path(values["log"]),
                 process=str(values.get("process", "")),
                 faults=faults,
                 clock=None if clock is None else Path(clock),
+                disks=None if disks is None else Path(disks),
             )
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
             raise UsageError(
@@ -167,7 +176,8 @@ class Faults:
     def to_text(self) -> str:
         """The value of the variable for this process."""
         faults = [asdict(fault) for fault in self.faults]
-        values = {"log": self.log, "process": self.process, "faults": faults, "clock": self.clock}
+        folders = {"clock": self.clock, "disks": self.disks}
+        values = {"log": self.log, "process": self.process, "faults": faults, **folders}
         return json.dumps(values, default=str)
 
     @property
@@ -179,6 +189,18 @@ class Faults:
             return float((self.clock / self.process).read_text(encoding="utf-8"))
         except (OSError, ValueError):
             return 0.0
+
+    def wait_for_disk(self, path: Path) -> None:
+        """Blocks the calling thread while the path lies in the folder that hangs."""
+        while (folder := self._hung_folder()) and path.resolve().is_relative_to(folder):
+            time.sleep(_DISK_POLL_S)
+
+    def _hung_folder(self) -> Path | None:
+        # Reading a link opens no file, so it cannot call the audit hook again.
+        try:
+            return None if self.disks is None else (self.disks / self.process).readlink()
+        except OSError:
+            return None
 
     def reach(self, point: FaultPoint) -> None:
         """Counts a visit to the point and fires the faults that are due."""
@@ -241,6 +263,19 @@ def arm(environ: Mapping[str, str]) -> None:
     global _faults  # noqa: PLW0603 - one process has one script
     text = environ.get(VARIABLE)
     _faults = Faults.parse(text) if text else None
+    if _faults is not None and _faults.disks is not None:
+        _intercept_opening()
+
+
+@functools.cache
+def _intercept_opening() -> None:
+    """Lets every opening of a file wait for its disk. An audit hook stays, so it is added once."""
+
+    def on_event(event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open" and _faults is not None and not isinstance(arguments[0], int):
+            _faults.wait_for_disk(Path(os.fsdecode(arguments[0])))
+
+    sys.addaudithook(on_event)
 
 
 def reach(point: FaultPoint) -> None:

@@ -181,6 +181,7 @@ def check_all(conductor: Conductor, figures: Figures, sync_interval: int | None)
         *check_evidence(conductor, figures),
         *check_hypothesis(scenario.steady, found),
         *(check_injection(record, scenario.duration_s) for record in conductor.records),
+        *filter(None, map(check_resuming, conductor.records)),
     ]
 
 
@@ -278,6 +279,23 @@ def check_injection(record: Record, end_s: float) -> Check:
     if recovery_s is None:
         return Check(name=name, wanted=wanted, found="not recovered", holds=False)
     return Check(name=name, wanted=wanted, found=f"{recovery_s:.1f} s", holds=recovery_s <= bound_s)
+
+
+def check_resuming(record: Record) -> Check | None:
+    """Checks that merging resumed while a fault lasted; None if the fault has no such bound."""
+    bound_s = record.fault.resumes_s
+    if bound_s is None or record.began_s is None or record.healed_s is None or record.problem:
+        return None
+    lasted_s = record.healed_s - record.began_s
+    found = f"{record.stalled_s:.1f} s"
+    if lasted_s <= bound_s:
+        found = f"unknown, because the fault lasted only {lasted_s:.1f} s"
+    return Check(
+        name=f"merging during {record.fault.fault} {record.injection.number}",
+        wanted=f"stops for at most {bound_s:g} s",
+        found=found,
+        holds=record.stalled_s <= bound_s < lasted_s,
+    )
 
 
 def _cut_short(record: Record, end_s: float) -> str:

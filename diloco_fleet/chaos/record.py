@@ -65,6 +65,7 @@ class Record:
             learners contribute. A standby is in sync, all shards are connected and the leader lease
             is held. If a relay was a target, all relays serve.
         merging_s: time at which the global step advanced again.
+        stalled_s: the longest time without merging while the fault lasted.
         held: why the injection was postponed; empty if it was not.
         problem: why injecting or healing failed.
     """
@@ -76,6 +77,7 @@ class Record:
     healed_s: float | None = None
     recovered_s: float | None = None
     merging_s: float | None = None
+    stalled_s: float = 0.0
     held: str = ""
     problem: str = ""
     _baseline: _Baseline | None = None
@@ -163,13 +165,16 @@ class Record:
         self._baseline.count_from(seen)
 
     def watch(self, now_s: float, seen: FleetProgress, targeted: Set[str]) -> None:
-        """Checks whether the fleet has recovered.
+        """Times the stall of an open fault, or checks whether the fleet has recovered.
 
         Args:
             now_s: seconds since the fleet became steady.
             seen: the fleet's progress so far.
             targeted: the targets of all pending injections. Each injection waits for its own.
         """
+        if self.began_s is not None and self.is_open:
+            still_s = min(seen.sample.at_s - seen.merged_at_s, now_s - self.began_s)
+            self.stalled_s = max(self.stalled_s, still_s)
         if not self.is_pending or self.healed_s is None or now_s < self.healed_s + STALE_S:
             return
         base = self._baseline

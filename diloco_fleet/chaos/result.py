@@ -104,6 +104,7 @@ def _injection_dict(record: Record) -> dict[str, Any]:
         "number": record.injection.number,
         "fault": str(record.fault.fault),
         "who": record.target_text,
+        "direction": str(record.fault.direction),
         "planned_s": _rounded(record.injection.at_s),
         "on": record.injection.on,
         "targets": [list(group) for group in record.targets],
@@ -111,6 +112,7 @@ def _injection_dict(record: Record) -> dict[str, Any]:
         "healed_s": _rounded(record.healed_s),
         "merging_s": _rounded(record.merging_s),
         "recovered_s": _rounded(record.recovered_s),
+        "stalled_s": _rounded(record.stalled_s),
         "held": record.held,
         "problem": record.problem,
     }
@@ -172,8 +174,10 @@ def _title_checks(result: Result) -> list[tuple[str, Check]]:
     injections = {}
     for x in result.records:
         at_s = x.injection.at_s if x.began_s is None else x.began_s
-        fault = f"{x.fault.fault} {_name_targets(x)}".strip()
-        injections[f"{x.fault.fault} {x.injection.number}"] = f"{fault} at {at_s:.0f} s"
+        fault = f"{x.fault.title} {_name_targets(x)}".strip()
+        for prefix in ("", "merging during "):
+            name = f"{prefix}{x.fault.fault} {x.injection.number}"
+            injections[name] = f"{prefix}{fault} at {at_s:.0f} s"
     return [(injections.get(x.name) or _title(x.name), x) for x in result.checks]
 
 
@@ -191,7 +195,7 @@ def _row(record: Record) -> str:
     )
     shown = ["" if moment is None else f"{moment:.1f}" for moment in times]
     note = escaped(record.problem or record.held)
-    return _cells(str(record.fault.fault), escaped(_name_targets(record)), *shown, note)
+    return _cells(record.fault.title, escaped(_name_targets(record)), *shown, note)
 
 
 def _cells(*texts: str) -> str:

@@ -196,7 +196,7 @@ def _act(action: Action, injector: Injector, conductor: Conductor, runtime: Runt
     try:
         if isinstance(action, Begin):
             target_text = " from ".join(", ".join(group) for group in action.groups)
-            runtime.echo(f"{record.began_s:6.1f} s  {action.fault.fault} {target_text}")
+            runtime.echo(f"{record.began_s:6.1f} s  {action.fault.title} {target_text}")
             asked_at = runtime.wall()
             injector.begin(action)
             conductor.delayed(action.number, runtime.wall() - asked_at)

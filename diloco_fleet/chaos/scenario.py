@@ -41,7 +41,7 @@ class FaultKind(StrEnum):
     FREEZE = "freeze"
     """Suspends a process for a duration."""
     PARTITION = "partition"
-    """Blocks all traffic between two groups for a duration."""
+    """Blocks the traffic between two groups for a duration, in one direction or in both."""
     LATENCY = "latency"
     """Delays all traffic of a process for a duration."""
     BANDWIDTH = "bandwidth"
@@ -54,12 +54,32 @@ class FaultKind(StrEnum):
     """Deletes all data in Redis."""
     DISK_FULL = "disk-full"
     """Fills the disk of a synchronizer's store for a duration."""
+    DISK_HANG = "disk-hang"
+    """Makes the store of a synchronizer or a shard hang for a duration."""
     DAMAGE = "damage"
     """Flips one bit in the store of a synchronizer or a shard."""
     SNAPSHOTS_HANG = "snapshots-hang"
     """Makes the folder of the snapshots hang for a duration."""
     CLOCK_SKEW = "clock-skew"
     """Offsets the wall clock of a process for a duration."""
+
+
+class Direction(StrEnum):
+    """The traffic that a partition drops, as seen from its first group."""
+
+    BOTH = "both"
+    INBOUND = "inbound"
+    OUTBOUND = "outbound"
+
+    @property
+    def drops_inbound(self) -> bool:
+        """Whether the first group receives nothing from the second."""
+        return self is not Direction.OUTBOUND
+
+    @property
+    def drops_outbound(self) -> bool:
+        """Whether the second group receives nothing from the first."""
+        return self is not Direction.INBOUND
 
 
 AT_ONCE: Final = frozenset(
@@ -80,6 +100,10 @@ OF_REDIS: Final = frozenset({FaultKind.REDIS_LOSS, FaultKind.REDIS_EMPTY})
 OF_FILES: Final = frozenset({FaultKind.DAMAGE, FaultKind.SNAPSHOTS_HANG})
 """Faults that require access to the run directory."""
 
+SCRIPTED: Final = frozenset({FaultKind.CLOCK_SKEW, FaultKind.DISK_HANG})
+"""Faults that require processes which were started with a fault script."""
+
+_OF_STORES: Final = frozenset({FaultKind.DAMAGE, FaultKind.DISK_HANG})
 _WITHOUT_TARGET: Final = OF_REDIS | {FaultKind.PARTITION, FaultKind.SNAPSHOTS_HANG}
 _FIGURES: Final[Mapping[FaultKind, str]] = MappingProxyType(
     {
@@ -126,6 +150,7 @@ class Fault:
         who: the target; see `targets`. Empty for partitions, and for Redis and snapshots.
         between: the two groups of a partition, each a comma-separated list of targets. ``rest``
             means all other processes.
+        direction: the traffic that a partition drops.
         at_s: injection times, in seconds since the fleet became steady.
         mtbf_s: mean of the exponentially distributed time between injections.
         on: the `Event` or fault point that triggers the fault.
@@ -136,12 +161,15 @@ class Fault:
         mbit_per_s: bandwidth in each direction, shared by all connections.
         share: share of packets lost.
         offset_s: offset of the wall clock.
+        resumes_s: maximum time without merging while the fault lasts. It is less than
+            ``duration_s``, so the fleet must get round the fault by itself.
         recovery_s: maximum time from healing to recovery.
     """
 
     fault: FaultKind
     who: str = ""
     between: tuple[str, ...] = ()
+    direction: Direction = Direction.BOTH
     at_s: tuple[float, ...] = ()
     mtbf_s: float | None = None
     on: str = ""
@@ -152,6 +180,7 @@ class Fault:
     mbit_per_s: float | None = None
     share: float | None = None
     offset_s: float | None = None
+    resumes_s: float | None = None
     recovery_s: float = 60.0
 
     def __post_init__(self) -> None:
@@ -159,6 +188,12 @@ class Fault:
         self._check_targets(where)
         self._check_when(where)
         self._check_figures(where)
+        self._check_resuming(where)
+
+    @property
+    def title(self) -> str:
+        """The kind of fault, with its direction if it has only one."""
+        return f"{self.direction} {self.fault}".removeprefix(f"{Direction.BOTH} ")
 
     @property
     def at_once(self) -> bool:
@@ -169,6 +204,20 @@ class Fault:
     def at_point(self) -> bool:
         """Whether a process injects the fault into itself at a fault point."""
         return self.on in POINTS
+
+    @property
+    def is_scripted(self) -> bool:
+        """Whether the fault requires processes which were started with a fault script."""
+        return self.at_point or self.fault in SCRIPTED
+
+    @property
+    def must_be_exact(self) -> bool:
+        """Whether this is a partition that must cut nothing but what it names.
+
+        A leader that is cut off from more would simply lose its lease, and pass for that reason.
+        """
+        is_one_way = self.direction is not Direction.BOTH
+        return self.fault is FaultKind.PARTITION and (is_one_way or self.resumes_s is not None)
 
     @property
     def groups(self) -> tuple[tuple[str, ...], ...]:
@@ -190,6 +239,8 @@ class Fault:
             self._check_groups(where)
         elif self.between:
             raise _wrong(where, "only a partition takes between; use who")
+        elif self.direction is not Direction.BOTH:
+            raise _wrong(where, "only a partition has a direction; remove it")
         if self.fault in _WITHOUT_TARGET:
             if self.who:
                 raise _wrong(where, f"who is {self.who!r}, but this fault takes no target")
@@ -199,10 +250,10 @@ class Fault:
             raise _wrong(
                 where, f"who is {self.who!r}, but only a synchronizer's disk can be filled"
             )
-        elif self.fault is FaultKind.DAMAGE and not (
+        elif self.fault in _OF_STORES and not (
             targets_synchronizers(self.who) or targets_shards(self.who)
         ):
-            raise _wrong(where, f"who is {self.who!r}, but it has no store to damage")
+            raise _wrong(where, f"who is {self.who!r}, but it has no store")
         elif self.fault is FaultKind.CLOCK_SKEW and self.who == REDIS:
             raise _wrong(where, "the clock of Redis cannot be skewed")
         is_recovery = self.who == DONOR and self.on == str(FaultPoint.MID_RECOVERY)
@@ -267,6 +318,15 @@ class Fault:
             _check_range(where, "offset_s", self.offset_s, -1e9, 1e9)
             if not self.offset_s:
                 raise _wrong(where, "offset_s must not be 0")
+
+    def _check_resuming(self, where: str) -> None:
+        if self.resumes_s is None:
+            return
+        if self.duration_s is None:
+            raise _wrong(where, "resumes_s needs a fault that lasts; use recovery_s")
+        _check_range(where, "resumes_s", self.resumes_s, 0.1, _LONGEST_S)
+        if self.resumes_s >= self.duration_s:
+            raise _wrong(where, "the fault must outlast resumes_s; raise duration_s")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -46,12 +46,13 @@ from diloco_fleet.chaos.scenario import (
 T = TypeVar("T")
 Table = dict[str, Any]
 
-ON_FILES: Final = ("damaged-file", "hung-snapshots")
-"""The shipped scenarios that change files in the run directory."""
+ON_FILES: Final = ("damaged-file", "hung-snapshots", "hung-disk")
+"""The shipped scenarios that disturb files in the run directory."""
 
 SHIPPED: Final = (
     "learner-kill", "learner-churn", "leader-kill", "shard-kill", "relay-kill", "redis-kill",
-    "datacenter-partition", "slow-link", "straggler", "long-outage", *ON_FILES, "everything",
+    "datacenter-partition", "one-way-partition", "leader-cut-off", "slow-link", "straggler",
+    "long-outage", *ON_FILES, "everything",
 )  # fmt: skip
 """Names of the shipped scenarios, in the order in which they run."""
 

@@ -4,6 +4,7 @@
 ``learner-1``                the process of that name
 ``random learner``           one of a role, chosen by the seed
 ``every learner``            all of a role
+``every site``               all learners and all relays
 ``the leader``               the current leader
 ``the follower``             a synchronizer other than the leader
 ``a shard of the leader``    one of the current leader's shards, chosen by the seed
@@ -31,6 +32,7 @@ LEADER: Final = "the leader"
 FOLLOWER: Final = "the follower"
 LEADER_SHARD: Final = f"a shard of {LEADER}"
 FOLLOWER_SHARD: Final = f"a shard of {FOLLOWER}"
+SITES: Final = "every site"
 DONOR: Final = "the donor"
 REDIS: Final = "redis"
 REST: Final = "rest"
@@ -41,7 +43,7 @@ _HOWS: Final = ("random", "every")
 _SHARD_NAME: Final = re.compile(r"shard-\d+(?:-replica-(\d+))?")
 _NAMED: Final = re.compile(rf"(learner|relay)-\d+|synchronizer(-\d+)?|redis|{_SHARD_NAME.pattern}")
 _KNOWN_TARGETS: Final = (
-    LEADER, FOLLOWER, LEADER_SHARD, FOLLOWER_SHARD, DONOR, REDIS,
+    LEADER, FOLLOWER, LEADER_SHARD, FOLLOWER_SHARD, SITES, DONOR, REDIS,
     "learner-0", "synchronizer-0", "shard-0", "relay-0",
     *(f"{how} {role}" for how in _HOWS for role in _ROLES),
 )  # fmt: skip
@@ -113,7 +115,8 @@ def possible_targets(target: str, names: Collection[str]) -> list[str]:
     """Returns every process that a target may resolve to at some time, in order."""
     if _NAMED.fullmatch(target):
         return [target] if target in names else []
-    return sorted((x for x in names if _role_of(x) == _role_of(target)), key=_by_number)
+    roles = {LEARNER, RELAY} if target == SITES else {_role_of(target)}
+    return sorted((x for x in names if _role_of(x) in roles), key=_by_number)
 
 
 def missing_role(target: str, names: Collection[str]) -> str:

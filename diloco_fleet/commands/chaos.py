@@ -192,7 +192,7 @@ def _run_all(
 ) -> int:
     """Runs scenarios, one after the other; returns the exit code.
 
-    With ``is_all``, a running fleet skips those that change files or target a role that it lacks.
+    With ``is_all``, a running fleet skips those that do not apply to it.
     """
     interruption = _not_interrupted()
     with _alone(fleet, interruption) as clusters, _interruptible(interruption):
@@ -206,7 +206,7 @@ def _run_all(
             return _Experiment(scenario, seed, schedule, injector, folder)
 
         if is_all and not fleet.is_new:
-            runtime.echo(f"{', '.join(ON_FILES)}: skipped, because they change the fleet's files")
+            runtime.echo(f"{', '.join(ON_FILES)}: skipped, because they disturb the fleet's files")
             loaded = [x for x in loaded if x.name not in ON_FILES]
             loaded = _applicable(loaded, begin(loaded[0], 0).injector, runtime.echo)
         # Validate every scenario before the first one begins.
@@ -273,19 +273,27 @@ class _Experiment:
 def _applicable(
     scenarios: list[Scenario], injector: Injector, echo: Callable[[str], None]
 ) -> list[Scenario]:
-    """Leaves out those whose roles the fleet lacks. Closes the injector, which started nothing."""
+    """Leaves out those that the fleet does not suit. Closes the injector, which started nothing."""
+    kept = []
     try:
-        names = injector.names()
+        for scenario in scenarios:
+            if why := _why_skipped(scenario, injector):
+                echo(f"{scenario.name}: skipped, because {why}")
+            else:
+                kept.append(scenario)
     finally:
         injector.__exit__()
-    kept = []
-    for scenario in scenarios:
-        roles = (missing_role(x, names) for fault in scenario.faults for x in fault.targets)
-        if role := next(filter(None, roles), ""):
-            echo(f"{scenario.name}: skipped, because the fleet has no {role}s")
-        else:
-            kept.append(scenario)
     return kept
+
+
+def _why_skipped(scenario: Scenario, injector: Injector) -> str:
+    """Names a role that the fleet lacks, or why it cannot be cut exactly; otherwise empty."""
+    names = injector.names()
+    roles = (missing_role(x, names) for fault in scenario.faults for x in fault.targets)
+    if role := next(filter(None, roles), ""):
+        return f"the fleet has no {role}s"
+    refusals = (injector.refusal(fault) for fault in scenario.faults if fault.must_be_exact)
+    return next(filter(None, refusals), "")
 
 
 def _refuse(experiment: _Experiment) -> None:

@@ -140,3 +140,21 @@ def test_exactly_one_chunk_of_a_transfer_crosses_its_half(total: int, size: int)
     crossing = [x for x in offsets if crosses_half(x, min(size, total - x), total)]
     assert len(crossing) == 1
     assert crossing[0] <= total / 2
+
+
+def test_an_armed_process_waits_to_open_a_file_until_its_disk_is_released(tmp_path: Path) -> None:
+    (tmp_path / "store").mkdir()
+    (tmp_path / "leader").symlink_to(tmp_path / "store")
+    faults = Faults(log=tmp_path / "log", faults=(), process="leader", disks=tmp_path)
+    program = (
+        "import os, threading\n"
+        "from decoupled_diloco import fault_points\n"
+        "fault_points.arm(os.environ)\n"
+        "writer = threading.Thread(target=lambda: open('store/file', 'w').close())\n"
+        "writer.start(); writer.join(0.2); open('elsewhere', 'w').close()\n"
+        "assert writer.is_alive() and not os.listdir('store')\n"
+        "os.unlink('leader')\n"
+    )
+    environment = os.environ | {VARIABLE: faults.to_text()}
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=environment, check=True)
+    assert (tmp_path / "store/file").exists()

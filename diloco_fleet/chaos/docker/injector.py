@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from diloco_fleet.chaos.conductor import Begin
+from diloco_fleet.chaos.docker.filters import Filters
 from diloco_fleet.chaos.docker.fleet import ComposedFleet, call_engine, exists, setting
 from diloco_fleet.chaos.docker.links import LinkedContainer, Links
 from diloco_fleet.chaos.docker.partition import Partitions, networks_of
@@ -116,6 +117,7 @@ class DockerInjector(Injector):
         self._links = Links(self._host) if links is None else links
         self._fleet = ComposedFleet(client, project)
         self._partitions = Partitions(client, self._fleet)
+        self._filters = Filters(self._host, self._fleet)
         self._undo = Undo()
         self._stack = ExitStack()
         self._stack.callback(client.close)
@@ -125,7 +127,7 @@ class DockerInjector(Injector):
     def refusal(self, fault: Fault) -> str:
         """See `Injector.refusal`."""
         kind = fault.fault
-        if fault.at_point or kind is FaultKind.CLOCK_SKEW:
+        if fault.is_scripted:
             return "the containers were started without fault points; use injector process"
         if kind in OF_FILES:
             return "the containers' files are out of reach; use injector process"
@@ -140,6 +142,8 @@ class DockerInjector(Injector):
             return self._host.refusal() or self._not_here() or self._stays_down(fault.who)
         if kind in _OF_LINKS:
             return self._links.refusal(fault) or self._not_here()
+        if fault.must_be_exact:
+            return self._filters.refusal() or self._not_here()
         return ""
 
     def _not_here(self) -> str:
@@ -220,7 +224,10 @@ class DockerInjector(Injector):
                 self._freeze(action.number, self._fleet.container(name))
         elif kind is FaultKind.PARTITION:
             keep = partial(self._undo.add, action.number)
-            self._partitions.cut(action.number, action.groups, keep)
+            if action.fault.must_be_exact:
+                self._filters.cut(action, keep)
+            else:
+                self._partitions.cut(action.number, action.groups, keep)
         elif kind is FaultKind.REDIS_LOSS:
             self._undo.add(action.number, self._start_redis)
             call_engine(self._fleet.container(REDIS).kill, REDIS)

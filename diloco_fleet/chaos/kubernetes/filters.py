@@ -17,11 +17,11 @@ from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.chaos.kubernetes import packet_filter
 from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, may_be_gone
 from diloco_fleet.chaos.kubernetes.errors import ConflictError
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, is_over, main_container, role_of
 from diloco_fleet.chaos.kubernetes.partition import Separation
+from diloco_fleet.chaos.network import packet_filter
 from diloco_fleet.chaos.targets import REDIS, is_relay, is_shard
 from diloco_fleet.chaos.undo import Keep
 from diloco_fleet.run_files import is_synchronizer
@@ -67,6 +67,7 @@ class FilterBarrier:
     """
 
     leak_cause = "it connects through a port or address that the packet filter does not know"
+    cuts_one_way = True
 
     def __init__(self, fleet: KubernetesFleet) -> None:
         self._fleet = fleet
@@ -177,6 +178,7 @@ class FilterBarrier:
             "allow": hosts((peers - cut.other) | {name}),
             "remote_ports": _ports(fleet.pods(fleet.names()).values()),
             "local_ports": [] if accepts_remote else _ports(fleet.pods([name]).values()),
+            "direction": cut.direction,
         }
 
     def _service(self, name: str) -> str:

@@ -40,7 +40,6 @@ _PATIENCE_S: Final = 30.0
 
 _ALL_ENDED: Final = "no learner runs any more; is the run complete?"
 _NEVER: Final[Mapping[FaultKind, str]] = {
-    FaultKind.CLOCK_SKEW: "the pods were started without fault points; use injector process",
     FaultKind.DISK_FULL: "a store lies on a volume of the cluster, which must not be filled; use "
     "injector process or docker",
     **dict.fromkeys(OF_FILES, "the pods' files are out of reach; use injector process"),
@@ -113,14 +112,14 @@ class KubernetesInjector(Injector):
     def refusal(self, fault: Fault) -> str:
         """See `Injector.refusal`."""
         kind = fault.fault
-        if fault.at_point:
-            return _NEVER[FaultKind.CLOCK_SKEW]
+        if fault.is_scripted:
+            return "the pods were started without fault points; use injector process"
         if kind in _NEVER:
             return _NEVER[kind]
         return (
             next(filter(None, (self._lacks_right(x, fault) for x in self._fleet.clusters)), "")
             or (self._freeze_refusal(fault) if kind is FaultKind.FREEZE else "")
-            or (self._partitions.refusal() if kind is FaultKind.PARTITION else "")
+            or (self._partitions.refusal(fault) if kind is FaultKind.PARTITION else "")
             or (self._not_scalable() if kind is FaultKind.REDIS_LOSS else "")
         )
 

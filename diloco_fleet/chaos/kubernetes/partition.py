@@ -10,8 +10,10 @@ from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
 from diloco_fleet.chaos.sample import Sample
-from diloco_fleet.chaos.targets import is_learner
+from diloco_fleet.chaos.scenario import Direction, Fault
+from diloco_fleet.chaos.targets import REST, is_learner, is_relay
 from diloco_fleet.chaos.undo import Keep
+from diloco_fleet.run_files import EVALUATOR
 
 MARK: Final = "chaos.decoupled-diloco.org"
 """Prefix of every label that an experiment sets."""
@@ -29,6 +31,7 @@ class Separation:
         one: the isolated group.
         other: the group that it cannot reach.
         rest: the processes in neither group, which can reach both.
+        direction: the traffic of ``one`` that is dropped.
         duration_s: the planned duration.
         began_s: start time on the samples' clock; None before the first sample.
         leaks: learners that reached the leader despite the partition.
@@ -38,6 +41,7 @@ class Separation:
     one: frozenset[str]
     other: frozenset[str]
     rest: frozenset[str]
+    direction: Direction
     duration_s: float
     began_s: float | None = None
     leaks: set[str] = field(default_factory=set)
@@ -48,9 +52,11 @@ class Barrier(Protocol):
 
     Attributes:
         leak_cause: the likely reason if a learner reaches the leader through the barrier.
+        cuts_one_way: whether it can drop the traffic of only one direction.
     """
 
     leak_cause: str
+    cuts_one_way: bool
 
     def refusal(self) -> str:
         """Returns why the fleet's clusters do not support this barrier; empty if they do."""
@@ -77,15 +83,28 @@ class KubernetesPartitions:
         self._cuts: dict[int, Separation] = {}
         self._leaks: dict[int, set[str]] = {}
 
-    def refusal(self) -> str:
-        """Chooses a barrier. Returns why the fleet cannot be partitioned; empty if it can."""
+    def refusal(self, fault: Fault) -> str:
+        """Chooses a barrier. Returns why the fleet cannot be partitioned so; empty if it can."""
         refusals = []
         for barrier in self._barriers:
             if not (why := barrier.refusal()):
                 self._barrier = barrier
-                return ""
+                return self._inexact_because(fault, barrier)
             refusals.append(why)
         return "; alternatively, ".join(refusals)
+
+    def _inexact_because(self, fault: Fault, barrier: Barrier) -> str:
+        """Returns why a partition that must be exact would cut more than it names."""
+        if fault.direction is not Direction.BOTH and not barrier.cuts_one_way:
+            return "a NetworkPolicy cannot cut only one direction; use --partition filter"
+        hub = (x for x in self._fleet.names() if not (is_learner(x) or is_relay(x)))
+        has_bystanders = fault.must_be_exact and REST not in fault.targets
+        if has_bystanders and len({self._fleet.cluster(x) for x in hub if x != EVALUATOR}) > 1:
+            return (
+                "the hub spans several clusters, and a pod cannot tell the senders of another "
+                "cluster apart; use injector process or docker"
+            )
+        return ""
 
     def cut(self, action: Begin, keep: Keep) -> None:
         """Cuts the action's first group off from its second one.
@@ -93,7 +112,7 @@ class KubernetesPartitions:
         Raises:
             DilocoError: a cluster rejected a change.
         """
-        why = self.refusal() if self._barrier is None else ""
+        why = self.refusal(action.fault) if self._barrier is None else ""
         if self._barrier is None:
             raise DilocoError(Reason.FAULT_IMPOSSIBLE, why)
         one, other = map(frozenset, action.groups)
@@ -103,6 +122,7 @@ class KubernetesPartitions:
             one=one,
             other=other,
             rest=self._fleet.names() - one - other,
+            direction=action.fault.direction,
             duration_s=action.fault.duration_s or 0.0,
         )
         keep(lambda: self._end(cut.number))
@@ -119,8 +139,11 @@ class KubernetesPartitions:
             if cut.began_s is None:
                 cut.began_s = sample.at_s
             elapsed_s = sample.at_s - cut.began_s - _GRACE_S
-            far = cut.other if sample.leader in cut.one else cut.one
-            if sample.leader not in cut.one | cut.other:
+            if sample.leader in cut.one and cut.direction.drops_inbound:
+                far = cut.other
+            elif sample.leader in cut.other and cut.direction.drops_outbound:
+                far = cut.one
+            else:
                 continue
             cut.leaks.update(
                 name

@@ -44,6 +44,7 @@ class PolicyBarrier:
         "the cluster's network plug-in does not enforce NetworkPolicy, or not on open connections; "
         "use --partition filter"
     )
+    cuts_one_way = False
 
     def __init__(self, fleet: KubernetesFleet) -> None:
         self._fleet = fleet

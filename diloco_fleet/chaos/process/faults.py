@@ -7,6 +7,7 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -17,11 +18,11 @@ from decoupled_diloco.processes import descendants, parent_of
 from diloco_fleet.chaos import pidfd
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.frozen import Frozen
-from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink
+from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink, Way
 from diloco_fleet.chaos.process import disks, storage
 from diloco_fleet.chaos.process.point_faults import PointFaults
 from diloco_fleet.chaos.process.wiring import Wiring
-from diloco_fleet.chaos.scenario import OF_NODES, Fault, FaultKind
+from diloco_fleet.chaos.scenario import OF_NODES, SCRIPTED, Fault, FaultKind
 from diloco_fleet.chaos.targets import REST, is_shard, targets_synchronizers
 from diloco_fleet.chaos.undo import Undo
 from diloco_fleet.local.settings import stored_fleet
@@ -76,7 +77,7 @@ def no_such_fault_because(fault: Fault, *, attached: bool) -> str:
             return _NO_LINK
     if attached and fault.fault in _ON_LINKS:
         return "the links of a running fleet are direct; run without --attach"
-    if attached and (fault.at_point or fault.fault is FaultKind.CLOCK_SKEW):
+    if attached and fault.is_scripted:
         return "a running fleet was started without fault points; run without --attach"
     return ""
 
@@ -150,14 +151,21 @@ class ProcessFaults:
             folder = self._snapshots()
             self._undo.add(number, partial(storage.end_hang, folder))
             storage.hang(folder)
-        elif fault.fault is FaultKind.CLOCK_SKEW:
-            assert self._points is not None, "refused else"
-            assert fault.offset_s is not None, "checked"
+        elif fault.fault in SCRIPTED:
             for name in names:
-                self._undo.add(number, partial(self._points.set_clock_right, name))
-                self._points.set_clock_wrong(name, fault.offset_s)
+                self._script(number, fault, name)
         else:
             self._disturb(action)
+
+    def _script(self, number: int, fault: Fault, name: str) -> None:
+        assert self._points is not None, "refused else"
+        if fault.fault is FaultKind.DISK_HANG:
+            self._undo.add(number, partial(self._points.release_disk, name))
+            self._points.hang_disk(name, self._store_of(name))
+        else:
+            assert fault.offset_s is not None, "checked"
+            self._undo.add(number, partial(self._points.set_clock_right, name))
+            self._points.set_clock_wrong(name, fault.offset_s)
 
     def _disturb(self, action: Begin) -> None:
         wiring = self._wiring
@@ -166,10 +174,13 @@ class ProcessFaults:
         self._undo.add(action.number, lambda: wiring.heal(action.number))
         if fault.fault is FaultKind.PARTITION:
             one, other = action.groups
-            links = [link for a in one for b in other for link in wiring.between(a, b)]
-            if not links:
+            pairs = list(product(other, one)) if fault.direction.drops_inbound else []
+            pairs += product(one, other) if fault.direction.drops_outbound else ()
+            routes = [route for pair in pairs for route in wiring.routes(*pair)]
+            if not routes:
                 raise DilocoError(Reason.FAULT_IMPOSSIBLE, _NO_LINK)
-            wiring.disturb(action.number, links, lambda link: link.cut(CutKind.BLACKHOLE))
+            for link, way in routes:
+                wiring.disturb(action.number, [link], partial(_silence, way))
             return
         for name in action.groups[0]:
             wiring.disturb(action.number, wiring.links_of(name), lambda link: _apply(fault, link))
@@ -255,6 +266,10 @@ class ProcessFaults:
             raise DilocoError(
                 Reason.MEMBERSHIP_UNAVAILABLE, f"Redis cannot be emptied: {error}"
             ) from error
+
+
+def _silence(way: Way, link: ProxiedLink) -> None:
+    link.cut(CutKind.BLACKHOLE, way)
 
 
 def _apply(fault: Fault, link: ProxiedLink) -> None:

@@ -27,9 +27,9 @@ from diloco_fleet.chaos.process.own_fleet import OwnFleet, resolve_shape
 from diloco_fleet.chaos.process.point_faults import PointFaults
 from diloco_fleet.chaos.process.skew import with_true_times
 from diloco_fleet.chaos.sample import Sample
-from diloco_fleet.chaos.scenario import Fault, FaultKind, Scenario
+from diloco_fleet.chaos.scenario import SCRIPTED, Fault, FaultKind, Scenario
 from diloco_fleet.chaos.schedule import Injection
-from diloco_fleet.chaos.targets import is_relay
+from diloco_fleet.chaos.targets import REST, is_relay, targets_shards, targets_synchronizers
 from diloco_fleet.chaos.watch import Watch, with_answers
 from diloco_fleet.local.plan import check_machine
 from diloco_fleet.local.process import Restart
@@ -159,11 +159,22 @@ class ProcessInjector(_Processes):
     def refusal(self, fault: Fault) -> str:
         """See `Injector.refusal`."""
         shape = self._scenario.fleet
-        if fault.fault in _OF_PAYLOAD_LINKS and shape.shards > 1:
-            return "the links to shards have no proxy; set shards = 1, or use injector docker"
-        if fault.fault in _OF_PAYLOAD_LINKS and shape.sites and not is_relay(fault.who):
-            return "the links within a site have no proxy; target its relay, or use injector docker"
+        if fault.fault in _OF_PAYLOAD_LINKS and not self._cuts_only_proxied_links(fault):
+            if shape.shards > 1:
+                return "the links to shards have no proxy; set shards = 1, or use injector docker"
+            if shape.sites and not is_relay(fault.who):
+                return (
+                    "the links within a site have no proxy; target its relay, or use injector "
+                    "docker"
+                )
         return no_such_fault_because(fault, attached=False)
+
+    def _cuts_only_proxied_links(self, fault: Fault) -> bool:
+        """Whether a partition cuts synchronizers off, from anything but shards."""
+        may_name_shards = any(x == REST or targets_shards(x) for x in fault.targets)
+        if may_name_shards and self._scenario.fleet.shards > 1:
+            return False
+        return any(all(map(targets_synchronizers, group)) for group in fault.groups)
 
     def check_machine(self) -> None:
         """See `Injector.check_machine`."""
@@ -185,7 +196,8 @@ class ProcessInjector(_Processes):
         indices = range(shape.shards if shape.shards > 1 else 0)
         shards = [shard_name(r, i) for r in range(2 if shape.standby else 1) for i in indices]
         relays = map(relay_name, range(shape.sites))
-        evaluator = [] if self._resolved.command else [EVALUATOR]
+        has_evaluator = not self._resolved.command or self._resolved.fleet.value.evaluate_command
+        evaluator = [EVALUATOR] if has_evaluator else []
         return frozenset([*learners, *synchronizers, *shards, *relays, *evaluator])
 
     def __enter__(self) -> ProcessInjector:
@@ -201,7 +213,7 @@ class ProcessInjector(_Processes):
         at_points = [x for x in self._schedule if self._scenario.faults[x.fault_index].at_point]
 
         def script(files: RunFiles) -> dict[str, str]:
-            if not at_points and FaultKind.CLOCK_SKEW not in kinds:
+            if not at_points and not kinds & SCRIPTED:
                 return {}
             self._points = PointFaults(files.root / "faults", self._scenario, at_points)
             return self._points.environment()

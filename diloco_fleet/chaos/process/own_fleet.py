@@ -30,7 +30,7 @@ from diloco_fleet.report.records import last_step
 from diloco_fleet.run_files import FLEET, RunFiles, hold_run
 
 _OWN: Final = {
-    "run": frozenset({"num_learners", "total_global_steps", "total_tokens", "run_id"}),
+    "run": frozenset({"num_learners", "total_global_steps", "run_id"}),
     "fleet": frozenset({"standby", "shards", "sites", "owners", "command", "directory"}),
 }
 """Settings that a scenario may not set, by section."""
@@ -47,7 +47,9 @@ _STEP_WAIT_S: Final = 300.0
 def resolve_shape(
     shape: FleetShape, run_id: str, environ: Mapping[str, str], command: Sequence[str] = ()
 ) -> Resolved:
-    """Resolves the settings of a scenario's fleet. The run is set to outlast the scenario.
+    """Resolves the settings of a scenario's fleet.
+
+    The run is set to outlast the scenario, unless the scenario gives it a budget of tokens.
 
     With a command, the scenario's settings for the shipped trainer are left out, and so is the
     device that it chose for that trainer.
@@ -55,13 +57,14 @@ def resolve_shape(
     Raises:
         UsageError: as ``diloco run`` does.
     """
+    has_budget = "total_tokens" in shape.settings.get("run", ())
+    length = {"total_global_steps": _COMMAND_GLOBAL_STEPS if command else 0, "total_tokens": 0}
     flags: dict[str, object] = {
         "num_learners": shape.learners,
         "standby": shape.standby,
         "shards": shape.shards,
         "sites": shape.sites,
-        "total_global_steps": _COMMAND_GLOBAL_STEPS if command else 0,
-        "total_tokens": 0,
+        **({} if has_budget else length),
         "command": tuple(command),
         "run_id": run_id,
     }

@@ -1,4 +1,4 @@
-"""Faults that processes inject into themselves: kill or stop at a fault point, and clock skew.
+"""Faults that processes inject into themselves: at a fault point, in their clock or their disk.
 
 The fault script is passed in their environment. Files arm it while they run.
 """
@@ -41,7 +41,7 @@ class PointFaults:
     """The fault script of one fleet.
 
     Args:
-        folder: directory for the log, the arming files and the clock offsets.
+        folder: directory for the log, the arming files, the clock offsets and the hung disks.
         scenario: the scenario to run.
         injections: the injections at fault points.
     """
@@ -50,6 +50,8 @@ class PointFaults:
         self._folder = folder
         self._log = folder / "faults.jsonl"
         self._clocks = folder / "clocks"
+        has_hangs = any(fault.fault is FaultKind.DISK_HANG for fault in scenario.faults)
+        self._disks = folder / "disks" if has_hangs else None
         self._since: dict[str, tuple[float, float]] = {}
         self._skews: list[Skew] = []
         self._faults = [
@@ -65,7 +67,9 @@ class PointFaults:
     def environment(self) -> dict[str, str]:
         """Creates the directory and returns the environment variables for the fleet."""
         self._clocks.mkdir(parents=True)
-        script = Faults(log=self._log, faults=self._faults, clock=self._clocks)
+        if self._disks is not None:
+            self._disks.mkdir()
+        script = Faults(log=self._log, faults=self._faults, clock=self._clocks, disks=self._disks)
         return {VARIABLE: script.to_text()}
 
     def arm(self, number: int, process: str) -> None:
@@ -96,6 +100,16 @@ class PointFaults:
         if process in self._since:
             begin, offset_s = self._since.pop(process)
             self._skews.append(Skew(process, offset_s, begin, time.time()))
+
+    def hang_disk(self, process: str, folder: Path) -> None:
+        """Makes a process wait whenever it opens a file in a folder."""
+        assert self._disks is not None, "the scenario has this fault"
+        (self._disks / process).symlink_to(folder.resolve())
+
+    def release_disk(self, process: str) -> None:
+        """Ends `hang_disk`. The waiting calls go on."""
+        assert self._disks is not None, "the scenario has this fault"
+        (self._disks / process).unlink(missing_ok=True)
 
     def skews(self) -> tuple[Skew, ...]:
         """Returns all intervals of clock skew so far."""

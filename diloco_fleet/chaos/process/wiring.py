@@ -9,7 +9,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from decoupled_diloco.config.loading import ENV_PREFIX
-from diloco_fleet.chaos.network.proxy import ProxiedLink, Proxies
+from diloco_fleet.chaos.network.proxy import ProxiedLink, Proxies, Way
 from diloco_fleet.chaos.targets import is_relay
 from diloco_fleet.local.plan import Plan
 from diloco_fleet.local.process import ProcessSpec
@@ -90,9 +90,10 @@ class Wiring:
             if connects in self._listens and listens != REDIS:
                 link.reserve(partial(pid_of, connects))
 
-    def between(self, one: str, other: str) -> list[ProxiedLink]:
-        """Returns the links between two processes."""
-        return [self.links[pair] for pair in ((one, other), (other, one)) if pair in self.links]
+    def routes(self, sender: str, receiver: str) -> list[tuple[ProxiedLink, Way]]:
+        """Returns the links that carry bytes from one process to another, each with that way."""
+        ways = {(sender, receiver): Way.UP, (receiver, sender): Way.DOWN}
+        return [(self.links[pair], way) for pair, way in ways.items() if pair in self.links]
 
     def links_of(self, process: str) -> list[ProxiedLink]:
         """Every link of a process."""

@@ -128,7 +128,7 @@ def test_a_shipped_scenario_passes(name: str, whole: ComposeFleet) -> None:
         assert check["holds"], check
     longest = max(fault.recovery_s for fault in load_scenario(name, short=True).faults)
     assert all(x is not None and x <= longest for x in result["recovery_s"].values())
-    if name == "leader-kill":
+    if name in ("leader-kill", "one-way-partition", "leader-cut-off"):
         assert result["leader_changes"] == 1
         assert leads(whole)[0] != leader
         assert leads(whole)[1] > term

@@ -17,8 +17,8 @@ require_containers()
 SMALL_STORE = "/var/lib/diloco/small-store"
 
 FULL = """
-about = "The disk of the leader is full for a while."
-duration_s = 12
+about = "The disk of the leader is full for a while. Its standby takes over meanwhile."
+duration_s = 26
 [steady]
 uptime = 1.0
 rounds_lost = 0
@@ -28,7 +28,8 @@ expired = 0
 fault = "disk-full"
 who = "the leader"
 at_s = [1]
-duration_s = 8
+duration_s = 24
+resumes_s = 20
 recovery_s = 60
 """
 
@@ -62,7 +63,7 @@ def test_a_full_disk_of_the_leader_loses_nothing(fleet: ComposeFleet, tmp_path: 
     result = fleet.strike(str(scenario), tmp_path / "result")
     assert result["verdict"] == "passed"
     assert result["uptime"] == 1.0
-    assert result["rounds_lost"] == 0
+    assert (result["rounds_lost"], result["leader_changes"]) == (0, 1)
     assert all(x is not None for x in result["recovery_s"].values())
     assert fleet.global_step() > before
     logs = fleet.compose("logs", "--since", since, "--no-color", "synchronizer", "standby")

@@ -101,7 +101,9 @@ def test_a_run_that_is_not_running_is_refused(files: RunFiles) -> None:
     assert caught.value.exit_code == EXIT_USAGE
 
 
-def test_attached_fleet_refuses_only_link_faults_and_missing_roles(files: RunFiles) -> None:
+def test_attached_fleet_refuses_only_link_faults_hung_disks_and_missing_roles(
+    files: RunFiles,
+) -> None:
     with hold_run(files):
         injector = AttachedInjector(files)
         refused = {}
@@ -115,8 +117,11 @@ def test_attached_fleet_refuses_only_link_faults_and_missing_roles(files: RunFil
     assert set(refused) == {
         "redis-kill",
         "datacenter-partition",
+        "one-way-partition",
+        "leader-cut-off",
         "slow-link",
         "long-outage",
+        "hung-disk",
         "everything",
     }
     assert all("run without --attach" in message for message in refused.values())

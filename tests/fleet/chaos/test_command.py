@@ -218,6 +218,16 @@ def test_all_skips_shard_kill_only_on_a_running_fleet_without_shards(
     assert mentions(output, "relay-kill: skipped", "no relays")
 
 
+def test_all_skips_the_exact_cuts_that_a_running_fleet_cannot_make(
+    faked: FakeInjector, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(faked, "refusal", lambda fault: "it has IPv6" * fault.must_be_exact)
+    monkeypatch.setattr(chaos, "_run_one", lambda *_, **__: "passed")
+    code, output = invoke("run", "all", "--attach", str(tmp_path))
+    assert code == 0, output
+    assert mentions(output, "leader-cut-off: skipped, because it has IPv6", "leader-kill: passed")
+
+
 def test_a_fleet_takes_one_experiment_at_a_time(faked: FakeInjector, tmp_path: Path) -> None:
     """Two would heal each other's faults, and take each other's recoveries for their own."""
     file = tmp_path / "mine.toml"

@@ -204,6 +204,7 @@ def test_filters_isolate_a_standby_and_an_island_until_healed(both, hub, far):
             "allow": [address(standby), "synchronizer-1"],
             "remote_ports": [6379, 50051],
             "local_ports": [50051],
+            "direction": "both",
         }
     }
     rules = {
@@ -211,6 +212,7 @@ def test_filters_isolate_a_standby_and_an_island_until_healed(both, hub, far):
         "allow": [*sorted(map(address, pods)), "synchronizer-1"],
         "remote_ports": [6379, 50051],
         "local_ports": [],
+        "direction": "both",
     }
     assert applied(far) == dict.fromkeys(names_of(pods), rules)
     assert not hub.marks() | far.marks()
@@ -230,6 +232,27 @@ def test_remote_learners_in_neither_group_keep_their_leader(both, hub):
     rules = applied(hub)["synchronizer-0"]
     assert rules["deny"] == [address(hub.pod("synchronizer-1")), "synchronizer-1"]
     assert rules["local_ports"] == []
+
+
+def test_the_leader_is_cut_off_from_the_sites_of_another_cluster_only(both, hub):
+    refuse_impossible(both, load_scenario("leader-cut-off"))
+    cut(both, ("synchronizer-0",), ("learner-0", "learner-1"))
+    rules = applied(hub)["synchronizer-0"]
+    assert {address(hub.pod(x)) for x in ("synchronizer-1", "redis-0")} <= set(rules["allow"])
+    assert rules["local_ports"] == [50051]
+
+
+def test_an_exact_cut_is_refused_if_it_would_cut_off_a_standby_in_another_cluster(
+    both, clusters, monkeypatch
+):
+    def cluster_of_process(_, name):
+        return clusters[name == "synchronizer-1" or name.startswith("learner")]
+
+    monkeypatch.setattr(KubernetesFleet, "cluster", cluster_of_process)
+    monkeypatch.setattr(FilterBarrier, "refusal", lambda _: "")
+    with pytest.raises(UsageError, match="the hub spans several clusters"):
+        refuse_impossible(both, load_scenario("leader-cut-off"))
+    refuse_impossible(both, load_scenario("one-way-partition"))
 
 
 def test_filters_follow_replaced_pods(both, hub):

@@ -50,7 +50,10 @@ NOT_POSSIBLE = {"slow-link", "everything"}
 @pytest.mark.parametrize(
     "name", sorted(set(SHIPPED) - NOT_POSSIBLE - {"shard-kill", "relay-kill", *ON_FILES})
 )
-def test_shipped_scenarios_can_be_done(name: str, pod_injector: KubernetesInjector) -> None:
+def test_shipped_scenarios_can_be_done(
+    name: str, fake: FakeCluster, pod_injector: KubernetesInjector
+) -> None:
+    fake.is_restricted = name != "one-way-partition"  # Only a packet filter cuts one way.
     refuse_impossible(pod_injector, load_scenario(name))
 
 

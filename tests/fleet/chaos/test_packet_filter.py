@@ -100,6 +100,17 @@ def test_an_open_connection_is_silent_both_ways_and_resumes(bridged, start, rule
     assert not ruleset(bridged)
 
 
+@pytest.mark.parametrize("direction", ["inbound", "outbound"])
+def test_an_open_connection_can_be_silenced_in_one_direction(bridged, start, direction):
+    ours, theirs = bridged.connect(0, 1)
+    apply(start, deny=[bridged.address(1)], direction=direction)
+    deaf, hearing = (ours, theirs) if direction == "inbound" else (theirs, ours)
+    for end in (ours, theirs):
+        end.sendall(b"x")
+    assert arrives(hearing, PATIENCE_S)
+    assert not arrives(deaf, 0.2)
+
+
 def test_allowed_hosts_and_loopback_reach_a_closed_port(bridged, start):
     """Port forwarding arrives on loopback. New rules replace the earlier ones."""
     Host().run(*bridged.containers[0].inside("ip", "link", "set", "lo", "up"))

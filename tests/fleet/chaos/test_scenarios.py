@@ -134,6 +134,11 @@ DEEP = ".".join("a" * 3000)
         (changed('"kill"', '"freeze"'), ["duration_s is missing"]),
         (changed('"kill"', '"partition"'), ["two groups"]),
         (changed('"kill"', '"disk-full"\nduration_s = 3'), ["only a synchronizer's disk"]),
+        (changed('"kill"', '"disk-hang"\nduration_s = 3'), ["it has no store"]),
+        (changed('"kill"', '"kill"\ndirection = "inbound"'), ["only a partition has a direction"]),
+        (changed('"kill"', '"kill"\ndirection = "in-bond"'), ["did you mean inbound?"]),
+        (changed('"kill"', '"kill"\nresumes_s = 3'), ["a fault that lasts", "recovery_s"]),
+        (changed('"kill"', '"freeze"\nduration_s = 3\nresumes_s = 3'), ["must outlast resumes_s"]),
         (changed('"kill"', '"latency"\nduration_s = 3'), ["delay_s is missing"]),
         (changed('"kill"', '"kill"\nmbit_per_s = 3'), ["mbit_per_s", "no effect"]),
         (changed("rounds_lost = 0\n", ""), ["no query"]),
@@ -180,6 +185,12 @@ def test_settings_of_the_fleet_are_those_of_diloco_run() -> None:
     own = parse(GOOD + "[fleet.run]\nnum_learners = 2\n").fleet
     with pytest.raises(UsageError, match=r"^CONFIG_CONFLICT.*num_learners.*\[fleet\]"):
         resolve_shape(own, "test", {})
+
+
+def test_a_budget_of_tokens_replaces_the_length_that_a_script_would_get() -> None:
+    shape = parse(GOOD + '[fleet.run]\ntotal_tokens = "1B"\n').fleet
+    run = resolve_shape(shape, "test", {}, ["python", "train.py"]).run.value
+    assert (run.total_tokens, run.total_global_steps) == (10**9, 0)
 
 
 # -- schedules ------------------------------------------------------------------------------------

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import signal
 import tarfile
 from collections.abc import Iterator, Sequence
@@ -17,6 +18,7 @@ from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.docker.injector import DockerInjector
 from diloco_fleet.chaos.docker.links import LinkedContainer, VethPair
 from diloco_fleet.chaos.host import Host
+from diloco_fleet.chaos.network import packet_filter
 from diloco_fleet.chaos.scenario import Fault, FaultKind
 
 PROJECT = "test"
@@ -223,6 +225,7 @@ class FakeHost(Host):
         why_not: the refusal that it returns.
         without: disciplines that its kernel lacks.
         shaped: devices that are shaped, each with how.
+        filters: the rules of the packet filters, by the pid of their container.
         failing: devices that cannot be shaped.
         elsewhere: whether the containers run on another machine.
     """
@@ -232,6 +235,7 @@ class FakeHost(Host):
         self.why_not = ""
         self.without: set[str] = set()
         self.shaped: dict[str, str] = {}
+        self.filters: dict[int, dict[str, Any]] = {}
         self.failing: set[str] = set()
         self.elsewhere = False
         self.signals: list[tuple[str, signal.Signals]] = []
@@ -239,6 +243,9 @@ class FakeHost(Host):
     def refusal(self, *probe: str) -> str:
         lacking = self.without & set(probe[:1])
         return self.why_not or "".join(f"the kernel of the host has no {x}" for x in lacking)
+
+    def missing(self, *programs: str) -> str:
+        return ""
 
     def owns(self, pid: int, container_id: str) -> bool:
         if self.elsewhere:
@@ -261,6 +268,10 @@ class FakeHost(Host):
         pid = int(command[2]) if command[0] == "nsenter" else 0
         if pid and pid not in {x.attrs["State"]["Pid"] for x in self._engine.all}:
             raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"nsenter: no process {pid}")
+        if packet_filter.__file__ in command:
+            self.filters.pop(pid, None)
+            self.filters |= {pid: json.loads(command[-1])} if "apply" in command else {}
+            return ""
         device = command[command.index("dev") + 1]
         if "add" in command:
             if device in self.failing:

@@ -1,7 +1,7 @@
-"""Drops one pod's traffic with the other side of a partition, using nftables.
+"""Drops a pod's or a container's traffic with the other side of a partition, using nftables.
 
-This file is sent to a container in the pod and runs there with NET_ADMIN. The user's image has
-Python but may have no ``nft``, so the file imports only the standard library and speaks netlink.
+This file runs in the target's network namespace with NET_ADMIN. A user's image has Python but may
+have no ``nft``, so the file imports only the standard library and speaks netlink.
 The constants are those of ``linux/netfilter/nf_tables.h``.
 
 ======================  ==================================================================
@@ -57,11 +57,12 @@ def apply(
     allow: Sequence[str],
     remote_ports: Sequence[int],
     local_ports: Sequence[int],
+    direction: str = "both",
 ) -> None:
     """Replaces the table's rules atomically.
 
     The first argument that matches a TCP packet decides. Loopback and unmatched packets pass. No
-    rule looks at the state of a connection, so open connections fall silent in both directions.
+    rule looks at the state of a connection, so open connections fall silent too.
 
     Args:
         table: the table's name.
@@ -69,6 +70,7 @@ def apply(
         allow: hosts whose packets pass.
         remote_ports: ports of other hosts whose packets are dropped.
         local_ports: ports of this pod whose packets are dropped.
+        direction: the packets that are filtered: ``inbound``, ``outbound`` or ``both``.
 
     Raises:
         OSError: the kernel rejected the rules.
@@ -77,9 +79,11 @@ def apply(
     messages = [*_removal(table), _message(_NEW_TABLE, _CREATE, _text(1, table))]
     # The offsets are those of the peer's address, the peer's port and our port.
     for chain, hook, (peer, peer_port, own_port) in (
-        ("input", _INPUT_HOOK, (12, 0, 2)),
-        ("output", _OUTPUT_HOOK, (16, 2, 0)),
+        ("inbound", _INPUT_HOOK, (12, 0, 2)),
+        ("outbound", _OUTPUT_HOOK, (16, 2, 0)),
     ):
+        if direction not in (chain, "both"):
+            continue
         rules = [
             (_match(_IP_HEADER, 9, bytes([socket.IPPROTO_TCP]), _NOT_EQUAL), _ACCEPT),
             (_match(_IP_HEADER, peer, bytes([127])), _ACCEPT),
