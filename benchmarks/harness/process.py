@@ -179,9 +179,13 @@ def start_run(stack: ExitStack, root: Path, *arguments: str, stem: Path | None =
 
     The log lies beside the run directory ``root``, unless ``stem`` says otherwise.
     """
-    command = [*DILOCO, "run", f"--run-dir={root.absolute()}", *arguments]
+    return start_fleet(stack, ["run", f"--run-dir={root.absolute()}", *arguments], stem or root)
+
+
+def start_fleet(stack: ExitStack, arguments: Sequence[str], stem: Path) -> Process:
+    """Like `start_run`, for any ``diloco`` command that starts a fleet."""
     unset = {name: None for name in os.environ if name.startswith("DILOCO_")}
-    process = Process(stack, command, stem or root, {"GLOO_SOCKET_IFNAME": "lo", **unset})
+    process = Process(stack, [*DILOCO, *arguments], stem, {"GLOO_SOCKET_IFNAME": "lo", **unset})
     stack.callback(process.stop)
     return process
 

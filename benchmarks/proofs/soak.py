@@ -1,7 +1,8 @@
 """Runs a user's script for an hour under random faults, beside an undisturbed twin.
 
-Each fleet is a `diloco run` with two unequal sites and their relays, two shards, a standby,
-snapshots and an evaluator, under the default recipe. It trains on a leased mixture.
+Each fleet has two unequal sites and their relays, two shards, a standby, snapshots and an
+evaluator, under the default recipe. It trains on a leased mixture. `diloco run` starts the twin,
+and `diloco chaos run` starts the disturbed fleet, because it can cut only its own fleet's links.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import pairwise
@@ -21,17 +23,19 @@ from typing import Final
 
 import click
 
-from benchmarks.harness.process import DILOCO, Process, check_running, start_run, wait_while_running
+from benchmarks.harness.process import check_running, start_fleet, wait_while_running
 from benchmarks.proofs.storm import excess, is_within, loss_at, loss_by_tokens
 from benchmarks.soak import train, usage
-from benchmarks.soak.faults import scenario_text
+from benchmarks.soak.faults import KINDS, scenario_text
 from benchmarks.soak.samples import Audit, audit, read_logs
+from decoupled_diloco.config.fields import toml_value
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.recipes import FAST
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.curve_files import decode_curves
 from decoupled_diloco.storage.store_format import CURVES_FILE
 from decoupled_diloco.values.curves import Curve
+from diloco_fleet.local.supervisor import Phase
 from diloco_fleet.report.figures import Report, compute_report
 from diloco_fleet.report.records import Evaluation, last_round, read_metrics
 from diloco_fleet.report.text import markdown_table
@@ -39,12 +43,15 @@ from diloco_fleet.run_files import RunFiles, read_fleet
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.stored_settings import newest_record
 
-FLAGS: Final = (
-    *("--learners=3", "--sites=2", "--standby", "--shards=2", "--snapshot-every=100"),
-    *("--device=cpu", "--data-mode=leases", "--total-tokens=1B", "--pace=0.6"),
-)
-_SAMPLE_S: Final = 5.0
 _SCRIPT: Final = (sys.executable, train.__file__)
+_SHAPE: Final = {"learners": 3, "sites": 2, "shards": 2}
+SETTINGS: Final[Mapping[str, Mapping[str, object]]] = {
+    "run": {"snapshot_every": 100, "data_mode": "leases", "total_tokens": "1B"},
+    "fleet": {"pace": 0.6, "evaluate_command": f"{shlex.join(_SCRIPT)} evaluate"},
+}
+_VALUES: Final = {**_SHAPE, **SETTINGS["run"], **SETTINGS["fleet"], "device": "cpu"}
+FLAGS: Final = ("--standby", *(f"--{x.replace('_', '-')}={value}" for x, value in _VALUES.items()))
+_SAMPLE_S: Final = 5.0
 _MAX_GAP_SHARE: Final = 0.1
 """The largest part of a run that may lack an evaluation."""
 _MAX_SHARE_ERROR: Final = 0.01
@@ -63,16 +70,27 @@ _ACCUSATIONS: Final = frozenset(
 """Warnings that a learner trains wrongly. No fault of the soak makes one do so."""
 
 
-class Fleet:
-    """One `diloco run`, and what has been seen of it."""
+def fleet_tables() -> str:
+    """Returns the part of a scenario that describes the same fleet as `FLAGS`."""
+    tables = {"fleet": {**_SHAPE, "standby": True}} | {f"fleet.{x}": SETTINGS[x] for x in SETTINGS}
+    return "".join(
+        f"[{name}]\n" + "".join(f"{key} = {toml_value(x)}\n" for key, x in table.items())
+        for name, table in tables.items()
+    )
 
-    def __init__(self, stack: ExitStack, root: Path) -> None:
+
+class Fleet:
+    """One fleet, and what has been seen of it. With a scenario, it ends when that is over."""
+
+    def __init__(self, stack: ExitStack, root: Path, scenario: Path | None = None) -> None:
         self.name = root.name
         self.files = RunFiles(root)
-        evaluator = f"--evaluate-command={shlex.join(_SCRIPT)} evaluate"
         self._logs = root.with_name(f"{root.name}-samples")
         self._logs.mkdir()
-        self.process = start_run(stack, root, *FLAGS, evaluator, "--", *_SCRIPT, str(self._logs))
+        command = ["run", f"--run-dir={root}", *FLAGS]
+        if scenario is not None:
+            command = ["chaos", "run", str(scenario), f"--out={root}"]
+        self.process = start_fleet(stack, [*command, "--", *_SCRIPT, str(self._logs)], root)
         self.samples: list[usage.Usage] = []
 
     def sample(self, *, by_process: bool) -> None:
@@ -121,12 +139,12 @@ class Fleet:
             print(json.dumps({"time": time.time(), **values}), file=file)
 
 
-def observe(disturbed: Fleet, calm: Fleet, chaos: Process) -> None:
-    """Samples both fleets until the experiment has ended."""
-    fleets = disturbed, calm
-    while not chaos.has_ended():
-        check_running([x.process for x in fleets])
-        for fleet in fleets:
+def observe(disturbed: Fleet, calm: Fleet) -> None:
+    """Samples both fleets while the experiment runs, and waits for its end."""
+    while not disturbed.process.has_ended():
+        check_running([calm.process])
+        is_running = read_fleet(disturbed.files.fleet).state == Phase.RUNNING
+        for fleet in (disturbed, calm) if is_running else ():
             # Restarts would hide a leak in one process, and failovers move usage between them.
             fleet.sample(by_process=fleet is calm)
         time.sleep(_SAMPLE_S)
@@ -213,31 +231,34 @@ def judge_warnings(fleet: Fleet) -> dict[str, bool]:
 )
 @click.option("--seed", default=0, show_default=True, help="Chooses the faults and their times.")
 @click.option(
+    "--only", multiple=True, type=click.Choice(KINDS), help="Draws only this kind of fault."
+)
+@click.option(
     "--keep", type=click.Path(path_type=Path), help="A new folder for both runs and their samples."
 )
-def main(minutes: float, every_s: float, seed: int, keep: Path | None) -> None:
+def main(
+    minutes: float, every_s: float, seed: int, only: tuple[str, ...], keep: Path | None
+) -> None:
     """Runs the proof. Exits with 1 if a claim does not hold."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    print(f"{minutes:g} minutes with a fault every {every_s:g} s: diloco run {' '.join(FLAGS)}\n")
+    flags = " ".join(x for x in FLAGS if not x.startswith("--evaluate-command"))
+    print(f"{minutes:g} minutes with a fault every {every_s:g} s: diloco run {flags}\n")
     with ExitStack() as stack:
         folder = (keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))).resolve()
         folder.mkdir(parents=True, exist_ok=True)
-        disturbed, calm = fleets = [Fleet(stack, folder / x) for x in ("disturbed", "undisturbed")]
+        scenario = folder / "soak.toml"
+        scenario.write_text(scenario_text(60 * minutes, every_s, seed, only) + fleet_tables())
+        out = folder / "disturbed"
+        disturbed, calm = fleets = Fleet(stack, out, scenario), Fleet(stack, folder / "undisturbed")
         processes = [x.process for x in fleets]
         wait_while_running(processes, lambda: all(last_round(x.files.metrics) for x in fleets))
-        scenario = folder / "soak.toml"
-        out = folder / "chaos"
-        scenario.write_text(scenario_text(60 * minutes, every_s, seed))
-        flags = f"--attach={disturbed.files.root}", f"--out={out}"
-        chaos = Process(stack, [*DILOCO, "chaos", "run", str(scenario), *flags], out)
-        stack.callback(chaos.stop)  # It thaws what it has frozen.
-        observe(disturbed, calm, chaos)
+        observe(disturbed, calm)
         if not (out / "chaos.md").exists():
-            raise click.ClickException(f"the experiment has no result\n{chaos.describe()}")
+            why = f"the experiment has no result\n{disturbed.process.describe()}"
+            raise click.ClickException(why)
         print((out / "chaos.md").read_text())
         claims = judge(disturbed, calm, out / "chaos.json")
-        for fleet in fleets:
-            fleet.process.stop()
+        calm.process.stop()
         num_faults = len(json.loads((out / "chaos.json").read_text())["strikes"])
         claims |= judge_data(disturbed, num_faults) | judge_warnings(disturbed)
         claims |= judge_data(calm, 0) | judge_warnings(calm)
