@@ -55,11 +55,15 @@ class Loop:
         after = self._counts_after(num_steps, learner)
         found = {name: (x - before[name]) / num_steps for name, x in after.items()}
         if not self.has_gpu:
-            return found | {"device": math.nan, "pinned": math.nan}
+            return found | dict.fromkeys(("device", "reserved", "pinned"), math.nan)
         host = getattr(torch.cuda, "host_memory_stats", dict)()
         # Earlier versions of torch count the blocks that they keep for reuse only as reserved.
         pinned = host.get("reserved_bytes.peak", host.get("allocated_bytes.peak", math.nan))
-        return found | {"device": torch.cuda.max_memory_allocated(), "pinned": pinned}
+        return found | {
+            "device": torch.cuda.max_memory_allocated(),
+            "reserved": torch.cuda.max_memory_reserved(),
+            "pinned": pinned,
+        }
 
     def _counts_after(self, num_steps: int, learner: Learner | Island | None) -> dict[str, float]:
         for _ in range(num_steps):
@@ -118,6 +122,7 @@ def beside_the_plan(added: dict[str, float], num_ranks: int) -> dict[str, tuple[
         "H": (LAYERS / added["rounds"], LAYERS),
         "Added busy cores": (added["cpu_s"] / step_s, plan.busy_cores),
         "Added GPU memory, MiB": (added["device"] / MIB, plan.device_bytes / MIB),
+        "Added reserved GPU memory, MiB": (added["reserved"] / MIB, plan.device_bytes / MIB),
         "Added pinned memory, MiB": (added["pinned"] / MIB, plan.pinned_bytes / MIB),
         "All added host memory with a checkpoint, MiB": (added["host"] / MIB, host_bytes / MIB),
     }
