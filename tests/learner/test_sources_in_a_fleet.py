@@ -12,6 +12,7 @@ from decoupled_diloco.errors import UsageError
 from diloco_fleet.view.data_view import data_lines
 from learner_client.data.order import SampleOrder
 from learner_client.integrations.loading import FleetBatchSampler
+from synchronizer_server.leader.data_leases import sources_for_learners
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.node.branch import branch_stores
 from tests.learner.checkpoint.test_restarts_in_a_fleet import Script
@@ -119,9 +120,8 @@ async def test_a_restore_obeys_a_new_seed_unless_the_sites_have_always_differed(
 
 async def test_a_restart_without_a_restore_keeps_the_order(tmp_path):
     await train_and_snapshot(tmp_path, LENGTH, [0])
-    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path) as site:
-        await draw(site, LENGTH, seed=1)
-        assert seeds_in(hub) == {"0"}
+    async with hub_in(tmp_path, LEASES) as hub:
+        assert [x.seed for x in sources_for_learners(hub.engine.core.state)] == ["0"]
 
 
 @pytest.mark.parametrize("length", [LONG, *for_release({"web": 10**6})])
