@@ -91,7 +91,10 @@ class Shipper:
         return self._with_log(dataclasses.replace(shipment, states=states), self._trail.copy())
 
     async def _with_log(self, shipment: Shipment, trail: LogTrail) -> Messages:
-        """Sends the shortest form of each fragment, and holds only one of them at a time."""
+        """Sends the shortest form of each fragment, and holds only one of them at a time.
+
+        The reference to ``trail`` keeps its files in the store until the last one is sent.
+        """
         plans = [await self._plan(shipment, p, trail.files(p)) for p in shipment.fragments]
         count = sum(len(plan.entries) + len(plan.names) for plan in plans)
         if shipment.held is not None:

@@ -36,7 +36,7 @@ class _Command:
 
 @dataclass(slots=True)
 class _Timing:
-    """What is known about one shard's time, as of its last heartbeat and the last round."""
+    """One shard's times, as of its last heartbeat and the last round."""
 
     view: ShardView
     beat_at: float
