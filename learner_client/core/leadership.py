@@ -218,6 +218,13 @@ class Stall:
         self._doubts_at_s = math.inf
         return True
 
-    def hurry(self) -> None:
-        """Makes the next probe due at once, because no leader answered the last one."""
-        self._probes_at_s = self._waited_s
+    def on_probed(self, *, has_leader: bool) -> None:
+        """Brings the next probe forward if a failover may be under way.
+
+        Without a leader, it is due at once. Early in an unusual wait, it is due after one lease
+        timeout, because a leader that is cut off from its peers never learns that it was replaced.
+        """
+        if not has_leader:
+            self._probes_at_s = self._waited_s
+        elif 2 * max(self._gaps_s, default=math.inf) < self._waited_s < 2 * self._limit_s:
+            self._probes_at_s = min(self._probes_at_s, self._waited_s + self._lease_timeout_s)

@@ -286,8 +286,7 @@ class LeaderSearch:
             is_due = stall.is_due(now, online=online, num_versions=num_versions)
             if is_due or (stall.raises_doubt() and await self._is_leader_silent()):
                 await self.look()
-                if self._misses_leader:
-                    stall.hurry()
+                stall.on_probed(has_leader=not self._misses_leader)
             await self._runtime.sleep(lease_timeout_s / _LOOKS_PER_LEASE)
 
     async def _is_leader_silent(self) -> bool:

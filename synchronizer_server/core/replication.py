@@ -121,6 +121,7 @@ class ReplicationCore:
             in-sync set.
         drops_slow: whether a standby that slows the rounds leaves that set too.
         round_s: the planned time between two rounds, seconds; 0 while it is unknown.
+        is_stalled: set by the driver while this leader makes no progress; see `core.handover`.
         position: last global step that is persisted here.
         published: last global step that was released.
         standbys: by id.
@@ -139,6 +140,7 @@ class ReplicationCore:
     ack_timeout_s: float
     drops_slow: bool = False
     round_s: float = 0.0
+    is_stalled: bool = False
     position: int
     published: int
     standbys: dict[str, Standby] = field(default_factory=dict)
@@ -393,7 +395,9 @@ class ReplicationCore:
 
     def _fits(self, standby: Standby, now: float) -> bool:
         is_in = standby.standby_id in self.members
-        if is_in and self._impairments:
+        # A standby closes its stream to take over, and a stalled leader has no round that it lacks.
+        has_all = self.is_stalled and standby.acked >= self.position
+        if is_in and (self._impairments or has_all):
             return True
         if not standby.connected or standby.pace.dropped_for is not None:
             return False

@@ -136,6 +136,7 @@ class Replicas:
 
     def announce(self, stall: Stall | None) -> None:
         """Tells the standbys of a stall at once, which asks whether they can lead."""
+        self.core.is_stalled = stall is not None
         self.leader.num_callers_needed = None if stall is None else stall.num_callers_needed
         if stall is not None:
             self._notify_all()

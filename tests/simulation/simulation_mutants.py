@@ -358,7 +358,7 @@ SHARD_MUTANTS = (
     Mutant("the_leader_steps_down_while_redis_is_down", f"{SERVER}.replication.replicas",
            "has_successor and self._leadership.holds()", "has_successor"),
     Mutant("a_standby_is_blamed_for_a_lost_shard", f"{CORE}.replication",
-           "if is_in and self._impairments:", "if False:"),
+           "(self._impairments or has_all)", "has_all"),
     Mutant("a_silent_shard_is_waited_for", f"{SHARDS}.links",
            "limit_s = self._timeout_s\n", "limit_s = None\n"),
     Mutant("a_lost_volume_is_waited_for", COORDINATOR,

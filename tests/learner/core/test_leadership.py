@@ -170,6 +170,19 @@ def test_the_leader_is_doubted_once_when_a_wait_is_much_longer_than_usual(gap_s,
     assert found == doubts
 
 
+@pytest.mark.parametrize(("gap_s", "probes"), [(1, [6, 8, 10, 12, 18]), (6, [6, 12, 18])])
+def test_the_first_probes_of_an_unusual_wait_follow_each_other_sooner(gap_s, probes):
+    stall = Stall(2.0)
+    for t in range(4 * (gap_s + 1) + 1):
+        stall.is_due(float(t), online=True, num_versions=t // (gap_s + 1))
+    found = []
+    for waited_s in range(1, 20):
+        if stall.is_due(float(4 * (gap_s + 1) + waited_s), online=True, num_versions=4):
+            found.append(waited_s)
+            stall.on_probed(has_leader=True)
+    assert found == probes
+
+
 def test_only_time_online_counts_and_every_version_starts_anew():
     stall = Stall(1.0)
     assert not any(stall.is_due(float(t), online=False, num_versions=0) for t in range(100))

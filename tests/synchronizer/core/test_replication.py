@@ -301,6 +301,13 @@ def test_a_leader_that_hears_no_learner_keeps_a_silent_standby_in_sync():
     assert writes(core.advance(lease_held=True, now=100.0 + ACK_S)) == [{ME}]
 
 
+def test_a_stalled_leader_keeps_a_disconnected_standby_until_it_lacks_a_round():
+    core = backed()
+    core.is_stalled = True
+    assert writes(core.on_lost(S, lease_held=False, now=1.0)) == []
+    assert writes(core.on_persisted(11, lease_held=False, now=2.0)) == [{ME}]
+
+
 def test_only_a_recent_offer_of_a_standby_with_every_published_round_counts():
     core = backed("off")
     core.on_answered(S, offers_to_lead=False, now=1.0)
