@@ -18,8 +18,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Hashable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple
 
 from decoupled_diloco.compat.wire import EMPTY_FETCH
@@ -32,6 +33,7 @@ from decoupled_diloco.rpc.extra_connections import (
     Striping,
 )
 from decoupled_diloco.rpc.range_updates import RangeUpdate
+from decoupled_diloco.rpc.reachability import while_reachable
 from decoupled_diloco.rpc.stripes import (
     MAX_CONNECTIONS,
     is_stripe_lost,
@@ -225,14 +227,16 @@ class Routes:
         stripings = _Stripings.of(
             part.address, part.num_shards, may_stripe=part.may_stripe, is_part=part.part is not None
         )
+        check = partial(self._check_stalled_route, part.address, upload)
         direct = await self._reach(part.address)
         while True:
             try:
                 calls = direct or self._leader
                 striping = stripings.to_shard if direct else stripings.to_leader
-                response = await send(
-                    calls, header, part.payload, offset, striping=striping, upload=upload
-                )
+                async with while_reachable(check, PATIENCE_S) if direct else nullcontext():
+                    response = await send(
+                        calls, header, part.payload, offset, striping=striping, upload=upload
+                    )
             except DilocoError as error:
                 if direct is not None:
                     self._start_probe(part.address)
@@ -253,6 +257,17 @@ class Routes:
                     continue
             await asyncio.sleep(RETRY_S)
             direct = await self._reach(part.address)
+
+    async def _check_stalled_route(self, address: str, upload: Upload) -> None:
+        """Raises DilocoError if an upload stands still, and its shard does not answer a ping."""
+        if asyncio.get_running_loop().time() < (upload.progressed_at or 0.0) + PATIENCE_S / 2:
+            return
+        # On the upload's connection, the ping would wait behind the payload.
+        transport = self._dial(address)
+        try:
+            await _ping(transport, self._name)
+        finally:
+            await transport.aclose()
 
     def _warn_undelivered(self, header: pb.PushHeader, error: DilocoError) -> None:
         """Logs why a range fails, once until every affected range gets through again."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
@@ -41,9 +42,11 @@ class SlowMeter:
     """Calls a process slow if the rounds fall behind their plan, and mostly wait for it.
 
     Attributes:
+        average: reduces the times of a window's rounds to one.
         slowdown: the latest verdict; None if the process is not slow.
     """
 
+    average: Callable[[Sequence[float]], float] = median
     slowdown: Slowdown | None = None
     _waits_s: list[float] = field(default_factory=list)
     _intervals_s: list[float] = field(default_factory=list)
@@ -63,7 +66,8 @@ class SlowMeter:
         self._last_at = now
         if len(self._waits_s) < WINDOW_ROUNDS or sum(self._intervals_s) < WINDOW_S:
             return False
-        self.slowdown = self._judge(median(self._waits_s), median(self._intervals_s), round_s)
+        usual_wait_s = self.average(self._waits_s)
+        self.slowdown = self._judge(usual_wait_s, self.average(self._intervals_s), round_s)
         self._waits_s.clear()
         self._intervals_s.clear()
         return True

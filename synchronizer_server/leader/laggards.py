@@ -13,7 +13,7 @@ from synchronizer_server.shards.lateness import shard_warnings
 
 def warn_of_laggards(deps: Dependencies) -> None:
     """Raises a warning for each process that has become slow or stalled, and resolves the rest."""
-    found = shard_warnings(deps.shards.views if deps.shards else ())
+    found = shard_warnings(deps.shards.views, deps.shards.lateness) if deps.shards else {}
     if deps.replicas is not None:
         found |= _standby_warnings(deps.replicas.core)
     reasons = Reason.SHARD_STALLED, Reason.SHARD_SLOW, Reason.STANDBY_SLOW, Reason.STANDBY_DROPPED

@@ -22,6 +22,13 @@ class Obeying(ABC):
         self._outbox: asyncio.Queue[pb.ControlResponse | Exception] = asyncio.Queue()
         self._tasks: dict[asyncio.Future[None], None] = {}
         self._last_seen_at = asyncio.get_running_loop().time()
+        self._is_describing = False
+
+    @property
+    def _silent_s(self) -> float:
+        """The seconds for which this end has been listening for the next command or heartbeat."""
+        now = asyncio.get_running_loop().time()
+        return 0.0 if self._is_describing else now - self._last_seen_at
 
     @abstractmethod
     async def _describe(self, run: pb.ShardRun, description: str) -> None:
@@ -40,7 +47,9 @@ class Obeying(ABC):
                 if len(description) > MAX_LISTING_MESSAGE_BYTES:
                     raise malformed("the description of the run does not end")
                 if not request.run.is_continued:
+                    self._is_describing = True
                     await self._describe(request.run, description)
+                    self._is_describing = False
                     description = ""
             elif request.WhichOneof("kind") is not None:
                 self._obey(request)

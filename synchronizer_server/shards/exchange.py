@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from contextlib import aclosing
+from contextlib import AbstractAsyncContextManager, aclosing
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -25,6 +25,7 @@ from decoupled_diloco.outer.matrices import MatrixWork
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import CONNECT_TIMEOUT_S
 from decoupled_diloco.rpc.raw_chunks import raw_message
+from decoupled_diloco.rpc.reachability import while_reachable
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import shard_pb2 as pb
 from synchronizer_server.shards.ranges import Workers
@@ -32,6 +33,8 @@ from synchronizer_server.shards.ranges import Workers
 Responses = AsyncGenerator[pb.ReadResponse, None]
 
 _REACH_S: Final = 2 * CONNECT_TIMEOUT_S
+_CHECK_EVERY_S: Final = 1.0
+"""How often a shard makes sure, during a long exchange, that it still reaches the others."""
 
 
 class _Share(NamedTuple):
@@ -65,6 +68,7 @@ class MatrixExchange:
         self._offers: dict[tuple[int, int], Floats] = {}
         self._changed = asyncio.Event()
         self._is_closed = False
+        self._num_chunks = 0
 
     def close(self) -> None:
         """Drops the offers, and fails the calls that wait for one."""
@@ -126,6 +130,16 @@ class MatrixExchange:
         others = (x for x in range(len(hello.addresses)) if x != hello.shard)
         return next(filter(None, await asyncio.gather(*map(reach, others))), "")
 
+    def while_peers_answer(self) -> AbstractAsyncContextManager[None]:
+        """Returns a context that fails a long `apply` once another shard is out of reach."""
+        return while_reachable(self._check_peers, _CHECK_EVERY_S)
+
+    async def _check_peers(self) -> None:
+        """Raises DilocoError UNAVAILABLE if a shard does not answer, and no part arrives either."""
+        num_chunks = self._num_chunks
+        if (problem := await self.reach_peers()) and self._num_chunks == num_chunks:
+            raise DilocoError(Reason.UNAVAILABLE, problem)
+
     async def _lend(self, share: _Share, band: Band) -> None:
         """Offers this shard's part of a band to the shard that works on it."""
         part = band.part_in(share.own)
@@ -183,6 +197,7 @@ class MatrixExchange:
                 stager = Stager(num_bytes, header.file.digest, num_bytes)
                 async for response in responses:
                     stager.add(response.chunk.offset_bytes, response.chunk.data)
+                    self._num_chunks += 1
             return np.frombuffer(stager.finish(), np.float32)
         except DilocoError as error:
             raise DilocoError(
@@ -204,9 +219,11 @@ class MatrixExchange:
             self._changed.clear()
             await self._changed.wait()
         payload = bytes_of(self._offers.pop(key, np.empty(0, np.float32)))
-        digest = await self._workers.reads.submit(
-            partial(payload_digest, payload, PROTOCOL_VERSION)
-        )
+        hash_payload = partial(payload_digest, payload, PROTOCOL_VERSION)
+        if wanted.is_probe:  # If it waited for a busy worker, the caller would give this shard up.
+            digest = hash_payload()
+        else:
+            digest = await self._workers.reads.submit(hash_payload)
         yield pb.ReadResponse(file=pb.RangeFile(num_bytes=len(payload), digest=digest))
         offset = 0
         for data in iter_chunks(payload):

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from statistics import median_low
+from statistics import fmean, median_low
 from typing import Final
 
 from decoupled_diloco.errors import Reason
-from synchronizer_server.core.slowness import SlowMeter
+from synchronizer_server.core.slowness import Slowdown, SlowMeter
 from synchronizer_server.shards.links import Result, ShardView
 from synchronizer_server.shards.session import BEATS_PER_TIMEOUT
 
@@ -75,6 +75,13 @@ class Lateness:
         self.largest_range = 0
         self.flattening_s = 0.0
         self.on_change: Callable[[], None] = lambda: None
+        self._idle_s = 0.0
+        self._links = SlowMeter(average=fmean)  # Fragments differ widely in what shards exchange.
+
+    @property
+    def links_slowdown(self) -> Slowdown | None:
+        """The cost of waiting for results while no shard is busy; None if that slows nothing."""
+        return self._links.slowdown
 
     @property
     def patience_s(self) -> float:
@@ -116,6 +123,9 @@ class Lateness:
         timing.progress = progress
         timing.is_busy = view.busy_s - timing.busy_at_beat_s > beat_s / 2
         timing.busy_at_beat_s = view.busy_s
+        # An older shard does not report its work, so it never counts as idle.
+        if self._commands and all(x.view.busy_s and not x.is_busy for x in self._shards):
+            self._idle_s += passed_s / len(self._shards)
         if self._commands and shard in (owed_s := self._commands[0].owed_s):
             owed_s[shard] = 0.0 if has_progressed else owed_s[shard] + passed_s
             is_stalled = owed_s[shard] > self.patience_s and shard in self._awaited()
@@ -147,6 +157,8 @@ class Lateness:
             timing.view.slowdown = timing.meter.slowdown
             timing.busy_at_round_s = timing.view.busy_s
             timing.behind_s = 0.0
+        self._links.add_round(self._idle_s, round_s=round_s, now=now)
+        self._idle_s = 0.0
         self.on_change()
 
     def describe_awaited(self) -> str:
@@ -164,7 +176,9 @@ def _beyond_usual(seconds: Mapping[int, float]) -> dict[int, float]:
     return {shard: max(own_s - usual_s, 0.0) for shard, own_s in seconds.items()}
 
 
-def shard_warnings(views: Sequence[ShardView]) -> dict[tuple[Reason, str], str]:
+def shard_warnings(
+    views: Sequence[ShardView], lateness: Lateness | None = None
+) -> dict[tuple[Reason, str], str]:
     """Returns a message for each stalled or slow shard, by reason and subject."""
     warnings = {}
     for view in views:
@@ -180,4 +194,9 @@ def shard_warnings(views: Sequence[ShardView]) -> dict[tuple[Reason, str], str]:
                 f"{subject} at {view.address} is slow: {view.slowdown}. Check its disk, its cores "
                 "and its link, or move it to another machine"
             )
+    if not warnings and lateness is not None and lateness.links_slowdown is not None:
+        warnings[Reason.SHARD_SLOW, "shards"] = (
+            f"the network of the shards is slow: {lateness.links_slowdown}. Check their links to "
+            "each other and to the leader"
+        )
     return warnings

@@ -10,6 +10,7 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import TypeVar
 
@@ -26,6 +27,7 @@ from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.merger import Merged, Merger, ValidatedGradient
+from synchronizer_server.merge.flattening import may_skip_flattening
 from synchronizer_server.merge.sums import Summands
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.exchange import MatrixExchange
@@ -175,7 +177,10 @@ class Rounds:
             return gradient, 0.0
         vector = await self._runner.submit(gradient.dense)
         ranges = ranges_of(self._ranges.layout, order.fragment, self._ranges.share.num_shards)
-        return vector, await self._exchange.apply(work, order.global_step, ranges, vector)
+        # Giving up helps only a run that may then merge the round without flattening it.
+        may_give_up = may_skip_flattening(self.settings)
+        async with self._exchange.while_peers_answer() if may_give_up else nullcontext():
+            return vector, await self._exchange.apply(work, order.global_step, ranges, vector)
 
     async def _prepare(self, order: pb.PrepareRange, seed: Floats | None) -> pb.ControlResponse:
         global_step = order.global_step

@@ -309,8 +309,11 @@ class Session(Obeying):
         return super()._failure(error)
 
     async def _beat(self) -> None:
+        """Sends heartbeats while the synchronizer's arrive, so that they prove both directions."""
         while True:
             await asyncio.sleep(self._hello.timeout_seconds / BEATS_PER_TIMEOUT)
+            if self._silent_s > self._hello.timeout_seconds:
+                continue
             staged = {} if self.rounds is None else self.rounds.inbox.staged_bytes()
             self._outbox.put_nowait(
                 pb.ControlResponse(

@@ -224,6 +224,15 @@ def test_slow_shard_is_named_until_it_recovers():
         assert within(fleet, 15, lambda: not warnings_of(leader))
 
 
+def test_slow_link_between_shards_is_named_although_no_shard_is_later_than_another():
+    with even_fleet(1, 2) as (fleet, leader):
+        names = [x.name for x in leader.shards]
+        for ends in (names, reversed(names)):
+            fleet.network.links[tuple(ends)].latency_s = STEP_S
+        assert within(fleet, 30, lambda: warnings_of(leader))
+        assert warnings_of(leader)["SHARD_SLOW"].startswith("the network of the shards is slow")
+
+
 def test_standby_names_its_own_hung_shard():
     with even_fleet(2, 2) as (fleet, _, standby):
         standby.shards[0].disk_hangs_until = math.inf
