@@ -9,7 +9,10 @@ from diloco_fleet.simulation.__main__ import main
 from diloco_fleet.simulation.lasting.cases import Case, Party, all_cases
 from diloco_fleet.simulation.lasting.run import run_case
 from diloco_fleet.simulation.lasting.survival import Need, unmet_needs
+from synchronizer_server.core.handover import Relief
+from synchronizer_server.core.health import verdict
 
+NUM_BLOCKS = 40
 BOTH = (Party.LEADER, Party.STANDBY)
 
 
@@ -65,6 +68,29 @@ def test_the_command_refuses_a_case_that_cannot_be(arguments, remedy):
     result = CliRunner().invoke(main, ["--lasting", *arguments, "0"])
     assert result.exit_code == 2
     assert remedy in result.output
+
+
+def test_a_standby_replaces_a_leader_that_hears_everything_but_can_only_reach_redis():
+    name = "plain/1/leader-to-standby:cut,leader-to-east:cut,leader-to-west:cut"
+    result = CliRunner().invoke(main, ["--lasting", name, "0"])
+    assert result.exit_code == 0, result.output
+    assert result.output.startswith(f"{name} 0: the standby takes over, pause ")
+
+
+def test_the_oracle_notices_a_missing_handover_and_a_false_status(monkeypatch):
+    monkeypatch.setattr(Relief, "is_wanted", lambda *_: False)
+    monkeypatch.setattr(verdict, "_stalled", lambda *_: verdict.Verdict("healthy", "", ""))
+    assert run_case(Case.parse("plain/1/leader:disk_hung")).problems == (
+        "merging stops",
+        "the status is healthy although merging has stopped",
+    )
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("block", range(NUM_BLOCKS))
+def test_every_fleet_merges_if_it_safely_can_and_otherwise_says_why_not(block):
+    outcomes = [run_case(case) for case in all_cases()[block::NUM_BLOCKS]]
+    assert [str(x) for x in outcomes if x.problems] == []
 
 
 def test_a_fleet_that_cannot_merge_names_the_cause():

@@ -203,7 +203,7 @@ _TARGETS: Final[dict[Hub, tuple[tuple[Party, ...], tuple[_Link, ...]]]] = {
     Hub.RELAY: ((Party.LEADER, Party.RELAY), _EAST_LINKS[:1] + _RELAY_LINKS),
     Hub.RELAY_SHARDS: ((), ((Party.RELAY, Party.LEADER_SHARD),)),
     Hub.ALONE: ((Party.LEADER,), ()),
-    Hub.ALONE_SHARDS: ((Party.LEADER_SHARD,), _SHARD_LINKS[:1]),
+    Hub.ALONE_SHARDS: ((Party.LEADER_SHARD,), _SHARD_LINKS[:2]),
 }
 """The parties and links whose single faults each hub has. The two sites are alike, and so are two
 shards of a synchronizer. Other links carry nothing."""

@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import random
 import re
+from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
@@ -18,7 +19,7 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from diloco_fleet.simulation.convergence import run_until
 from diloco_fleet.simulation.fleet import Fleet
-from diloco_fleet.simulation.lasting.cases import SITES, SLOWING, Case, Party
+from diloco_fleet.simulation.lasting.cases import SITES, SLOWING, Case, Harm, Party
 from diloco_fleet.simulation.lasting.injection import STEP_S, cast_of, inject, new_fleet
 from diloco_fleet.simulation.lasting.survival import Need, can_call, unmet_needs
 from diloco_fleet.simulation.learner import SimulatedLearner
@@ -29,11 +30,13 @@ MAX_PAUSE_S: Final = 20.0
 """The longest time without a round in a fleet that could merge, and until a status says why not."""
 
 WATCH_S: Final = 90.0
-"""How long a fault is watched. The last connection across a silent link ends after 65 s."""
+"""How long a fault is watched at most. The last connection across a silent link ends after 65 s."""
 
-_LAST_S: Final = 20.0
-"""The end of that time, in which the fleet must have settled."""
+_LOOK_S: Final = 10.0
+_LAST_S: Final = 2 * _LOOK_S
+"""The end of the watch, in which the fleet must have settled."""
 _LEAST_PACE: Final = 0.5
+_STEADY_PACE: Final = 0.9
 _WARM_ROUNDS: Final = 4
 _START_S: Final = 30.0
 _POLL_S: Final = 0.1
@@ -108,7 +111,7 @@ def run_case(case: Case, seed: int = 0) -> Outcome:
             scheduler.run(scheduler.now + rng.uniform(0.0, STEP_S))
             operator = _Operator(fleet, case)
             operator.start()
-            scheduler.run(scheduler.now + WATCH_S)
+            outcome = operator.watch(seed)
             for loop in scheduler.loops:
                 errors = loop.unretrieved_errors() if loop.is_alive else []
                 assert not errors, f"tasks of {loop.process.name} failed unnoticed: {errors}"
@@ -116,7 +119,7 @@ def run_case(case: Case, seed: int = 0) -> Outcome:
             command = f"python -m diloco_fleet.simulation --lasting {case} {seed}"
             error.add_note(f"repeat with `{command}`\n{fleet.describe()}")
             raise
-        return operator.judge(seed)
+        return outcome
 
 
 class _Operator(Process):
@@ -139,7 +142,7 @@ class _Operator(Process):
         self._round_times = [self._began_at]
         self._statuses: dict[Party, pb.GetStatusResponse] = {}
         self._was_falsely_healthy = False
-        self._marks: dict[str, tuple[int, int]] = {}
+        self._marks: deque[dict[str, tuple[int, int]]] = deque(maxlen=round(_LAST_S / _LOOK_S))
 
     async def main(self) -> None:
         """Runs until the simulation ends."""
@@ -148,7 +151,6 @@ class _Operator(Process):
             inject(fleet, self._cast, fault)
         for party in self._synchronizers:
             self.spawn(self._watch_status(party))
-        self.loop.call_later(WATCH_S - _LAST_S, self._mark_learners)
         while True:
             before = fleet.oracle.num_rounds_published
             await asyncio.sleep(_POLL_S)
@@ -166,8 +168,25 @@ class _Operator(Process):
                 self._was_falsely_healthy |= has_stopped and _is_healthy(status)
             await asyncio.sleep(_STATUS_EVERY_S)
 
-    def _mark_learners(self) -> None:
-        self._marks = {x.name: self._progress_of(x) for x in self._fleet.learners}
+    def watch(self, seed: int) -> Outcome:
+        """Advances virtual time, and returns the outcome.
+
+        A single cut or freeze is watched until all keepalives have failed. To save time, the watch
+        of any other case ends as soon as its fleet merges at full pace and has no problem.
+        """
+        faults = self._case.faults
+        is_silent = len(faults) == 1 and faults[0].harm in {Harm.CUT, Harm.FROZEN}
+        for count in range(1, round(WATCH_S / _LOOK_S) + 1):
+            self._marks.append({x.name: self._progress_of(x) for x in self._fleet.learners})
+            self.scheduler.run(self._began_at + count * _LOOK_S)
+            may_end = not is_silent and count * _LOOK_S > _LAST_S and self._pace() >= _STEADY_PACE
+            if may_end and not self._judge(seed).problems:
+                break
+        return self._judge(seed)
+
+    def _pace(self) -> float:
+        since = self.scheduler.now - _LAST_S
+        return sum(at > since for at in self._round_times) * STEP_S / _LAST_S
 
     def _progress_of(self, learner: SimulatedLearner) -> tuple[int, int]:
         """Returns the newest round that a learner has received, and the newest that merged it."""
@@ -181,8 +200,7 @@ class _Operator(Process):
 
     # -- the verdict -----------------------------------------------------------------------------
 
-    def judge(self, seed: int) -> Outcome:
-        """Returns the outcome, at the end of `WATCH_S`."""
+    def _judge(self, seed: int) -> Outcome:
         fleet = self._fleet
         now = self.scheduler.now
         up_to_date = [
@@ -193,7 +211,7 @@ class _Operator(Process):
         lacks = unmet_needs(self._case, up_to_date)
         could_merge = not all(lacks.values())
         pause_s = max(b - a for a, b in itertools.pairwise((*self._round_times, now)))
-        pace = sum(x > now - _LAST_S for x in self._round_times) * STEP_S / _LAST_S
+        pace = self._pace()
         num_terms = fleet.counts["terms"] - self._first_term
         problems = list(
             self._check_merging(pause_s, pace) if could_merge else self._check_stop(lacks)
@@ -248,7 +266,7 @@ class _Operator(Process):
         """Yields the failures towards a site that reaches the leader. A slow one may be skipped."""
         for learner in (x for x in self._fleet.learners if x in self._cast[site]):
             received, merged = self._progress_of(learner)
-            received_before, merged_before = self._marks[learner.name]
+            received_before, merged_before = self._marks[0][learner.name]
             if received == received_before:
                 yield f"{site} receives no updates"
             if merged == merged_before and not is_slow:
