@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from typing import get_args
+
 import click
 
 from decoupled_diloco.recipes import RECIPES
 from diloco_fleet.simulation.lasting.cases import Case
 from diloco_fleet.simulation.lasting.run import run_case
 from diloco_fleet.simulation.run import run_seed
+from synchronizer_server.store import Durability
 
 
 @click.command()
@@ -15,6 +18,12 @@ from diloco_fleet.simulation.run import run_seed
 @click.option("--lost-hub", is_flag=True, help="partition the hub and force a promotion")
 @click.option("--shards", is_flag=True, help="give each synchronizer shards, with their faults")
 @click.option("--relays", is_flag=True, help="put learners in sites with relays, and their faults")
+@click.option(
+    "--durability",
+    type=click.Choice(get_args(Durability)),
+    default="disk",
+    help="the setting of synchronizers that have peers",
+)
 @click.option(
     "--lasting",
     type=Case.parse,
@@ -27,19 +36,25 @@ def main(
     recipe: str | None,
     lasting: Case | None,
     *,
+    durability: Durability,
     lost_hub: bool,
     shards: bool,
     relays: bool,
 ) -> None:
     """Simulates the fleet of each seed and prints its outcome; stops at a broken invariant."""
     if lasting is not None:
-        if recipe or lost_hub or shards or relays:
+        if recipe or lost_hub or shards or relays or durability != "disk":
             raise click.UsageError("a case names its own fleet; give --lasting no other option")
         _run_lasting(lasting, seeds)
         return
     for seed in seeds:
         outcome = run_seed(
-            seed, recipe=recipe, is_hub_lost=lost_hub, has_shards=shards, has_relays=relays
+            seed,
+            recipe=recipe,
+            is_hub_lost=lost_hub,
+            has_shards=shards,
+            has_relays=relays,
+            durability=durability,
         )
         click.echo(outcome)
 

@@ -48,7 +48,8 @@ def check_convergence(fleet: Fleet) -> set[tuple[int, Version]]:
 
     Raises:
         StoreLostError: the fleet has rightly stopped merging.
-        BeyondGuaranteesError: it merges, but a standby rightly keeps the rounds of a first seed.
+        BeyondGuaranteesError: it merges, but a standby rightly keeps the rounds of a first seed;
+            or a store that a power cut may have damaged rightly waits for a forced promotion.
     """
     oracle = fleet.oracle
     target = oracle.num_rounds_published + _ROUNDS_AFTER_RECOVERY
@@ -61,9 +62,9 @@ def check_convergence(fleet: Fleet) -> set[tuple[int, Version]]:
             raise BeyondGuaranteesError
         return fleet.is_healthy()
 
-    assert run_until(fleet, _RECOVERY_S, has_recovered), (
-        "the fleet makes no progress after the faults"
-    )
+    if not run_until(fleet, _RECOVERY_S, has_recovered):
+        assert _awaits_promotion(fleet), "the fleet makes no progress after the faults"
+        raise BeyondGuaranteesError
     _check_sums_resume(fleet)
     fleet.environment.is_training = False
     for _ in range(_MAX_SETTLINGS):  # a grace window may still be open
@@ -89,6 +90,17 @@ def _have_rounds_of_two_runs(fleet: Fleet) -> bool:
     with_rounds = (x for x in fleet.synchronizers if (fleet.tip_of(x) or (0, 0))[1])
     runs = [x.store.read_run() for x in with_rounds]
     return any(x != runs[0] for x in runs)
+
+
+def _awaits_promotion(fleet: Fleet) -> bool:
+    """Returns whether a store says that it needs an operator, and an empty peer is the reason.
+
+    Only that peer could have shown whether a power cut has taken rounds from the store.
+    """
+    return any(fleet.tip_of(x) is None for x in fleet.synchronizers) and any(
+        x.identity.may_have_lost_rounds and "forced promotion" in x.leadership.core.why_waiting
+        for x in fleet.synchronizers
+    )
 
 
 def _is_store_lost(fleet: Fleet) -> bool:

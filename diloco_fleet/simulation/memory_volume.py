@@ -21,8 +21,8 @@ from synchronizer_server.store.volume import Lock, Pause, Volume, store_locked
 class _File:
     """A file, which may have several names."""
 
-    def __init__(self, data: bytes = b"") -> None:
-        self.data = self.synced = data
+    def __init__(self) -> None:
+        self.data = self.synced = b""
 
     def sync(self) -> None:
         self.synced = self.data
@@ -115,7 +115,9 @@ class MemoryVolume(Volume):
     def plant(self, path: Path, data: bytes) -> None:
         """Gives a file these contents at once and for good, as damage or an earlier run would."""
         folder = self._folder(path.parts[:-1])
-        folder.entries[path.name] = folder.synced[path.name] = _File(data)
+        file = self._file(path) if self.exists(path) else _File()
+        file.data = file.synced = data
+        folder.entries[path.name] = folder.synced[path.name] = file
 
     # -- the operations of `Volume` --------------------------------------------------------------
 

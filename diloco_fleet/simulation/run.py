@@ -87,7 +87,7 @@ def run_seed(
     is_hub_lost: bool = False,
     has_shards: bool = False,
     has_relays: bool = False,
-    durability: Durability | None = None,
+    durability: Durability = "disk",
     **settings: Any,  # noqa: ANN401
 ) -> SimulationOutcome:
     """Runs one simulation; the same arguments give the same outcome.
@@ -98,7 +98,7 @@ def run_seed(
         is_hub_lost: plays the lost-hub scenario instead of drawn faults.
         has_shards: gives each synchronizer two or three shards.
         has_relays: puts learners in one or two sites, each with one or two relays.
-        durability: replaces the drawn one.
+        durability: the setting of the synchronizers, unless the seed draws only one.
         **settings: run settings that replace the drawn ones.
 
     Raises:
@@ -131,6 +131,8 @@ def run_seed(
             options = (
                 "--lost-hub " * is_hub_lost + "--shards " * has_shards + "--relays " * has_relays
             )
+            if durability != "disk":
+                options += f"--durability {durability} "
             command = f"python -m diloco_fleet.simulation --recipe {recipe} {options}{seed}"
             error.add_note(f"seed {seed} ({profile}): repeat with `{command}`\n{fleet.describe()}")
             raise
@@ -140,7 +142,7 @@ def run_seed(
 def _draw(
     seed: int,
     settings: dict[str, Any],
-    durability: Durability | None,
+    durability: Durability,
     *,
     is_hub_lost: bool,
     has_shards: bool,
@@ -185,7 +187,7 @@ def _draw(
         num_shards,
         sites=sites,
         num_relays=num_relays,
-        durability=durability or "disk",
+        durability=durability,
     )
     faults = LostHub(fleet, rng) if is_hub_lost else kind(fleet, rng, profile)
     return profile, fleet, faults

@@ -43,13 +43,15 @@ class StoreDisk(Disk):
         self.paths = StorePaths(self.root, 0)
         self.rng = random.Random(machine.environment.rng.random())
         self.num_boots = 1
+        self._lost_in_power_cuts: set[Path] = set()
         self.on_record: Callable[[Path], None] | None = None
         identity = {"store_id": store_id, "in_sync": True}
         self.plant(self.root / "identity.json", json.dumps(identity).encode())
 
     def read(self, path: Path) -> bytes:
         """Fails the simulation at a file that was pruned, which the shipped code would survive."""
-        if not self.exists(path) and kind_of(path) in {"entry", "checkpoint"} and self.is_in_use:
+        is_pruned = not self.exists(path) and path not in self._lost_in_power_cuts
+        if is_pruned and kind_of(path) in {"entry", "checkpoint"} and self.is_in_use:
             self.machine.scheduler.fail(AssertionError(f"{path} is read after it was removed"))
         return super().read(path)
 
@@ -60,9 +62,14 @@ class StoreDisk(Disk):
 
     def cut_power(self, rng: random.Random) -> None:
         """Shows the oracle the record that a restart will load."""
+        before = self._fragment_files()
         super().cut_power(rng)
+        self._lost_in_power_cuts |= before - self._fragment_files()
         self.num_boots += 1
         self.check(self._check_survivors)
+
+    def _fragment_files(self) -> set[Path]:
+        return {path for _, path in self.paths.fragments()}
 
     def _check_survivors(self) -> None:
         environment = self.machine.environment
@@ -92,12 +99,14 @@ class SimulatedStore(DiskStore):
         self._incoming: Mapping[int, FragmentState] = {}
         environment = disk.machine.environment
         settings = environment.settings
+        # Older records keep files alive, which would hide a mistake in pruning. But a store that
+        # keeps only one syncs every round.
+        fewest_rounds = 1 if environment.durability == "disk" else 2
         super().__init__(
             disk.root,
             settings.run_id,
             durability=environment.durability,
-            # Older records keep files alive, which would hide a mistake in pruning.
-            keep_rounds=rng.choice((1, 1, 4)),
+            keep_rounds=rng.choice((fewest_rounds, fewest_rounds, 4)),
             keep_terms=rng.choice((1, 3)),
             num_retained=settings.retained_updates,
             checkpoint_every=rng.choice(CHECKPOINT_EVERY),
@@ -213,6 +222,9 @@ class SimulatedStore(DiskStore):
             self._oracle.on_synced(disk.store_id)
 
     def _begin_checkpoint(self, job: Callable[[], None]) -> None:
+        if self._rng.random() < 0.15:  # before the commit that began it has pruned
+            job()
+            return
         self._checkpoints.append(job)
         delay_s = self._rng.uniform(0.0, self._rng.choice((0.05, 0.5, 3.0)))
         delay_s += self._machine.disk_delay_s

@@ -86,6 +86,15 @@ CAUGHT_BY = {
         "a_learner_pushes_against_a_base_that_is_several_versions_old",
     "pruning_ignores_retained_versions":
         "retained_versions_outlive_the_checkpoints_that_replace_them",
+    "the_name_of_a_record_is_not_synced": 0,
+    "a_log_entry_is_not_synced": 0,
+    "a_restart_trusts_an_unsynced_record":
+        "a_standby_dies_before_it_syncs_a_record_and_then_loses_power",
+    "a_torn_round_makes_a_store_unusable":
+        "the_leader_loses_unsynced_rounds_and_returns_before_its_standby",
+    "a_store_ignores_its_power_cut":
+        "the_leader_loses_unsynced_rounds_and_returns_before_its_standby",
+    "a_shard_does_not_sync_its_files": "a_shard_dies_before_it_logs_a_round",
     "entries_are_sent_whatever_the_standby_holds":
         "a_standby_returns_after_checkpoints_replaced_its_versions",
     "warm_states_are_not_checked_against_the_record":
@@ -160,6 +169,7 @@ them the first `MOST_SEEDS` seeds; this script prints what to enter here.
 SERVER = "synchronizer_server"
 CORE, MEMBERSHIP = f"{SERVER}.core", f"{SERVER}.membership"
 LOGS, MERGER = f"{SERVER}.store.logs", f"{SERVER}.fragments.merger"
+DISK = f"{SERVER}.store.disk"
 UNSHARDED_MUTANTS = (
     Mutant("a_report_is_consumed_twice", f"{CORE}.scheduler",
            "            learner.asked_step = learner.local_step\n", ""),
@@ -235,6 +245,16 @@ UNSHARDED_MUTANTS = (
            "return files if writing is None else files | {writing}", "return files"),
     Mutant("pruning_ignores_retained_versions", LOGS,
            "{id(log): log for recent in self._recent for _, log in recent}", "{}"),
+    Mutant("the_name_of_a_record_is_not_synced", DISK,
+           "                    sync_path(path.parent)\n", "                    pass\n"),
+    Mutant("a_log_entry_is_not_synced", LOGS,
+           "entry.step.gradient], sync=sync)", "entry.step.gradient], sync=False)"),
+    Mutant("a_restart_trusts_an_unsynced_record", DISK,
+           "sync_path(self._paths.term(tip.record.term))", "pass"),
+    Mutant("a_torn_round_makes_a_store_unusable", f"{SERVER}.store.lineage",
+           "newest_complete(files, decode, load)", "newest_complete(files[-1:], decode, load)"),
+    Mutant("a_store_ignores_its_power_cut", f"{SERVER}.store.identity",
+           "return bool(boot) and boot != self._boot", "return False"),
     Mutant("entries_are_sent_whatever_the_standby_holds", LOGS,
            "if base.may_equal(held) and num_bytes", "if num_bytes",
            also=((f"{SERVER}.replication.warm_states", "self.unusable.add(fragment)", "pass"),)),
@@ -307,6 +327,9 @@ SHARD_MUTANTS = (
            "        asyncio.get_running_loop().call_later(0.1, self._workers.store.submit, write)\n"
            "        self.prepared[",
            also=((RANGES, "import logging\n", "import asyncio\nimport logging\n"),)),
+    Mutant("a_shard_does_not_sync_its_files", f"{SHARDS}.folder",
+           "write_durably(self._path / name, *parts)",
+           "write_atomic(self._path / name, *parts, sync=True)"),
     Mutant("a_failed_log_entry_counts_as_logged", RANGES,
            "                self._store.write(file, parts, Position.of(entry.base))\n",
            "                with suppress(DilocoError):\n"

@@ -134,6 +134,40 @@ def an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost(seed):
         assert not fleet.converge()
 
 
+def a_standby_dies_before_it_syncs_a_record_and_then_loses_power(seed):
+    """Its next run finds the record, and acknowledges it without writing it again."""
+    with directed_fleet(seed) as fleet:
+        leader, standby = fleet.until_healthy()
+        standby.on_point = lambda name: standby.kill() if name == "write_record:after" else None
+        fleet.until(lambda: not standby.is_alive)
+        standby.on_point, num_published = None, fleet.oracle.num_rounds_published
+        standby.start()
+        fleet.until(lambda: fleet.oracle.num_rounds_published > num_published)
+        leader.kill()
+        standby.cut_power()
+        assert not fleet.converge()
+
+
+def the_leader_loses_unsynced_rounds_and_returns_before_its_standby(seed):
+    """Redis still lists it as in sync, but only the standby has every published round."""
+    with directed_fleet(seed, durability="standby") as fleet:
+        leader, standby = fleet.until_healthy()
+        disk = leader.disk
+
+        def has_published_an_unsynced_round():
+            term, global_step = fleet.tip_of(leader)
+            is_synced = disk.is_durable(disk.paths.record(term, global_step))
+            return fleet.oracle.num_rounds_published == global_step and not is_synced
+
+        fleet.until(has_published_an_unsynced_round)
+        standby.freeze(4 * fleet.settings.lease_timeout_s)
+        disk.plant(disk.paths.record(*fleet.tip_of(leader)), b"")  # The power cut might spare it.
+        leader.cut_power()
+        leader.start()
+        assert fleet.tip_of(leader) < fleet.tip_of(standby), "the leader has lost no round"
+        assert not fleet.converge()
+
+
 def a_restarted_standby_brings_a_forced_term_to_the_hub(seed):
     """Its store knows the term but not its leader, who must not be deposed by the news."""
     with directed_fleet(seed, 3) as fleet:
@@ -274,8 +308,15 @@ def a_forced_promotion_fails_on_a_full_disk_and_is_repeated(seed):
         leader, standby = fleet.until_healthy()
         fleet.partition([leader, fleet.lease_store], [standby])
         standby.disk_full_until = FOREVER_S
-        assert fleet.promote(standby) is Reason.DISK_FULL
-        standby.disk_full_until = 0.0
+        assert fleet.promote(standby) is Reason.DISK_FULL, "it cannot record the promotion"
+
+        def fill_disk(name):
+            if name == "begin_term:before":
+                standby.disk_full_until = FOREVER_S
+
+        standby.disk_full_until, standby.on_point = 0.0, fill_disk
+        assert fleet.promote(standby) is Reason.DISK_FULL, "it cannot begin its term"
+        standby.disk_full_until, standby.on_point = 0.0, None
         assert fleet.promote(standby) is None
         fleet.converge()
 
@@ -492,5 +533,7 @@ SCENARIOS = (
     the_winner_loses_the_lease_store_before_it_writes_in_sync,
     an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost,
     a_restarted_standby_brings_a_forced_term_to_the_hub,
+    a_standby_dies_before_it_syncs_a_record_and_then_loses_power,
+    the_leader_loses_unsynced_rounds_and_returns_before_its_standby,
     a_learner_pushes_against_a_lost_version,
 )

@@ -49,6 +49,13 @@ def test_the_command_repeats_a_seed_exactly_in_another_process(
     assert result.stderr == ""
 
 
+@pytest.mark.release
+@pytest.mark.parametrize("durability", ["standby", "async"])
+def test_power_cuts_take_no_more_than_the_durability_allows(durability: str) -> None:
+    outcomes = [run_seed(seed, durability=durability) for seed in range(120)]
+    assert sum(x.counts["stores_fell_back"] for x in outcomes) >= 2
+
+
 @pytest.mark.parametrize("drawn", [range(40), *for_release(range(40, 200))], ids=str)
 def test_a_fleet_without_faults_loses_nothing_and_has_one_term(drawn: range) -> None:
     seeds = [seed for seed in drawn if profile_of(seed) is Profile.CALM]
