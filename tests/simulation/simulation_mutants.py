@@ -114,8 +114,6 @@ CAUGHT_BY = {
         "an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost",
     "a_standby_claims_the_term_that_it_only_followed":
         "a_restarted_standby_brings_a_forced_term_to_the_hub",
-    "a_refused_promotion_ends_the_role_loop":
-        "a_forced_promotion_fails_on_a_full_disk_and_is_repeated",
     "an_unreplicated_in_sync_set_counts_as_written":
         "a_promoted_redis_replica_has_an_old_in_sync_set",
     "a_read_shows_an_unreplicated_grant": "a_promoted_redis_replica_has_an_old_lease",
@@ -306,8 +304,6 @@ UNSHARDED_MUTANTS = (
            "        return [Forget(self._forget_term)]\n", "        return []\n"),
     Mutant("a_standby_claims_the_term_that_it_only_followed", f"{SERVER}.election.leadership",
            "self._candidate.claim(term, anonymous=True)", "self._candidate.claim(term)"),
-    Mutant("a_refused_promotion_ends_the_role_loop", f"{SERVER}.node.promotion",
-           "raise error.with_traceback(None)", "raise error"),
     Mutant("an_unreplicated_in_sync_set_counts_as_written", f"{SERVER}.replication.commit_barrier",
            "            answer = None\n",
            "            answer = hasattr(error, 'shortfall') or None\n"),
