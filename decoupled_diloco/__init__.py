@@ -1,5 +1,8 @@
 """Code shared by the synchronizer and the learners: protos, layouts, codecs, settings, errors.
 
+The docstrings use the terms of docs/concepts.md#glossary and
+docs/architecture.md#terms-in-the-code.
+
 gRPC reads two environment variables when it is imported, so their defaults are set here.
 ``GRPC_VERBOSITY`` is limited to errors, because gRPC otherwise writes to stderr for every failed
 handshake; each process logs the cause once itself. Fork support is turned off: no child process

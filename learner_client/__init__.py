@@ -2,6 +2,9 @@
 
 Start with ``Learner``, or with ``Island`` for a multi-process job. Names are imported on first use,
 so that importing this package does not import torch.
+
+The docstrings use the terms of docs/concepts.md#glossary and
+docs/architecture.md#terms-in-the-code.
 """
 
 from __future__ import annotations
