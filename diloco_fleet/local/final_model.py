@@ -1,4 +1,10 @@
-"""Tells at the end of a run which of the commands' models is the final one."""
+"""Finds out which learners ended with the run's final model, for the summary of ``diloco run``.
+
+Each learner leaves a `SavedModel` record with the global step of its weights and the folders in
+which its trainer saved them. After the run, this module compares each record with the last round.
+It marks the folders that hold any other model as not final, and tells the user where the final
+model is. A learner cannot decide this itself, because the run may go on after it has left.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,12 @@
-"""Selects, merges, stores and replicates the run's persistent buffers.
+"""Keeps the run's copy of the model's persistent buffers, such as BatchNorm's statistics.
 
-The first offer of a full sync becomes the run's set at once. If it has merged buffers, the other
-learners' offers are averaged with it in memory, and the mean then replaces it. A failover during
-those moments therefore leaves a valid set.
+Buffers belong to no fragment. Each learner instead *offers* its whole set of buffers once per sync,
+and again when it leaves. The leader stores the first offer of a sync at once, serves it to the
+learners and sends it to the standbys.
+
+The user may name buffers to be merged. The leader then averages those buffers in memory over the
+learners' offers, weighted by their tokens, and stores the result in place of the first offer.
+Because the first offer is already stored, a failover during the averaging still leaves a valid set.
 """
 
 from __future__ import annotations
