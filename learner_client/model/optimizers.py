@@ -79,9 +79,3 @@ def parameters_of(optimizer: Optimizer) -> Iterator[torch.Tensor]:
     """Yields the tensors in all parameter groups."""
     for group in getattr(optimizer, "param_groups", ()):
         yield from group["params"]
-
-
-def slots_of(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
-    """Returns a parameter's state without creating it; empty before the first step."""
-    slots = optimizer.state.get(parameter, {})
-    return {key: value for key, value in slots.items() if value is not None}
