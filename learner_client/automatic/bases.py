@@ -1,7 +1,7 @@
 """Base classes for the guesses that watch the weights, or compare the ranks of an island.
 
-A *guess* is an optional inference about a script. Guesses are created before the learner has
-wrapped the model's parameters, so those that need them get them later, through ``attach``.
+Guesses are created before the learner has wrapped the model's parameters. A guess that needs the
+parameters receives them later, through ``attach``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Skips a loader's batches by the local step, if no record says where those steps ended.
-
-The *local step* counts the optimizer steps of all earlier processes of this learner.
-"""
+"""Skips a loader's batches by the local step, if no record says where those steps ended."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Stops an island whose plain tensors of one name behave like shards, and not like replicas.
+"""Stops an island whose plain tensors are shards, although it treats them as replicas.
 
-An *island* is a group of ranks that trains as one learner. It assumes that a tensor without a
-declared sharding is equal on all ranks. If the script has sharded it by hand, the run's updates
-would overwrite all those shards with the same values.
+An island assumes that a tensor without a declared sharding is equal on all ranks. If the script has
+sharded that tensor by hand, the run's updates would overwrite all its shards with the same values.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Decides that a branch begins a schedule of its own, under ``branch_schedule = auto``.
 
-A *branch* is a new run from a snapshot of a parent run. It normally continues the parent's
-learning-rate schedule. A fine-tuning script has a short schedule, which would be over before its
-first step, so that it would train at a rate of 0.
+A branch normally continues the learning-rate schedule of its parent run. A fine-tuning script has a
+short schedule, which would then be over before the first step, so the script would train at a rate
+of 0.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Warns of frozen parameters that change although the run does not hold them.
 
-The run merges and exports only the tensors in its *layout*, which usually omits frozen ones.
-Whatever a learner learns in the others is lost.
+The run merges and exports only the tensors in its layout, which usually omits frozen parameters.
+Whatever a learner learns in an omitted tensor is lost.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Samples the model's inputs, so that the leader can warn of equal or replayed batches.
 
-An *opening* is a fingerprint of a process's first batches, and ``recurs`` if they came again in a
-later epoch. The leader compares the openings of all learners, and each with that learner's first.
+The `fingerprints` module computes each process's opening, and ``recurs`` means that the opening's
+batches came again in a later epoch. The leader compares the openings of all learners with each
+other, and each opening with the same learner's first one.
 """
 
 from __future__ import annotations

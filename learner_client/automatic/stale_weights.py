@@ -1,12 +1,11 @@
 """Notices that the script has replaced the weights, and recognizes a stale checkpoint.
 
-A learner *pushes* the difference between its weights and the run's *published* ones. If the script
-loads an old checkpoint after joining, that difference undoes the training of the whole fleet.
+A learner pushes the difference between its weights and the published copy. If the script loads an
+old checkpoint after joining, that difference undoes the training of the whole fleet.
 
-So a few weights are sampled before and after each optimizer step, and around each write of
-published values. That gives the *expected* weights, with which the next step should begin. Any
-difference is the script's doing. A *boundary* is the end of a step, where the learner copies and
-writes weights.
+This guess samples a few weights before and after each optimizer step, and around each write of
+published values. The samples predict the *expected* weights, with which the next step should begin.
+If the step begins with other weights, the script has changed them.
 """
 
 from __future__ import annotations

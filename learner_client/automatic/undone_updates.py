@@ -1,8 +1,8 @@
 """Detects a training loop that undoes the fleet's updates.
 
-The learner writes each *update* of the merged model into the parameters, one *fragment* at a time.
-An optimizer with a hidden copy of the weights overwrites them at its next step, so the learner
-would train alone without any sign.
+The learner writes each update into the model's parameters. An optimizer with a hidden copy of the
+weights overwrites the parameters at its next step, so the learner would train alone without any
+sign.
 """
 
 from __future__ import annotations

@@ -1,21 +1,18 @@
-"""A learner's leases of one data source, and the length and number of those that it asks for.
+"""Holds a learner's leases of one data source, and decides how many samples to ask for next.
 
-A *lease* is a range of positions in the source's shuffled order, which the leader lends to one
-learner. Its samples are first *handed out* to the script, then *trained* by an inner step, and at
-last *merged* into the run's model, about one *sync* (``sync_interval`` steps) later. Leases are
-used in order, and within each, ``start <= trained_to <= handed_to <= stop``. One lease id and one
-position therefore tell the leader all that has been trained.
+A lease covers a range of positions in the source's shuffled order. Its samples are first *handed
+out* to the script, then *trained* by an inner step, and finally *merged* into the run's model,
+about one sync later. Leases are used in order, and within each,
+``start <= trained_to <= handed_to <= stop``. One lease id and one position therefore tell the
+leader all that has been trained.
 
-- The *reserve* is the samples that are leased ahead, so that training outlasts the leader's outage.
 - The *claims* are the leases that the learner asks to keep when it joins again. They include
-  used-up ones, whose training may not be merged yet.
-- A lease is *lost* once the leader has given it to others. It stays here until its handed-out
-  samples are trained, so that those steps can be discarded.
+  used-up leases, whose training may not be merged yet.
+- A lease is *lost* once the leader has reassigned it. It stays here until its handed-out samples
+  are trained, so that those steps can be discarded.
 
-A *source* is one data set. The *unnamed* one is the run's default, and its leases lie within one
-epoch. A named source, as in a weighted *mixture*, counts its positions through all epochs.
-
-To *join* is to register with the leader, which a learner repeats after a lost connection.
+A lease of the unnamed source stays within one epoch. A named source counts its positions through
+all epochs.
 """
 
 from __future__ import annotations

@@ -13,19 +13,13 @@ Ranges are leased far ahead, so that training outlasts an outage of the synchron
 out, the loop waits here rather than in ``learner.step``. The wait is logged with its reason and
 counted.
 
-Each data set is a *source* with a `LeaseQueue` of its own. A run has at most one *unnamed* source,
-and a mixture draws from named ones. A source's *reserve* is its leased samples that are not handed
-out yet. A *sync* is ``sync_interval`` (H) inner steps, after which all of the model has been
-merged.
+Each source has its own `LeaseQueue`. The training loop draws samples, and `LeasedData.trained`
+counts them at each step, oldest first. The learner's background thread sends the result of
+`list_wishes` to the leader, and passes the answer to `on_granted`. The leader leases again whatever
+is not merged, so a sample must never count as trained too early.
 
-The training loop takes samples, and `LeasedData.trained` counts them oldest first at each step. The
-learner's background thread asks the leader for `list_wishes`, and passes the answer to
-`on_granted`. The leader leases again whatever is not merged, so a sample must never count as
-trained too early.
-
-The *leader* is the active synchronizer, and a learner *joins* by registering with it. A leader of
-an earlier release (``leader_has_sources`` is False) leases only the unnamed source, in ranges of a
-fixed length.
+A leader of an earlier release (``leader_has_sources`` is False) leases only the unnamed source, in
+ranges of a fixed length.
 """
 
 from __future__ import annotations

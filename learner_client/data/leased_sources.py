@@ -1,8 +1,7 @@
 """Matches the data that a script asks for with the sources that the run has recorded.
 
-A *source* is one data set, of which the leader leases ranges to the learners. The run records its
-length and shuffle seed once, and all learners follow that record. Otherwise the same leased range
-would mean different samples to each of them.
+The run records each source's length and shuffle seed once, and all learners follow that record.
+Otherwise the same leased range would mean different samples to each learner.
 
 A script names its data sets, or gives only a length. The first *nameless* data becomes the run's
 default source, whose name is `UNNAMED`. Other nameless data becomes a *separate* source, with a

@@ -1,8 +1,9 @@
 """Counts the samples that a rank has consumed from each named data set of a mixture.
 
-This serves runs with fixed data shards, in which each rank reads one *share* of every source. The
-counts are stored with those of whole samplers and streams. Their labels hold the length and the
-seed, so a restart or another mixture continues each source in its recorded order.
+This serves runs with fixed data shards, in which each rank reads one share of every source. The
+counts are stored beside the counts of whole samplers and streams. Each count's label holds the
+source's length and seed, so a restart or another mixture continues the source in its recorded
+order.
 """
 
 from __future__ import annotations

@@ -18,8 +18,7 @@ shuffle and checksums of its first batch), and perhaps the loader's own ``state`
 ``start`` is unrelated: it is the script's argument, the batches to skip, or None to resume.
 *Sources* are this library's own samplers and streams, which are *self-positioned* by a count.
 
-The *local step* counts a learner's steps over all its processes. A *branch* is a new run that
-begins at a snapshot of a parent run. See docs/checkpoints.md#resuming-data for the user's view.
+See docs/checkpoints.md#resuming-data for the user's view.
 """
 
 from __future__ import annotations

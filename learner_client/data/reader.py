@@ -1,14 +1,11 @@
 """One loader that a script or a trainer reads, with the batches that each inner step has taken.
 
-A trainer may fetch batches before it trains on them. The position that a step records must lie
-before those, or a restart would leave them out. A reader therefore remembers the place before each
-recent batch.
+A reader remembers the loader's place before each recent batch, because a trainer may fetch batches
+before it trains on them. A step must record the position before these prefetched batches, or a
+restart would leave them out.
 
-To resume, call `Reader.try_match` with a recorded position, and then `resume` or `give_up`.
-
-A *place* is an epoch with the samples and batches given so far. A *position* is a recorded place,
-with its epoch's ``start`` (the shuffle, and checksums of the first batch) and perhaps the loader's
-own ``state``. A *branch* is a new run that begins at a snapshot of another.
+To resume, call `Reader.try_match` with a recorded position, and then `resume` or `give_up`. The
+`epochs` module describes a place, and the `position` module a position.
 """
 
 from __future__ import annotations

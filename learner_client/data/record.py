@@ -1,8 +1,7 @@
 """The record of how far one rank has read its data, and its JSON form.
 
-A *data shard* is one learner's part of the data, and a *share* is one rank's part of that. Each
-rank makes a record after every inner (optimizer) step. Checkpoints and the leader store it, so that
-the shard's next process can continue there. The JSON keys are stored, and never change.
+Each rank makes a record after every inner step. Checkpoints and the leader store it, so that the
+next process of the same data shard can continue there. The JSON keys are stored, and never change.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """Counts the samples that the training has consumed from this library's samplers and streams.
 
-A *source* is the data behind a ``FleetBatchSampler``, ``ShardedStream`` or ``ShardedDataset``, and
-a *share* is one rank's part of it. Each such object begins at the count of its source, so it
-continues where the last one was, in this process or after a restart.
+Here a source is the data behind a ``FleetBatchSampler``, ``ShardedStream`` or ``ShardedDataset``.
+Each such object begins at its source's count, so it continues where the previous object stopped, in
+this process or after a restart.
 
 A sample is *drawn* when it leaves that object, *given* when ``learner.batches`` yields it to the
-script, and *consumed* when an inner (optimizer) step has trained on it. Only consumed samples
-count, because a restart would otherwise leave out those that a loader had prefetched.
+script, and *consumed* when an inner step has trained on it. Only consumed samples count, because a
+restart would otherwise leave out the samples that a loader had prefetched.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Measures the tokens and the loss of a Hugging Face ``Trainer``'s steps, on their device.
 
-An *island* is several ranks that act as one learner. It adds up the tokens that its data-parallel
-ranks report, and weights their losses by those tokens.
+An island adds up the tokens that its data-parallel ranks report, and weights each rank's loss by
+its tokens.
 """
 
 # ruff: noqa: ANN401 - a batch is whatever the user's collator gives

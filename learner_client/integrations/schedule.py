@@ -1,7 +1,7 @@
 """Drives a trainer's learning-rate scheduler by the fleet's progress instead of its own steps.
 
-Learners differ in speed and join at different times, but must all train at the same rate.
-*Progress* is how far the whole run has come, counted here in steps of the scheduler.
+Learners differ in speed and join at different times, but must all train at the same rate. This
+module counts the run's progress in steps of the scheduler.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tells this library's samplers and streams which share a rank reads, and where it continues.
 
-A *share* is one rank's part of the data among all ranks of all learners. If a trainer splits each
-batch over its ranks by itself, they all read the learner's whole part as one share.
+The data is normally divided among all ranks of all learners. If a trainer splits each batch over
+its ranks by itself, those ranks all read the learner's whole part as one share.
 """
 
 from __future__ import annotations

@@ -6,12 +6,9 @@
 
 It takes the arguments of ``torchtitan.train``.
 
-The job's ranks form an *island*, which the run sees as one learner, and to which it assigns one
-*shard* of the data. The run records the island's step, which is usually past torchtitan's last
-checkpoint. After a restart, the trainer continues at that step, and skips the data in between.
-
-To *join* is to register with the run's leader, which replaces the weights by the *published*
-(merged) ones. An island is *drained* when it is told to stop before the run's end.
+The job's ranks form an island, which reads one data shard. When the island joins, the published
+copy replaces its weights. The run records the island's step, which is usually past torchtitan's
+last checkpoint. After a restart, the trainer continues at that step, and skips the data in between.
 """
 
 # ruff: noqa: ANN401 - the overrides pass on whatever torchtitan gives them

@@ -1,13 +1,12 @@
 """Computes which elements travel between which ranks. It sends nothing itself.
 
-A *box* is a start and a stop in each dimension of a tensor. A rank *holds* a box of each of its
-tensors, which is its *shard*. It also *owns* a range of a vector in which tensors lie end to end.
-Where a box meets a range, they share a few *blocks*. This covers uneven and empty shards, replicas,
-pipeline stages and meshes of any shape without special cases.
+A rank holds a box of each of its tensors, and owns a range of a vector in which the whole tensors
+lie end to end. The overlap of a box and a range consists of a few blocks. This covers uneven and
+empty shards, replicas, pipeline stages and meshes of any shape without special cases.
 
 An owner reads each block from one of its *sources*, the holders that train it, and writes it back
-to all holders. On that way, a block enters each machine once. Its holders there form a *group*, of
-which one receives it from the owner and passes it on to the others.
+to all holders. On the way back, a block enters each machine only once. Its holders on that machine
+form a *group*, in which one rank receives the block from the owner and passes it on to the others.
 
 Messages carry no description of their blocks. Each rank computes its own `Routing`, so both ends
 must arrive at the same blocks in the same order.

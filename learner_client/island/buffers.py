@@ -1,9 +1,7 @@
 """The persistent buffers of a model that is spread over ranks, such as BatchNorm's statistics.
 
-Each buffer is read from its *owner*, the lowest rank that has it, and written on all that have it.
-Rank 0 calls the base class's methods, and orders the other training threads to take part.
-``ranks.run`` calls a method on all ranks. ``ranks.order`` calls it only on the others, while rank 0
-does its own side in the ``with`` block.
+Each buffer is read from its *owner*, the lowest rank that has it, and written on every rank that
+has it. Rank 0 calls the base class's methods, and orders the other training threads to take part.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Reads and writes tensors that are spread over the ranks as one sequence of bytes.
 
-The bytes are those of the whole tensors, end to end. A rank sees them a *window* at a time, so none
-needs more memory than that. A *job* is a function that background threads of all ranks run
-together, and its `Call` exchanges tensors among them.
+The sequence consists of the whole tensors, end to end. A rank handles one window at a time, so it
+never needs memory for more. The ranks do this work together in jobs, and exchange tensors through
+the job's `Call`.
 """
 
 from __future__ import annotations

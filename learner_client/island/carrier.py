@@ -1,17 +1,13 @@
 """Rank 0's side of the work on an island's fragments: it directs the ranks and holds no values.
 
-A fragment is a part of the model as one vector, of which each rank owns a *range*. Rank 0 refers to
-a value, such as the run's *published copy* of a fragment, by a *handle*, and the ranks know it by
-that handle's number. They free their shares once the handle is gone, so a method must keep it until
-their job has ended. ``held.add`` makes an object the handle of a new value, which a job then fills.
-``calls.run`` runs a *job* on all ranks, and returns their results by rank. ``calls.transfer`` does
-the same for a coroutine that talks to the synchronizer.
+Each rank owns a range of every fragment. Rank 0 refers to a value, such as a fragment's published
+copy, by a handle, and the ranks know the value by that handle's number. They free their shares once
+the handle is gone, so a method must keep the handle until their job has ended. ``held.add`` makes
+an object the handle of a new value, which a job then fills.
 
-A *push* uploads the learner's change to a fragment, and an *update* brings the next published copy.
-A *part* is what one rank exchanges with one shard of the synchronizer, or with a leader that has no
-shards. Each rank sends and fetches its own parts. If one cannot, or the synchronizer takes no
-parts, rank 0 *relays*: it joins the encoded parts of a push, and cuts each update. The ranks still
-do the arithmetic then, and the synchronizer gets the same values.
+Each rank sends and fetches its own parts. If a rank cannot, or the synchronizer accepts no parts,
+rank 0 *relays*: it joins the encoded parts of a push, and cuts each update. The ranks still do the
+arithmetic then, and the synchronizer receives the same values.
 """
 
 from __future__ import annotations

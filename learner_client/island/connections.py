@@ -1,14 +1,10 @@
 """One rank's own connections to the leader and the shards, which carry its parts.
 
-A *part* is the elements of a fragment that one rank exchanges with one shard of the synchronizer.
-Optimizer state travels between two learners in *windows* of bytes, and rank i moves the i-th window
-of a call in its own *lane*.
+The connections also carry optimizer state between two learners. Rank i moves the i-th window of a
+call in its own lane.
 
 Rank 0 starts each public method of `Connections` on all ranks at once, in their background event
 loops. The bytes stay on their ranks, in ``calls.held``, and ``number`` is their key there.
-
-A *push* uploads the learner's change to a fragment, and an *update* brings the merged result. The
-*leader* is the synchronizer that merges.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Leased data in an island. Rank 0 holds the data leases and gives each rank its share.
-
-A *lease* is a range of sample indices that the synchronizer has given to this learner.
-"""
+"""Leased data in an island. Rank 0 holds the data leases and gives each rank its share."""
 
 from __future__ import annotations
 

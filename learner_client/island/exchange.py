@@ -1,12 +1,12 @@
 """Moves fragments between the model and the ranks' ranges. Every rank runs the same code.
 
-A fragment is a part of the model as one vector, of which each rank *owns* a range. The elements
-that a rank *holds* in its tensors may lie in any range, and travel there as *blocks*. A *flat*
-vector has a rank's blocks end to end. A holder that does not train a block is a *receiver*.
+The elements that a rank holds in its tensors may belong to any rank's range, and travel there as
+blocks. A *flat* vector has a rank's blocks end to end. A holder that does not train a block is a
+*receiver*.
 
-A step should not wait for that travel. The training thread therefore only copies a rank's own
-blocks, out of the model or into it. Background *jobs*, which all ranks run together, `gather` them
-at their owners for a push, and `spread` the run's *published copy* back before it is written.
+The training thread only copies a rank's own blocks out of the model or into it, so that a step need
+not wait for other ranks. Background jobs `gather` the blocks at their owners for a push, and
+`spread` the published copy back to the holders before it is written.
 
 An update that keeps the steps since a push writes ``(now - pushed) + published``. Each replica
 subtracts its own copy of the pushed step, which removes whatever difference they had at that step.

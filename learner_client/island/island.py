@@ -4,12 +4,7 @@ Only rank 0 has a `Session`, which talks to the synchronizer. In every collectiv
 meet, rank 0 calls its session, and the others follow its orders meanwhile. Rank 0 then broadcasts
 the learner's state. All ranks read only that broadcast, so they see the run end at the same step.
 
-A *guess* is an optional inference about the script, such as that plain tensors are replicas.
-
-``ranks.on_each`` runs a function on every rank, and raises on all if it fails on one.
-``ranks.on_root`` runs one on rank 0, and returns its result on all. ``ranks.meet`` is a barrier,
-and ``ranks.share`` an all-gather. The base class's ``_root`` is rank 0's session. To *join* is to
-be admitted to the run and load its weights. A learner that is *draining* has been asked to leave.
+The base class's ``_root`` is rank 0's session. The `rpc` package explains the methods of ``ranks``.
 """
 
 from __future__ import annotations

@@ -1,14 +1,13 @@
 """Rank 0's side of `FragmentExchange`: it tells all ranks which fragment to move, and when.
 
-A *fragment* is a part of the model as one vector. Each rank owns a range of its *published copy*,
-the run's shared version. A *pushed* copy has the weights that the learner last uploaded. Before a
-published copy can be written into the model, it must be *spread*, as *blocks*, to the ranks that
-hold those elements. *Staging* does so in the background, so that the step only copies. It costs
-memory, so at most `MAX_STAGED` fragments are staged, and `write` spreads any other itself.
+Each rank owns a range of a fragment's published copy. Before that copy can be written into the
+model, its blocks must be *spread* to the ranks that hold them. *Staging* spreads them in the
+background, so that the step only copies. Staging costs memory, so at most `MAX_STAGED` fragments
+are staged, and `write` spreads any other fragment itself.
 
-Rank 0 refers to all these values by *handles*. The ranks free a value once its handle is gone, and
-know it by ``held.number(handle)``. ``ranks.run`` calls a method on the training threads of all
-ranks, and ``calls.run`` on their background threads.
+Rank 0 refers to each published copy by a handle, and likewise to each *pushed* copy, which has the
+weights that the learner last uploaded. The ranks know a value by ``held.number(handle)``, and free
+it once its handle is gone.
 """
 
 from __future__ import annotations

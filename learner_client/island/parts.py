@@ -1,8 +1,8 @@
 """Cuts a fragment into the parts that the ranks exchange with the shards or the leader.
 
-A fragment is divided twice: into the ranges that an island's ranks *own*, and into those that the
-synchronizer's shards hold. A *part* is the overlap of two such ranges. All borders are those of
-*slabs* of 2**18 elements, so the division changes no encoded value and no digest.
+A fragment is divided twice: into the ranges that an island's ranks own, and into the ranges that
+the synchronizer's shards hold. A part is the overlap of two such ranges. Every range begins and
+ends at the border of a slab, so the division changes no encoded value and no digest.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Verifies that the tensors which an island takes for replicas are replicas.
+"""Verifies that the tensors which an island treats as replicas really are replicas.
 
-An *island* is a distributed job that acts as one learner. When it *joins* a run, it overwrites all
-replicas with the run's weights, as each later *update* does for some of them. If they are really
-shards, as with tensor parallelism over plain tensors, that destroys the model without any error.
+When an island joins a run, it overwrites all replicas with the run's weights, and each later update
+overwrites some of them again. If they are really shards, as with tensor parallelism over plain
+tensors, that destroys the model without any error.
 
 Every rank therefore samples a few elements around a step, and rank 0 compares them in *pairs* of
 supposed replicas. Shards give themselves away in one of two ways. They *drift* apart, because their

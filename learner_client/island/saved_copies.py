@@ -1,12 +1,10 @@
-"""Takes the ranks' ranges of the published copies into an island's checkpoint, and back.
+"""Saves the ranks' ranges of the published copies in an island's checkpoint, and loads them.
 
-A *published copy* is the run's shared version of a fragment, of which each rank owns one range.
-With it, a restarted island downloads only the updates that it has missed. That island may have
-other ranks, so the saved ranges are sent to whichever ranks own those elements now.
+With these copies, a restarted island downloads only the updates that it has missed. It may have a
+different number of ranks, so each saved range is sent to the ranks that own its elements now.
 
-``calls.run`` runs a method on background threads of all ranks, and returns their results. Each rank
-keeps its range in ``calls.held``, under the number of a *handle* that rank 0 holds. With
-``num_shards=0``, a *part* is a rank's whole range, so a rank has at most one.
+Each rank keeps its range in ``calls.held``, under the number of a handle that rank 0 holds. With
+``num_shards=0``, a part is a rank's whole range, so a rank has at most one part.
 """
 
 from __future__ import annotations

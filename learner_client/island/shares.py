@@ -1,13 +1,10 @@
 """One rank's share of the learner's work on fragments: it encodes and updates its own range.
 
-Each rank of an island owns one *range* of every fragment. A *part* is as much of that range as goes
-to one shard of the synchronizer. A *push* encodes the run's *published copy* minus a copy of the
-model, and an *update* yields the next published copy. A *seed* is the push of a new run's initial
-weights. A *residual* is what the codec lost of one push, and is added to the next.
+For a push, the rank encodes the published copy minus a capture, with one part for each shard of the
+synchronizer. From an update, it computes its range of the next published copy.
 
-The public methods of `Shares` are *jobs*, which rank 0 runs on background threads of all ranks at
-once. A job that exchanges tensors must do so on every rank, even after an error, or the others
-would hang.
+The public methods of `Shares` are jobs, which rank 0 runs on all ranks at once. A job that
+exchanges tensors must do so on every rank, even after an error, or the other ranks would hang.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Describes a rank's optimizer state, and finds out whether its replicas are equal.
 
-Equal replicas are saved or sent only once, but an optimizer may keep other state on each rank. A
-tensor's *kind* is its shape, its dtype and a digest, which is empty if no replica differs. A *box*
-is the slice of a parameter that a rank holds, and its *sources* are the ranks that train it.
+Equal replicas are saved or sent only once, but an optimizer may keep different state on each rank.
+A tensor's *kind* is its shape, its dtype and a digest, which is empty if no replica differs.
 """
 
 from __future__ import annotations

@@ -1,14 +1,13 @@
 """Sends and receives an island's inner state a window at a time, so that no rank holds it whole.
 
-Between two islands, each window travels in a *lane* of its own from rank to rank, and rank 0's
-stream carries only the safetensors header and the windows' digests. With any other peer, the
-windows pass through rank 0 and form the payload that a single process would send.
+The state's whole tensors, end to end, form one sequence of bytes, which is cut into windows.
+Between two islands, each window travels in a lane of its own from rank to rank, and rank 0's stream
+carries only the safetensors header and the windows' digests. With any other peer, the windows pass
+through rank 0 and form the payload that a single process would send.
 
-The *inner state* is that of the optimizer. Its whole tensors, end to end, form one sequence of
-bytes, and a *window* is a slice of that. `_WindowJobs` runs on background threads of all ranks, and
-everything else on rank 0. There, a `NotedTensors` is only the state's *handle*: the ranks keep
-their tensors for as long as it exists, and know them by ``held.number(handle)``. ``calls.run`` runs
-a job on all ranks, and returns their results by rank.
+`_WindowJobs` runs on background threads of all ranks, and everything else on rank 0. There, a
+`NotedTensors` is only the state's handle: the ranks keep their tensors for as long as it exists,
+and know them by ``held.number(handle)``.
 """
 
 from __future__ import annotations

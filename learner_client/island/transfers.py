@@ -1,9 +1,7 @@
 """Moves blocks between the ranks' local tensors and their ranges, from host to host.
 
-Each rank *owns* a range of a vector in which whole tensors lie end to end. A *block* is a slice of
-a rank's local tensor that lies within one range, and that rank is its *holder*. A *flat* vector has
-a holder's blocks end to end, in the order of their owners. No device ever holds more than its own
-blocks.
+A holder's blocks travel in a *flat* vector, which has them end to end in the order of their owners.
+No device ever holds more than its own blocks.
 
 All ranks must call `gather` and `spread` together, in the same background job.
 ``call.exchange(sends, receives)`` sends and fills tensors, each paired with the other end's rank. A

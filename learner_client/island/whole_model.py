@@ -1,15 +1,11 @@
 """Combines the parameters of all ranks into the description of one whole model.
 
-Parameters that every rank describes alike, as those of equal layers, are combined only once.
-
-A rank holds a *box* of each parameter, which is a start and a stop in each dimension. It is a
-*source* of that box if it trains it, and the sources' distinct boxes must add up to the tensor. A
-*view* is a box that the script has described with a placement. A *column* has all ranks'
-descriptions under one name. Every rank computes the same result, and so raises the same errors.
-
-``ranks.share`` is an all-gather, and ``share_table`` one of values by name. ``share_distinct``
-returns the distinct values, and each rank's index among them. A parameter is *merged* if the run
+The distinct boxes of a tensor's sources, the ranks that train it, must add up to the whole tensor.
+A *view* is a box that the script has described with a placement. A parameter is *merged* if the run
 synchronizes it, as it does all trainable ones.
+
+A *column* has all ranks' descriptions under one name. Parameters with equal columns, as in repeated
+layers, are combined only once. Every rank computes the same result, and so raises the same errors.
 """
 
 from __future__ import annotations

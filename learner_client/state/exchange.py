@@ -4,23 +4,20 @@ It changes only through its own methods. One lock guards the fields that must ch
 lock is held only for a few assignments, never during a tensor copy, a network call or a wait. A
 training step therefore never blocks on the network.
 
-The model is divided into *fragments*, and each *round* of the run merges one of them into its
-*published copy*, the run's shared version. The *global step* counts rounds, and the *local step*
-this learner's optimizer steps.
+A fragment passes through it as follows:
 
-- At a *boundary*, which follows each optimizer step, the training thread copies the fragments whose
-  rounds are near. Such a copy is a `Capture`, and its `Stamp` says when it was made.
-- The leading synchronizer sends a *pull*. The background thread answers with a *push*, which is the
-  difference between the capture and its *base*, the published copy that was applied last.
-- An *update* brings the new published copy. It waits here until the next boundary writes it.
+- At a boundary, the training thread copies the fragments whose rounds are near. Each copy is a
+  `Capture`, and its `Stamp` says when it was made.
+- When the leader pulls, the background thread pushes the difference between the capture and its
+  *base*, the published copy that was applied last.
+- An update waits here until the next boundary writes it into the model.
 
 A capture and its base must belong together, so applying an update drops the fragment's capture. If
-the run *keeps steps*, a pushed capture is retained until its update, which then writes ``(now -
-pushed) + published``. A capture's buffer is reused only once it has been replaced or dropped, no
-push reads it, and it is not retained.
+the run *keeps steps*, a pushed capture is retained until its update, which then writes
+``(now - pushed) + published``. A capture's buffer is reused only once it has been replaced or
+dropped, no push reads it, and it is not retained.
 
-A learner *joins* to be admitted to the run, and the answer is its `Grant`. ``core`` keeps the
-counters and versions, and ``trace`` logs the steps and updates for a replay.
+``core`` keeps the counters and versions, and ``trace`` logs the steps and updates for a replay.
 """
 
 from __future__ import annotations
@@ -264,7 +261,7 @@ class Exchange:
                 term=grant.term, local_step=grant.local_step, global_step=grant.global_step
             )
             self.trace.joined(self.core.local_step)
-            # The learner that *seeds* a new run uploads its initial weights.
+            # The learner that seeds a new run uploads its initial weights.
             event = Event.SEED_GRANTED if grant.seed else Event.JOINED
             change = self._connection.on_event(event)
             came_online = self._connection.up()
@@ -537,10 +534,7 @@ class Exchange:
     # -- leased data -----------------------------------------------------------------------
 
     def on_leases_lost(self) -> None:
-        """Voids the unmerged progress, because its samples were reassigned to other learners.
-
-        A *lease* is a range of sample indices that the leader has given to this learner.
-        """
+        """Voids the unmerged progress, because its samples were reassigned to other learners."""
         self.data.lost()
         with self._lock:
             if self._core is not None:  # A snapshot's leases may be lost before the first join.

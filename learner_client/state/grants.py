@@ -1,8 +1,4 @@
-"""Values received from a synchronizer: the grant of a join, and updates.
-
-A learner *joins* to be admitted to a run, and each admission is an *incarnation*. A *fragment* is a
-part of the model, and its *published copy* is the run's shared version.
-"""
+"""Values received from a synchronizer: the grant of a join, and updates."""
 
 from __future__ import annotations
 

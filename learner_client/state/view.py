@@ -1,8 +1,4 @@
-"""The state of a learner that a script can ask for.
-
-A learner has *joined* once the run has admitted it, and is *draining* once it has been asked to
-leave. Each *round*, or global step, merges one *fragment* of the model and sends it as an *update*.
-"""
+"""The state of a learner that a script can ask for."""
 
 from __future__ import annotations
 

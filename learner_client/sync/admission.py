@@ -1,13 +1,8 @@
 """Joins a run and checks that the learner and the run agree on the layout.
 
-The *layout* assigns the model's tensors to fragments. Both sides compute it, and compare its
-fingerprint. The leader answers a join with a `Grant`, which names an *incarnation*: one admission
-of this learner's id. A newer incarnation forces the older one to exit. A *claim* is a
-synchronizer's signed statement that it leads a term.
-
-A *term* is one period of leadership. A *published copy* is the run's shared version of a fragment,
-and a *data lease* a range of samples. A *snapshot* saves the whole fleet at one global step, its
-*cut*. Joins run in the background event loop.
+The learner and the leader each compute the layout, and compare its fingerprint. The leader answers
+a join with a `Grant`, which names the learner's incarnation. A *claim* is a synchronizer's signed
+statement that it leads a term. Joins run in the background event loop.
 """
 
 from __future__ import annotations

@@ -4,11 +4,10 @@ The training thread copies and writes buffers between steps. A background task e
 fetches them, so a step never waits for the network. For a model without persistent buffers every
 method returns at once.
 
-Buffers, such as BatchNorm's statistics, are in no fragment. The learner instead uploads them as an
-*offer* once per *full sync*, the rounds in which every fragment of the parameters is merged once.
-The *global step* counts those rounds. The leader keeps one set for the run. It averages the
-*merged* buffers, which the user names, and takes the others from one learner. After an offer, the
-learner fetches the run's set for a *review*: it takes the merged buffers, and warns if the others
+Buffers, such as BatchNorm's statistics, belong to no fragment. The learner instead uploads them as
+an *offer* once per sync. The leader keeps one set for the run. It averages the *merged* buffers,
+which the user names, and copies the other buffers from one learner. After an offer, the learner
+fetches the run's set for a *review*: it adopts the merged buffers, and warns if the other buffers
 have drifted away from its own.
 
 A buffer that has turned NaN or infinite is never offered. It is reset to its last *sound* value.

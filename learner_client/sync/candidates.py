@@ -1,12 +1,10 @@
 """Finds weights that a joining learner has already, so that it need not download them.
 
 A *candidate* is a fragment's published copy in the restored checkpoint, or else its weights in the
-model. The learner sends its digest when it asks for updates. If the leader knows that digest, only
-later updates follow, and otherwise the whole fragment does. A wrong candidate therefore costs only
-the time to read it.
-
-A *fragment* is a part of the model as one vector, and its *published copy* is the run's shared
-version. ``Version.guess`` makes a version of which only the digest is known.
+model. The learner sends the candidate's digest when it asks for updates, in a version that
+``Version.guess`` makes from the digest alone. If the leader knows that digest, it sends only the
+later updates, and otherwise the whole fragment. A wrong candidate therefore costs only the time to
+read it.
 """
 
 from __future__ import annotations

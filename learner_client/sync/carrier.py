@@ -1,18 +1,16 @@
 """Carries a learner's fragments between its model, its published copies and the wire.
 
-A *fragment* is a part of the model's parameters, flattened to one vector. A carrier handles three
-kinds of values for it:
+A carrier handles three kinds of values for each fragment:
 
-- The *published copy* is the run's shared version. An *update* replaces it or adds to it.
-- A *capture* is a copy of the learner's own weights. A *push* sends the published copy minus a
-  capture, which is the *outer gradient*. A *seed* sends the initial weights instead.
-- The *residual* is what the codec lost of the last push. The next push adds it.
+- The published copy, which an update replaces or adds to.
+- Captures. A push sends the published copy minus a capture, and a seed sends the weights
+  themselves.
+- The residual of the last push, which the next push adds.
 
 The rest of the learner only stores these values and hands them back. It therefore works alike for
 one process, whose values are tensors, and for an island of many ranks, whose values are handles.
 
-An update that *keeps steps* preserves the training since the push, instead of overwriting it. The
-synchronizer's *shards* each take one *range* of a fragment.
+An update that *keeps steps* preserves the training since the push, instead of overwriting it.
 """
 
 from __future__ import annotations

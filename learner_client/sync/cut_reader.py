@@ -1,10 +1,9 @@
-"""Downloads a *cut*: the whole published model as it was at one global step.
+"""Downloads a cut: the whole published model as it was at one global step.
 
-The model consists of *fragments*, and each *round*, or global step, replaces one of them. That may
-go faster than a slow reader can fetch them. The reader therefore asks the leader to *pin* a cut, so
-that the leader and its shards keep those versions. Each further request renews the pin, and lists
-the versions that the reader has by now. The reader unpins the cut at the end. All of this runs in
-the observer's event loop.
+The reader asks the leader to *pin* a cut, so that the leader and its shards keep those versions of
+the fragments. Otherwise, rounds could replace the fragments faster than a slow reader fetches them.
+Each further request renews the pin, and lists the versions that the reader already has. The reader
+unpins the cut at the end. All of this runs in the observer's event loop.
 """
 
 from __future__ import annotations

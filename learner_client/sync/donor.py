@@ -1,11 +1,9 @@
-"""Donates this learner's *inner state*, that of its optimizer, to a peer that is starting.
+"""Donates this learner's optimizer state to a peer that is starting.
 
 The leader sends a ``Donate`` request. The training thread copies the state between two steps, and
 the event loop sends that copy while training goes on. The stream begins with a *hello*, which
 describes the state, and continues with its chunks. While the copy is still being made, a pending
 hello and regular notices keep the leader from giving up on the donor.
-
-A *global step* is one round of the run, whose *update* changes one *fragment* of the model.
 """
 
 from __future__ import annotations
@@ -183,9 +181,8 @@ class _Donation:
     def set_state(self, state: OutgoingTensors) -> None:
         """Keeps the copy for sending, and chooses its route.
 
-        A *lane* is a stream beside the donation's own, which can pass through a site's relay
-        instead of the distant leader. An island brings its own lanes. Any other learner in a site
-        uses one if the leader offers it.
+        An island brings its own lanes. Any other learner in a site uses a lane if the leader offers
+        one, because a lane can pass through the site's relay instead of the distant leader.
         """
         link = self._link
         if state.lanes is None and self.donate.max_lanes and link.identity.site:

@@ -1,9 +1,4 @@
-"""Error feedback for pushes: the codec's error in one push is added to the next.
-
-A *push* uploads the learner's change to one *fragment* of the model, and its *residual* is that
-error. A *round*, numbered by its global step, merges pushes into the fragment's next version. A
-*term* is one leader's period of office.
-"""
+"""Error feedback for pushes: the codec's error in one push is added to the next."""
 
 from __future__ import annotations
 

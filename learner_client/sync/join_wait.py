@@ -1,8 +1,7 @@
 """Waits for a join, and times out only when nothing makes progress.
 
-A learner *joins* to be admitted to a run and to get its weights. A large model may take hours to
-arrive, so no fixed deadline would do. All work on which the join depends advances a
-`ProgressMeter`, which restarts the timeout.
+All work on which the join depends advances a `ProgressMeter`, which restarts the timeout. A fixed
+deadline would not do, because the weights of a large model may take hours to arrive.
 """
 
 from __future__ import annotations

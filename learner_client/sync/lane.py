@@ -1,8 +1,8 @@
-"""One end of a *lane*: a route for optimizer state from a donor to a recovering learner.
+"""One end of a lane, which carries optimizer state from a donor to a recovering learner.
 
-The state is cut into *windows* of bytes. For each window, both ends make a ``Recover`` call to the
-same shard, relay or leader, which passes the bytes from one call to the other. The window's digest
-travels apart from it, on the recovery's main stream through the leader.
+For each window of the state, both ends make a ``Recover`` call to the same shard, relay or leader,
+which passes the bytes from one call to the other. The window's digest travels separately, on the
+recovery's main stream through the leader.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Fetches data leases in the background, before they are needed.
 
-A *lease* is a range of sample indices that the leader gives to one learner. A request either has
-*wishes*, which ask for more samples of some data sources, or returns leases that lie unused.
+A request either has *wishes*, which ask for more samples of some sources, or returns unused leases.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Converts a learner's data leases to and from their messages.
-
-A *lease* is a range of sample indices that the leader gives to one learner, from one data *source*.
-The sources of a mixture have names, and a plain data set is the *unnamed* source.
-"""
+"""Converts a learner's data leases to and from their messages."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""A learner's identity and the state that its streams share.
-
-The *local step* counts the learner's optimizer steps. A *global step* is a round of the run, which
-merges one *fragment* of the model.
-"""
+"""A learner's identity and the state that its streams share."""
 
 from __future__ import annotations
 

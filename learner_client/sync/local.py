@@ -1,7 +1,6 @@
 """``mode="local"``: a run of one learner, without synchronizer, network or thread.
 
-In a fleet, each *round*, or global step, merges one *fragment* of the model and *publishes* the
-result to all learners. Here the learner admits itself, and publishes its own weights.
+The learner admits itself, and publishes its own weights in place of each round's merge.
 """
 
 from __future__ import annotations

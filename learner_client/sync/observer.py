@@ -1,11 +1,8 @@
 """Follows a run's published parameters without contributing to it.
 
-Exports and evaluators use it. The observer first downloads a *cut*, the model at one global step,
-and then applies the leader's stream of updates. It yields a model only when the leader says that
-the observer has caught up, because the fragments may not belong to one global step in between.
-
-The *published* parameters are the run's shared ones. Each global step replaces one *fragment* of
-them, and an *update* carries that change.
+Exports and evaluators use it. The observer first downloads a cut, and then applies the leader's
+stream of updates. It yields a model only when the leader says that the observer has caught up,
+because in between the fragments may belong to different global steps.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Fetches the next update from the shards while the current one arrives and is applied.
 
-An *update* is the new version of one *fragment* of the model. The leader's *watch stream* only
-announces it, and the synchronizer's *shards* have its bytes. Without a fetch in flight, the shards'
-links would idle for a round trip and for the arithmetic of every update.
+The leader's watch stream only announces an update, and the synchronizer's shards have its bytes.
+Without a fetch in flight, the shards' links would idle for a round trip and for the arithmetic of
+every update.
 """
 
 from __future__ import annotations

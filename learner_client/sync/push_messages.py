@@ -1,9 +1,8 @@
 """Encodes and sends resumable pushes of outer gradients and initial parameters.
 
-A *push* uploads one *fragment*, a slice of the model's parameters, as a header and then chunks. A
-synchronizer may spread its work over *shards*, each of which takes one *range* of the fragment. In
-an island, a learner of several ranks, each rank sends its own *part* of a range. The header always
-goes to the leader.
+A push travels as a header and then chunks. The header always goes to the leader. If the
+synchronizer has shards, each shard receives one range of the fragment. In an island, each rank
+sends its own part of a range.
 """
 
 from __future__ import annotations

@@ -1,14 +1,11 @@
 """Answers each pull in the background by pushing from the newest copy of the fragment.
 
-A *pull* is the leader's request for one fragment, for the round of one global step. The *push* that
-answers it carries the outer gradient: the published copy minus the learner's own copy, the
-*capture*. Each push is a task of the event loop, which encodes in a thread, waits for its turn on
-the link, and sends until the leader answers. A push that fails is counted, and training goes on.
+A pull asks for one fragment for one round. The push that answers it carries the outer gradient: the
+published copy minus the learner's capture. Each push is a task of the event loop, which encodes in
+a thread, waits for its turn on the link, and sends until the leader answers. A push that fails is
+counted, and training goes on.
 
-A *fragment* is a part of the model as one vector, and its *published copy* is the run's shared
-version. A *residual* is what the codec lost of one push, and is added to the next. A `Grant` is the
-learner's admission, as an *incarnation* of its id, in a leader's *term*. ``runtime.has_time`` is
-False only in scripted fleets, which have no timers.
+``runtime.has_time`` is False only in scripted fleets, which have no timers.
 """
 
 from __future__ import annotations

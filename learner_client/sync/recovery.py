@@ -1,15 +1,13 @@
 """Recovers a peer's inner state before training starts (paper appendix E.3).
 
-The weights do not come from the peer. Like any learner that *joins*, this one downloads the run's
-*published* weights, one *fragment* at a time. It inherits no unmerged work, so its first uploads
-have little weight. Each *round* of the run, or global step, merges one fragment, and a *sync* is as
-many rounds as there are fragments.
+The weights do not come from the peer. Like any learner that joins, this one downloads the published
+copy. It inherits no unmerged work, so its first pushes have little weight in the merge.
 
-The *inner state* is that of the optimizer. The leader picks a *donor*, and passes on its header and
-chunks. The bytes may instead travel in *lanes*, further streams that can avoid the leader. A peer's
-state is not always worth the wait, so it is compared with the learner's own checkpoint before the
-request, at the header, and as the download shows the link's speed. All of this runs in the
-background event loop, while the training thread waits for the join.
+The leader picks a donor, and passes on the donor's header and chunks. The bytes may instead travel
+in lanes, which can avoid the leader. A peer's state is not always worth the wait, so the learner
+compares it with its own checkpoint before the request, at the header, and as the download shows the
+link's speed. All of this runs in the background event loop, while the training thread waits for the
+join.
 """
 
 from __future__ import annotations

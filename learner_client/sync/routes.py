@@ -1,16 +1,12 @@
 """Routes the ranges of pushes and updates to and from the shards. See docs/scale-out.md.
 
-A *push* uploads a learner's change to one *fragment* of the model, and an *update* brings the
-merged result. A *shard* is a process of the synchronizer that holds one *range* of every fragment.
-A site's relay acts like a shard. A *part* is the share of a range that one rank of an island sends
-or fetches. *Stripes* are extra connections for one large transfer.
-
 Headers, responses and their order always come from the leader. A range goes directly to its shard
-only while that is known to answer. After a failure, a *probe* pings the shard in the background,
-and meanwhile the range goes through the leader, which passes it on. A shard that only this learner
-cannot reach therefore stops no round. One event loop makes all calls.
+only while that shard is known to answer. After a failure, a *probe* pings the shard in the
+background, and meanwhile the range goes through the leader, which passes it on. A shard that only
+this learner cannot reach therefore stops no round. One event loop makes all calls.
 
-An empty address means that the leader has no shards, and holds the one range itself.
+A site's relay acts like a shard. An empty address means that the leader has no shards, and holds
+the one range itself.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Lets one process send or receive optimizer state in a lane, so that it stays inside a site.
 
-A recovery's own stream passes through the leader, which may be far away. A *lane* is a further
-route, which can pass through the site's relay instead. It carries the tensors' bytes, one *window*
-per call. The recovery's own stream carries only the safetensors header, the digest of each window,
-and a last byte. Two islands use the same format with several lanes.
+A recovery's own stream passes through the leader, which may be far away. A lane can pass through
+the site's relay instead. The lane carries the tensors' bytes, one window per call. The recovery's
+own stream carries only the safetensors header, the digest of each window, and a last byte. Two
+islands use the same format with several lanes.
 """
 
 from __future__ import annotations

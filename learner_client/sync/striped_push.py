@@ -1,10 +1,9 @@
 """Sends one push over several connections, because one alone may not fill a long link.
 
-A *push* is a learner's upload to the synchronizer. Its *main stream* carries the header and gets
-the answer. Each extra connection carries a *stripe*, a further stream of chunks. Every stream takes
-the next chunk when it is ready for one, so a faster connection carries more. The main stream stays
-open until the stripes are confirmed, and repeats the chunks of any that is not. A lost stripe
-therefore does not fail the push.
+The push's *main stream* carries the header and receives the answer. Each extra connection carries a
+stripe. Every stream sends the next chunk when it is ready for one, so a faster connection carries
+more. The main stream stays open until the stripes are confirmed, and repeats the chunks of any
+unconfirmed stripe. A lost stripe therefore does not fail the push.
 """
 
 from __future__ import annotations

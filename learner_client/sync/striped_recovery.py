@@ -1,9 +1,8 @@
-"""Sends and receives optimizer state over extra connections, which are called *stripes*.
+"""Sends and receives a recovery's optimizer state in stripes.
 
-In a *recovery*, a *donor* sends its state to a learner that is starting. Each stream opens with a
-*hello*. A recovery is striped only if the learner's regular uploads, its *pushes*, are, so it
-cannot crowd them out on a busy link. It has connections of its own, so that pushes do not queue
-behind it.
+Each stream opens with a hello message. A recovery is striped only if the learner's pushes are
+striped too, so that it cannot crowd them out on a busy link. It has its own connections, so that
+pushes do not queue behind it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Receives large updates over several connections, and yields their chunks in order.
 
-A *stripe* is a stream on an extra connection, which carries only chunks. An update's header arrives
-on the main stream, and names the stripes that take turns with it. Reading in the same turns
-restores the order without a buffer.
+An update's header arrives on the main stream, and names the stripes that take turns with that
+stream. The stripes carry only chunks. Reading in the same turns restores the order without a
+buffer.
 """
 
 from __future__ import annotations

@@ -1,12 +1,11 @@
 """Assembles, validates and applies the updates that arrive from the synchronizer.
 
-An update is decoded to fp32 and added to its base in one separate addition, so that every learner
+An update is either a fragment's whole published copy, or a *delta* to an earlier copy, its *base*.
+A delta is decoded to fp32 and added to its base in one separate addition, so that every learner
 gets the same bits. Both the base and the result are always checked by digest.
 
-A *fragment* is a part of the model as one vector, and its *published copy* is the run's shared
-version. An update is either that whole copy, or a *delta* to an earlier one, its *base*. A
-fragment's digest combines those of its *slabs* of 2**18 elements, so its ranges can be applied and
-hashed apart from each other.
+A fragment's digest combines the digests of its slabs, so each range can be applied and hashed
+independently.
 """
 
 from __future__ import annotations

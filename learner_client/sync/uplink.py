@@ -1,8 +1,8 @@
 """Sends a learner's pushes one after the other.
 
-A *push* is an upload for one *round*, in which the synchronizer merges those of all learners. Two
-pushes that share a link both end late, and the link then idles while both rounds merge. In order,
-the second push still ends at the same time, and keeps the link busy while the first merges.
+Two pushes that share a link both end late, and the link then idles while both rounds merge. If they
+are sent in order, the second push still ends at the same time, and it keeps the link busy while the
+first round merges.
 """
 
 from __future__ import annotations

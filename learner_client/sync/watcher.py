@@ -1,14 +1,13 @@
 """Keeps a learner's published copy up to date from the synchronizer's watch stream.
 
 The learner states which version of each fragment it holds, and the leader streams what is missing
-and then every new *update*. An update is a header with chunks, or only an *announcement*, whose
-bytes the learner fetches from the synchronizer's shards. Each result is verified by its digest
-before it is offered to the training thread. After any damage, the watch simply begins again from
-the verified versions. It runs in the background event loop, and computes in threads.
+and then every new update. An update is a header with chunks, or only an *announcement*, whose bytes
+the learner fetches from the synchronizer's shards. Each result is verified by its digest before it
+is offered to the training thread. After any damage, the watch begins again from the verified
+versions.
 
-A *fragment* is a part of the model as one vector, and its *published copy* is the run's shared
-version. Each global step merges the next fragment in turn. The `Grant` describes the run when it
-admitted this learner, at the *join*. ``exchange.synced`` is done once training may start.
+The watcher runs in the background event loop, and computes in threads. ``exchange.synced`` is done
+once training may start.
 """
 
 from __future__ import annotations

@@ -3,16 +3,11 @@
 All of it runs in one event loop. ``start_thread`` gives that loop its own thread, and ``run`` uses
 the current loop, which many learners can share.
 
-To *join* is to ask for admission to the run. That yields a `Grant`, which names the learner's
-*incarnation* and the leader's *term*. The learner then keeps two streams open to the leading
-synchronizer. On the *report stream*, it sends its steps and heartbeats, and receives requests such
-as a *pull*, which asks it to push a fragment. On the *watch stream*, it receives the merged
-fragments. If either fails, both are reopened after a pause, while training goes on. Only a
-permanent error reaches the training thread, for example when a newer process with the same id has
-*fenced* this one.
-
-A *fragment* is a part of the model. A new run's first learner *seeds* it with the initial weights.
-A *drain* asks the learner to leave, and a *quarantine* excludes it from the merges for a while.
+After the join, the learner keeps two streams open to the leader. On the *report stream*, it sends
+its steps and heartbeats, and receives requests such as pulls. On the *watch stream*, it receives
+updates. If either stream fails, both are reopened after a pause, while training goes on. Only a
+permanent error reaches the training thread, for example when a newer incarnation has fenced this
+one.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
 """Gives each leaf of a pytree the name and shape under which a run holds it.
 
-The synchronizer takes a tensor of two axes for a matrix, and one of three for a stack of matrices.
-JAX models order and split their axes freely, so the run holds each leaf as PyTorch would: a layer
-as ``[stack, out, in]``, a table as ``[stack, lookup, out]``, and anything else as a vector.
+The synchronizer treats a tensor with two axes as a matrix, and a tensor with three as a stack of
+matrices. JAX models order and split their axes freely, so the run holds each leaf as PyTorch would:
+a layer as ``[stack, out, in]``, a table as ``[stack, lookup, out]``, and anything else as a vector.
 
-A *piece* is a range of the run's tensor along one axis, and a *box* is a (start, stop) for each
-axis of a leaf.
+A piece refers to the axes of the run's tensor, and a box to the axes of the leaf.
 """
 
 from __future__ import annotations

@@ -7,6 +7,17 @@ Rank 0 sends `commands`, which every rank executes:
   which waits for the synchronizer.
 
 Two rules keep the values of the `handle_table` valid. No call overtakes an earlier order, because
-that may create the value which the call reads. And rank 0 keeps a value's handle until all ranks
-have answered the call, because they free the value once the handle is gone.
+the order may create the value that the call reads. And rank 0 keeps a value's handle until all
+ranks have answered the call, because they free the value once the handle is gone.
+
+Other modules use it through these methods:
+
+- ``ranks.run`` calls a method on all training threads. ``ranks.order`` calls it only on the other
+  ranks, while rank 0 does its own side in the ``with`` block.
+- ``ranks.on_each`` runs a function on every rank, and raises on all if it fails on one.
+  ``ranks.on_root`` runs a function on rank 0, and returns its result on all.
+- ``ranks.meet`` is a barrier, and ``ranks.share`` an all-gather. ``share_distinct`` lists equal
+  values only once, and ``share_table`` gathers values by tensor name.
+- ``calls.run`` runs a job on all ranks, and returns their results by rank. ``calls.transfer`` does
+  the same for a transfer.
 """

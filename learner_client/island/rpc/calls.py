@@ -1,14 +1,15 @@
 """Lets rank 0's background work call functions on all ranks, while their training goes on.
 
-A *job* computes, and may exchange tensors with the same job on other ranks. Every rank starts the
-jobs in the order in which rank 0 sent them, so the oldest always runs everywhere and none waits for
-ever. A *transfer* is a coroutine that waits for the synchronizer, and that rank 0 can cancel.
+A call is a job or a transfer. A job computes, and may exchange tensors with the same job on other
+ranks. Every rank starts the jobs in the order in which rank 0 sent them, so the oldest job always
+runs everywhere and none waits forever. A transfer is a coroutine that waits for the synchronizer,
+and rank 0 can cancel it.
 
-Both are *calls*. An *order* runs on the training threads instead. A rank starts a call only after
-it has finished all earlier orders, because those may create the values that the call reads.
+A rank starts a call only after it has finished all earlier orders, because an order may create the
+values that the call reads. Such a value lives in ``held`` for as long as rank 0 keeps its handle.
+
 Requests and replies travel as JSON over TCP, and their bytes over gloo. ``_star`` has the TCP
-connections between rank 0 and each other rank. A value that is spread over the ranks lives in
-``held`` for as long as rank 0 keeps its *handle*, an object that stands for it.
+connections between rank 0 and each other rank.
 """
 
 from __future__ import annotations

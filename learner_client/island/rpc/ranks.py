@@ -1,8 +1,8 @@
-"""Coordinates the training threads of an island, a job whose ranks act as one learner.
+"""Coordinates the training threads of an island's ranks.
 
-Only rank 0 hears from the synchronizer, so only it knows what work a step needs. All ranks
-therefore enter `Ranks.on_root` together. Rank 0 does the work there, and sends an *order* whenever
-the others must take part. They execute its orders until it sends the result or the error.
+All ranks enter `Ranks.on_root` together. Rank 0 does the work there, because it alone hears from
+the synchronizer and knows what a step needs. It sends an order whenever the other ranks must take
+part, and they execute its orders until it sends the result or the error.
 
 All ranks must call a method that is marked as a *collective*, in the same order. Values travel as
 *frames*, which are JSON after its length. Orders use ``_star``, the TCP connections between rank 0
