@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 from collections.abc import Mapping, Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +20,9 @@ from diloco_fleet.run_files import RunFiles
 from learner_client.config.command_line import split_command
 
 _VISIBLE_GPUS: Final = "CUDA_VISIBLE_DEVICES"
+_GPU: Final = re.compile(r"\d+|(GPU|MIG)-.+")
+_DEVICES: Final = Path("/dev")
+"""Has a file for each GPU that this machine or container may use."""
 _METRICS_ADDRESS: Final = f"{ENV_PREFIX}METRICS_ADDRESS"
 _RANKS_FLAG: Final = re.compile(r"(?:^|\s)--(?:nproc[-_]per[-_]node|num[-_]processes)[=\s](\w+)")
 _LAUNCHER: Final = re.compile(r"\b(torchrun|torch\.distributed\.(run|launch)|accelerate)\b")
@@ -142,11 +146,15 @@ def gpu_variables(
     from learner_client.train.device import resolve_device
 
     device = resolve_device(fleet.device)
-    if device.type != "cuda":
+    gpus = []
+    if device.type == "cuda":
+        count = torch.cuda.device_count()
+        gpus = _visible_gpus(environ, count)[:count]
+    elif device.type == "cpu" and not _starts_torch_ranks(fleet.command):
+        # A build of torch for the CPU sees no GPU, but the command may use JAX.
+        gpus = _visible_gpus(environ, len([*_DEVICES.glob("nvidia[0-9]*")]))
+    if not gpus:
         return [{}] * num_learners
-    count = torch.cuda.device_count()
-    listed = environ.get(_VISIBLE_GPUS)
-    gpus = [x.strip() for x in listed.split(",")][:count] if listed else [*map(str, range(count))]
     if ":" in fleet.device:
         gpus = [gpus[device.index]]
     each = fleet.gpus_per_learner or num_ranks(fleet.command) or max(len(gpus) // num_learners, 1)
@@ -160,6 +168,18 @@ def gpu_variables(
         {_VISIBLE_GPUS: ",".join(gpus[(index * each + n) % len(gpus)] for n in range(each))}
         for index in range(num_learners)
     ]
+
+
+def _visible_gpus(environ: Mapping[str, str], count: int) -> list[str]:
+    """Returns the GPUs that the variable lists, or else all ``count`` of the machine."""
+    if (listed := environ.get(_VISIBLE_GPUS)) is None:
+        return [*map(str, range(count))]
+    # CUDA ignores all from the first invalid entry on, so "" and "-1" hide every GPU.
+    return [*takewhile(_GPU.fullmatch, (x.strip() for x in listed.split(",")))]
+
+
+def _starts_torch_ranks(command: Sequence[str]) -> bool:
+    return bool(_LAUNCHER.search(" ".join(command)) or _split_deepspeed(command))
 
 
 def inherited_variables(environ: Mapping[str, str], index: int) -> dict[str, str]:

@@ -232,6 +232,28 @@ def test_the_deepspeed_launcher_gets_the_learners_port_and_gpus(command, has_gpu
     assert command_of_learner(command.split(), 7, has_gpus=has_gpus) == tuple(expected.split())
 
 
+@pytest.mark.parametrize(
+    ("command", "visible", "expected"),
+    [
+        ("python t.py", "4,5,6,7", ["4", "5"]),
+        ("python t.py", None, ["0", "1"]),
+        ("python t.py", "-1", [None, None]),
+        ("torchrun --nproc-per-node 4 t.py", "0", [None, None]),
+        ("deepspeed --num_gpus 2 t.py", "0,1", [None, None]),
+    ],
+)
+def test_gpus_are_divided_although_torch_sees_none(
+    monkeypatch, tmp_path, command, visible, expected
+):
+    for name in ("nvidia0", "nvidia3", "nvidiactl"):
+        (tmp_path / name).touch()
+    monkeypatch.setattr("diloco_fleet.local.user_command._DEVICES", tmp_path)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    fleet = FleetSettings(command=tuple(command.split()))
+    given = gpu_variables(fleet, 2, {"CUDA_VISIBLE_DEVICES": visible} if visible else {})
+    assert [variables.get("CUDA_VISIBLE_DEVICES") for variables in given] == expected
+
+
 def test_more_ranks_than_gpus_are_refused_only_on_a_machine_with_gpus(monkeypatch):
     fleet = FleetSettings(command=("torchrun", "--nproc-per-node=2", "t.py"))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
