@@ -194,9 +194,9 @@ class Reason(StrEnum):
     """There is no complete snapshot of that name."""
     # health of the training
     FRESH_STATE = "FRESH_STATE"
-    """A learner began in mid-run without optimizer state, or its schedule began again.
+    """A learner began in mid-run without its whole optimizer state, or its schedule began again.
 
-    Remedy: Turn checkpoints on, and name the scheduler in `stateful`.
+    Remedy: Turn checkpoints on, name the scheduler in `stateful`, and upgrade older peers.
     """
     CHECKPOINT_FAILED = "CHECKPOINT_FAILED"
     """A learner's checkpoint failed, is damaged, or takes longer than the stop timeout.
@@ -318,9 +318,9 @@ class Reason(StrEnum):
     final model.
     """
     FEATURE_DISABLED = "FEATURE_DISABLED"
-    """One feature is off, because the installed version of a library lacks a name that it needs.
+    """One feature is off, because it needs PyTorch, or a name that an installed library lacks.
 
-    Remedy: Upgrade this package, or install the library's version from its lock file.
+    Remedy: For a library, upgrade this package, or install the version from its lock file.
     """
     TOKENS_NOT_COUNTED = "TOKENS_NOT_COUNTED"
     """The run ends at `total_tokens`, but a learner counts samples or nothing.

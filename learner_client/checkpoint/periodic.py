@@ -16,7 +16,8 @@ from learner_client.checkpoint.copier import is_torn
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.rank_files import checkpoint_id_of, remove_leftovers
 from learner_client.checkpoint.training_state import TrainingState, save_training_state
-from learner_client.model.inner_state import is_finite
+from learner_client.model.inner_state import ALLOWS_INFINITY, has_nan, is_finite
+from learner_client.model.safetensors_io import notes_of
 
 _LOG: Final = logging.getLogger("learner_client")
 
@@ -146,8 +147,9 @@ def write_checkpoint(path: Location, state: TrainingState) -> None:
     """
     if state.copying is not None:
         state.copying.result()
+    allows_infinity = ALLOWS_INFINITY in notes_of(state.inner)
     for key in state.inner:
-        if not is_finite(state.inner[key]):
+        if has_nan(state.inner[key]) if allows_infinity else not is_finite(state.inner[key]):
             raise DilocoError(Reason.NON_FINITE, f"{key} is not finite; the last checkpoint stays")
     locations.make_parent(path)
     save_training_state(path, state)

@@ -215,9 +215,7 @@ class ShardReader:
             k: self._assemble("inner", wholes[x].holders, box) for k, (x, box) in taken.items()
         }
         notes = resharding.merged_notes(notes_of(x.inner) for x in self._files.values())
-        if notes:
-            notes["forms"] = resharding.own_forms(notes["forms"], shards)
-        return noted(state, notes)
+        return noted(state, resharding.own_notes(notes, shards, self._rank))
 
     def _whole_of(self, name: str) -> tuple[str, Shape]:
         return whole_name(name), self.shapes[whole_name(name)]

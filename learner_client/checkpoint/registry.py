@@ -1,13 +1,19 @@
-"""The named states of one process, which checkpoints, snapshots and peers all use.
+"""Describes the state of one process, for checkpoints, snapshots and peers alike.
 
-======================  ===========================================  ==================
-Name in a file          State                                        Who may take it
-======================  ===========================================  ==================
-``inner``               the optimizer's state                        any learner
-``model``               weights, their copies, and buffers           from a file
-``rng``                 the global random generators                 this learner only
-``extra.@NAME``         the data position, and ``stateful`` objects  this learner only
-======================  ===========================================  ==================
+Each part is of one of four kinds, which decides who may take it.
+
+=========  ===============================================  ==================  ==================
+Kind       Parts                                            Name in a file      Comes from
+=========  ===============================================  ==================  ==================
+merged     the weights, and their copies                    ``model``           the run, or a file
+averaged   the persistent buffers                           ``model``           the run, or a file
+shareable  the optimizer's state, with its learned groups   ``inner``           any learner
+private    generators, data position, ``stateful`` objects  ``rng``, ``extra``  its own file only
+=========  ===============================================  ==================  ==================
+
+A file holds all four. A peer, like another learner's file, gives the shareable part. On each route
+that part is read by `Registry._inner_tensors` and loaded by `Registry._prepared`, so that none of
+them can lack a piece of it.
 """
 
 from __future__ import annotations
@@ -29,7 +35,7 @@ from learner_client.checkpoint.copier import StateCopier
 from learner_client.checkpoint.generators import capture_rng, check_rng, restore_rng
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import CopyNeed
-from learner_client.checkpoint.outline import Tensors, flatten
+from learner_client.checkpoint.outline import Tensors, flatten, unflatten
 from learner_client.checkpoint.rank_files import ShardReader, index_of
 from learner_client.checkpoint.resharding import TensorShard
 from learner_client.checkpoint.saved_copies import SavedCopies, read_ranges
@@ -42,9 +48,12 @@ from learner_client.checkpoint.training_state import (
     tensors_of,
 )
 from learner_client.checkpoint.transfer import Incoming, IncomingTensors, OutgoingTensors
+from learner_client.compat.checkpoints import NUMBERED_GROUPS
 from learner_client.data.position import DataPosition
+from learner_client.errors import some_of
 from learner_client.model.boxes import Box, whole_box
 from learner_client.model.device_order import DeviceOrder
+from learner_client.model.group_values import GROUPS, GroupValues
 from learner_client.model.handles import Published
 from learner_client.model.inner_state import InnerState, OptimizerState, check_finite, copied
 from learner_client.model.optimizers import has_own_state_dict, layers_of, parameters_of, wrapped_by
@@ -103,6 +112,7 @@ class Registry:
         optimizers = () if self._optimizer is None else self._optimizer.optimizers
         self._optimizers = [x for each in optimizers for x in layers_of(each) if not wrapped_by(x)]
         self._is_partitioned = self._optimizer is not None and self._optimizer.is_partitioned
+        self._groups = GroupValues((), dict) if self._optimizer is None else self._optimizer.groups
         self.copies = WeightCopies(optimizers, weight_copies)
         self.objects = StatefulObjects(stateful or {}, position, self._optimizers, self._devices)
         self.saved_copies = SavedCopies()
@@ -130,9 +140,21 @@ class Registry:
 
         State without a count has 0 and so loses to a file, because it may be from a warm-up step.
         """
-        slots = [x for each in self._optimizers for x in each.state.values() if x]
+        slots = [x for each in self._optimizers for x in each.state.values() if _is_set(x)]
         counts = [float(x[_STEP]) for x in slots if isinstance(x, Mapping) and _STEP in x]
         return (max(counts) or None) if counts else (0 if slots else None)
+
+    def check_step(self) -> list[str]:
+        """Returns warnings about what the first steps after a restore show to be missing."""
+        warnings = [x for x in [self.objects.rates.after_step()] if x]
+        if lost := self._groups.find_lost():
+            warnings.append(
+                f"the restored optimizer state lacks the values {some_of(lost)} that the optimizer "
+                "learns in its groups, so its steps may be far too short or too long; if an "
+                "earlier release gave the state, upgrade that learner, and then start this one "
+                "again without its checkpoint"
+            )
+        return warnings
 
     def repair(self) -> None:
         """Resets the parts of the optimizer's state that are not finite."""
@@ -197,6 +219,7 @@ class Registry:
     def finish_restore(self) -> None:
         """Restores the rest, after the join and on the training thread, whose device is current."""
         self.saved_copies.keep({})
+        self._groups.settle()
         finish = self._finish
         self._finish = None
         if finish is not None:
@@ -214,7 +237,8 @@ class Registry:
     def outgoing(self, donate: pb.Donate) -> OutgoingTensors:
         """Copies the optimizer's state for a peer. Call it on the training thread."""
         self.release()
-        return OutgoingTensors(self._inner.capture())
+        inner = self._inner_tensors()
+        return OutgoingTensors(inner if self._plain_optimizer is None else copied(inner))
 
     def incoming(self, header: pb.RecoverHeader, max_bytes: int) -> Incoming:
         """Returns the receiver for a donor's header. Raises as `IncomingTensors`."""
@@ -227,7 +251,7 @@ class Registry:
         state = noted({key: received[key] for key in resharding.select(shapes, {})}, received.notes)
         state.is_disposable = True
         received.clear()
-        self._inner.restore(state)
+        self._prepared(state, is_checked=False)()
 
     # -- shared with an island's ranks -----------------------------------------------------
 
@@ -245,12 +269,22 @@ class Registry:
                 "the state where the library cannot see it, so pass an inner_state of your own",
             )
 
-    def _prepared(self, state: Tensors) -> Callable[[], None]:
-        """Checks a state as far as that is possible, and returns the function that restores it."""
+    def _prepared(self, state: Tensors, *, is_checked: bool = True) -> Callable[[], None]:
+        """Checks a state as far as that is possible, and returns the function that restores it.
+
+        Without ``is_checked``, an ``InnerState`` of the script's judges the values by itself.
+        """
         if self._optimizer is not None and type(self._inner).restore is OptimizerState.restore:
             return self._optimizer.prepare_restore(state)
-        check_finite(state)
-        return lambda: self._inner.restore(state)
+        if is_checked:
+            check_finite(state)
+        restore_groups = self._groups.prepare_restore(notes_of(state).get(GROUPS))
+
+        def restore() -> None:
+            self._inner.restore(state)
+            restore_groups()  # The script's own method may have dropped the notes.
+
+        return restore
 
     @property
     def _plain_optimizer(self) -> OptimizerState | None:
@@ -260,8 +294,11 @@ class Registry:
 
     def _inner_tensors(self) -> Tensors:
         """Returns the live state of a `_plain_optimizer`, and a copy of any other."""
-        plain = self._plain_optimizer
-        return self._inner.capture() if plain is None else plain.live()
+        if (plain := self._plain_optimizer) is not None:
+            return plain.live()
+        state = self._inner.capture()
+        groups = {} if self._optimizer is None else {GROUPS: self._groups.capture()}
+        return noted(state, {**notes_of(state), **groups})
 
     def _trained(self) -> list[torch.Tensor]:
         state = {} if self._plain_optimizer is None else self._inner_tensors()
@@ -289,7 +326,7 @@ class Registry:
             learner={},
             rng=capture_rng(self._devices()),
             data={},
-            extra=extra,
+            extra=extra | flatten(NUMBERED_GROUPS, self._groups.by_number()),
             copying=copying,
         )
 
@@ -389,6 +426,7 @@ class Registry:
         size = self._world_size
         inner = reader.inner(shards, world_size=size, is_partitioned=self._is_partitioned)
         restore_inner = self._prepared(inner)
+        has_groups = GROUPS in inner.notes
         own = reader.file()
         check_rng(own.rng)
         # Copies, because a view would keep the whole file mapped. `TrainingState.capture` saves no
@@ -413,7 +451,8 @@ class Registry:
                 if 0 not in local_tensor(tensor).stride() or tensor.numel() == 1:
                     write_values(tensor, values)
             self._changed |= {x.name for k, x in shards.items() if not live[k].requires_grad}
-            self.objects.restore_optimizer(extra)
+            if not has_groups and NUMBERED_GROUPS in extra:
+                self._groups.restore_by_number(unflatten(NUMBERED_GROUPS, extra))
             self.saved_copies.keep(ranges)
             self._finish = finish
 
@@ -432,6 +471,11 @@ def _live_tensors(model: nn.Module) -> Tensors:
     listed = {id(x) for x in found.values()}
     others = {plain_name(name): x for name, x in model.named_parameters() if id(x) not in listed}
     return found | others
+
+
+def _is_set(state: object) -> bool:
+    """Whether an item of an optimizer's ``state`` is more than the result of a look-up."""
+    return isinstance(state, torch.Tensor) or bool(state)
 
 
 def _is_dense(tensor: torch.Tensor) -> bool:

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.core.rank_table import Column, RankTable, cells_of
 from learner_client.model.boxes import Box, disjoint, shape_of, volume, whole_box
+from learner_client.model.group_values import GROUPS, rename_parameters
 from learner_client.model.inner_state import PREFIX, parameter_of
 from learner_client.model.sharding import Holders, Shard, Sharding
 from learner_client.model.views import whole_name
@@ -195,25 +196,38 @@ def names_by_whole(shards: Mapping[str, TensorShard]) -> dict[str, list[str]]:
     return names
 
 
-def own_forms(forms: Mapping[str, Any], shards: Mapping[str, TensorShard]) -> dict[str, Any]:
-    """Returns the forms of a state in the whole model by a rank's own keys."""
+def own_notes(
+    notes: Mapping[str, Any], shards: Mapping[str, TensorShard], rank: int
+) -> dict[str, Any]:
+    """Returns the notes of a state in the whole model with a rank's own names."""
     names = names_by_whole(shards)
-    return {
+    own = dict(notes)
+    own["forms"] = {
         renamed(key, name): form
-        for key, form in forms.items()
+        for key, form in notes.get("forms", {}).items()
         for name in names.get(whole_name(parameter_of(key)), ())
     }
+    if GROUPS in notes:
+        # Ranks that share a parameter may have learned different values. The first group counts.
+        groups = sorted(notes[GROUPS], key=lambda group: rank not in group.get("ranks", ()))
+        own[GROUPS] = rename_parameters(groups, lambda name: names.get(whole_name(name), ()))
+    return own
 
 
 def merged_notes(notes: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
     """Returns the notes of `OptimizerState.live` that cover the states of several ranks."""
     keys = defaultdict[str, set[str]](set)
     forms = dict[str, Any]()
+    merged = dict[str, Any]()
     for each in notes:
         forms |= each.get("forms", {})
         for kind, own in each.get("keys", {}).items():
             keys[kind].update(own)
-    return {"keys": {k: sorted(x) for k, x in keys.items()}, "forms": forms} if keys else {}
+        if GROUPS in each:
+            merged.setdefault(GROUPS, []).extend(each[GROUPS])
+    if keys:
+        merged |= {"keys": {kind: sorted(own) for kind, own in keys.items()}, "forms": forms}
+    return merged
 
 
 def not_reshardable(key: str) -> UsageError:

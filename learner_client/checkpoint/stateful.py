@@ -23,7 +23,6 @@ from learner_client.data.position import DataPosition
 from learner_client.model.device_order import DeviceOrder
 from learner_client.model.subclasses import plain_copy
 
-_GROUPS: Final = "optimizer groups"
 _DEVICES: Final = "devices"
 """The key of each copied tensor's device. A process without an accelerator writes none."""
 _PEAKS: Final = ("base_lrs", "max_lrs", "eta_min", "min_lrs")
@@ -79,7 +78,6 @@ class StatefulObjects:
         self._options = _ScheduleOptions(given)
         self._objects: dict[str, Stateful] = {
             "data position": position,
-            _GROUPS: _GroupValues(optimizers),
             "learning rates": self.rates,
             "schedule options": self._options,
             **given,
@@ -134,12 +132,6 @@ class StatefulObjects:
         if is_resized:
             self._position.forget_loader_state()
 
-    def restore_optimizer(self, tensors: Tensors) -> None:
-        """Loads only the values in the optimizer's parameter groups."""
-        self.restore(
-            {k: x for k, x in tensors.items() if k == OBJECT_MARK + _GROUPS}, is_resized=False
-        )
-
     def _on_devices(self, name: str, owner: Stateful, tensors: Tensors) -> Tensors:
         """Moves an object's tensors. Without a record, they go where its present ones are."""
         keys = {key for key in tensors if key.startswith(f"{name}/")}
@@ -152,39 +144,6 @@ class StatefulObjects:
             with contextlib.suppress(Exception):  # It may have no state before it has loaded one.
                 devices = {k: x.device for k, x in flatten(name, owner.state_dict()).items()}
         return {key: tensors[key].to(devices[key]) for key in keys & devices.keys()}
-
-
-class _GroupValues:
-    """The values that training changes in ``param_groups``, such as Prodigy's step size.
-
-    The learning rate and constant options are left out, so a restarted script may change them.
-    """
-
-    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        self._optimizers = optimizers
-        self._initial = {name: _plain_values(group) for name, group in self._groups().items()}
-
-    def state_dict(self) -> dict[str, dict[str, Any]]:
-        return {
-            name: {
-                key: value
-                for key, value in _plain_values(group).items()
-                if key not in ("lr", "initial_lr")
-                and value != self._initial.get(name, group).get(key)
-            }
-            for name, group in self._groups().items()
-        }
-
-    def load_state_dict(self, state: Mapping[str, Mapping[str, Any]]) -> None:
-        for name, group in self._groups().items():
-            group.update(state.get(name, {}))
-
-    def _groups(self) -> dict[str, dict[str, Any]]:
-        return {
-            f"{i}.{j}": group
-            for i, optimizer in enumerate(self._optimizers)
-            for j, group in enumerate(getattr(optimizer, "param_groups", ()))
-        }
 
 
 class _ScheduleOptions:

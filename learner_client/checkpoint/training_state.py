@@ -50,6 +50,8 @@ INDEX: Final = "index"
 
 
 _DIGEST: Final = "sha256"
+_NOTES_DIGEST: Final = "notes_sha256"
+"""The notes have a digest of their own, because earlier releases compute the first without them."""
 _HEADER_BYTES: Final = 1024
 """The label lies within this many bytes of a file's start. Notes may follow it."""
 _LABEL: Final = re.compile(r'"(origin|global_step)":("(?:[^"\\]|\\.)*")')
@@ -207,7 +209,8 @@ def _slices_of(state: TrainingState) -> Iterator[memoryview]:
     if "origin" in state.learner:
         metadata["origin"] = json.dumps(json_from(state.learner["origin"]))
         metadata["global_step"] = str(int(state.learner["versions"][:, 1].max()))
-    metadata |= metadata_for(notes_of(state.inner))
+    if notes := metadata_for(notes_of(state.inner)):
+        metadata |= {_NOTES_DIGEST: _digest_notes(notes)} | notes
     yield from safetensors_io.iter_slices(entries, metadata, _SLICE_BYTES)
     if state.other_ranks is not None:
         state.other_ranks.result()  # Their error keeps this file from being committed.
@@ -270,6 +273,8 @@ def _load(path: Path, source: Path | Url) -> TrainingState:
             raise _corrupt(source, str(error)) from None
     if metadata.get(_DIGEST) != _digest(safetensors_io.make_all_lazy(tensors)):
         raise _corrupt(source, "its digest does not match")
+    if metadata.get(_NOTES_DIGEST) not in (None, _digest_notes(metadata)):
+        raise _corrupt(source, "the digest of its notes does not match")
     state = training_state_from(tensors)
     return replace(state, inner=noted(state.inner, notes))
 
@@ -310,6 +315,10 @@ def _digest(entries: list[safetensors_io.LazyTensor]) -> str:
         digest.update(bytes_of(entry.load().reshape(-1)))
         note_progress()
     return digest.hexdigest()
+
+
+def _digest_notes(metadata: Mapping[str, str]) -> str:
+    return hashlib.sha256(metadata.get("notes", "").encode()).hexdigest()
 
 
 def _corrupt(path: Path | Url, why: str) -> DilocoError:

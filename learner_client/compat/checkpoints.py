@@ -17,6 +17,12 @@ version, but their error quotes the first unknown key in alphabetical order, whi
 LISTED_INDEX: Final = "ranks"
 """The key of an island's index in format 2, which lists every tensor of every rank."""
 
+NUMBERED_GROUPS: Final = "@optimizer groups"
+"""The key in ``extra`` under which releases up to 0.7.0 keep an optimizer's learned group values.
+
+It is still written for them, and read from a file whose notes lack the groups.
+"""
+
 USED_IN_ANY_TERM: Final = b"used\n"
 """Release 0.2.0 marks a used file so. Later ones write the term that began with the restore."""
 

@@ -65,6 +65,7 @@ from learner_client.island.saved_copies import CopyNumbers, IslandCopies
 from learner_client.island.state_kinds import StateKinds, whole_key
 from learner_client.island.state_transfer import StateTransfers
 from learner_client.model.boxes import Box, shape_of, volume
+from learner_client.model.group_values import GROUPS, rename_parameters
 from learner_client.model.handles import Published
 from learner_client.model.inner_state import copied, parameter_of
 from learner_client.model.placed import PlacedModel
@@ -269,7 +270,7 @@ class IslandRegistry(Registry):
 
         # Rank 0 takes part without writing, so that its future ends when all other files exist.
         written = self._pool.submit(self._background_ranks.on_each, write)
-        return replace(state, extra=extra | {INDEX: json_tensor(index)}, other_ranks=written)
+        return replace(state, extra=state.extra | {INDEX: json_tensor(index)}, other_ranks=written)
 
     def _first_equal_rank(self, description: object, weights: list[Tensor]) -> int:
         """Returns the lowest rank on this machine with the same description and weights.
@@ -357,17 +358,25 @@ class IslandRegistry(Registry):
             # Wide dtypes come first, so that every tensor is aligned in the stream.
             order = sorted(assigned, key=lambda key: -getattr(torch, assigned[key].dtype).itemsize)
             self._hold_as_stream(number, {key: assigned[key] for key in order}, state)
-        notes = dict(notes_of(inner))
-        # The peer knows parameters by their names in the whole model, and not by this rank's.
-        notes["forms"] = {
-            whole_key(self._whole_model, k): x for k, x in notes.get("forms", {}).items()
-        }
-        distinct_notes, _ = self._ranks.share_distinct(notes)
+        notes = self._share_notes(notes_of(inner))
         holders = _partial_holders(whole_tensors, boxes)
         # If the state differs by rank, the peer must check that it is sharded like this island.
         needs_layout = self._ranks.is_root and (holders or resharding.has_own_state(whole_tensors))
         layout = self._sharding_digest if needs_layout else ""
-        return resharding.merged_notes(distinct_notes) | {"layout": layout, "holders": holders}
+        return notes | {"layout": layout, "holders": holders}
+
+    def _share_notes(self, own: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the notes of all ranks, with the names of the whole model. A collective."""
+        model = self._whole_model
+        notes = dict(own)
+        notes["forms"] = {whole_key(model, k): x for k, x in own.get("forms", {}).items()}
+        if GROUPS in own:
+            notes[GROUPS] = rename_parameters(own[GROUPS], lambda name: [model.name_of(name)])
+        distinct, index_by_rank = self._ranks.share_distinct(notes)
+        for index, each in enumerate(distinct):
+            for group in each.get(GROUPS, ()):
+                group["ranks"] = [rank for rank, x in enumerate(index_by_rank) if x == index]
+        return resharding.merged_notes(distinct)
 
     def _follow_allocate(self, number: int) -> None:
         """Runs `_allocate_for_peer` on the other ranks, to which rank 0 broadcasts the header."""
@@ -407,8 +416,7 @@ class IslandRegistry(Registry):
                 _, dtype_name = kinds[peer_key]
                 dtype = getattr(torch, dtype_name)
                 state[key] = torch.empty(shape_of(box), dtype=dtype, device="cpu")
-            forms = resharding.own_forms(notes.get("forms", {}), self._own_shards)
-            state.notes = notes | {"forms": forms}
+            state.notes = resharding.own_notes(notes, self._own_shards, self._rank)
             state.is_disposable = True  # The optimizer may adopt the tensors without a copy.
             return state
 

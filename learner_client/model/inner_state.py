@@ -18,6 +18,7 @@ from learner_client.compat.prefixes import prefixes_in
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io, slots
 from learner_client.model.compat.scalar_probe import ScalarProbe, infer_forms
+from learner_client.model.group_values import GROUPS, GroupValues, is_carried
 from learner_client.model.optimizers import Slots, is_partitioned, layers_of, wrapped_by
 from learner_client.model.parameters import plain_name
 from learner_client.model.parts import Model
@@ -31,6 +32,8 @@ from learner_client.model.views import View
 from learner_client.model.weight_copies import KNOWN_KEYS, WeightCopiesAdapter, adapted_copies
 
 PREFIX: Final = "optimizer."
+ALLOWS_INFINITY: Final = "allows infinity"
+"""The key of the notes by which a state says that only NaN spoils it."""
 _CHECKED_AT_ONCE: Final = 1 << 20
 """Elements per check for finiteness, whose temporaries are twice as large as its input."""
 _HISTORY: Final = ("old_dirs", "old_stps", "ro")
@@ -60,10 +63,13 @@ class OptimizerState:
     """The ``InnerState`` of ``torch.optim`` optimizers.
 
     Tensors are named ``optimizer.<parameter name>.<key>``, such as ``optimizer.0.weight.exp_avg``.
-    ``step`` and other numbers become zero-dimensional tensors. Hyperparameters (``param_groups``)
-    are not included, and a parameter that was never trained has no state. For a DTensor, the state
-    is this rank's shard, and ``Island`` combines the shards. Quantized state, such as that of
-    torchao's low-bit AdamW, is captured as plain values and quantized again when restored.
+    ``step`` and other numbers become zero-dimensional tensors. A parameter that was never trained
+    has no state. For a DTensor, the state is this rank's shard, and ``Island`` combines the shards.
+    Quantized state, such as that of torchao's low-bit AdamW, is captured as plain values and
+    quantized again when restored.
+
+    The captured dictionary also carries the values that training has changed in ``param_groups``,
+    such as Prodigy's step size. The learning rate and the constant options stay the script's.
 
     A restore gives the state back as it was, and never steps the optimizer.
 
@@ -81,6 +87,7 @@ class OptimizerState:
         optimizers: as given.
         weight_copies: as given.
         placement: as given.
+        groups: the learned values that belong to no single parameter.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` as ``check``.
@@ -101,6 +108,7 @@ class OptimizerState:
         if not self.optimizers:
             raise _unfit("the list of optimizers is empty; give those that train the model")
         self.check()
+        self.groups = GroupValues(self.optimizers, self._names_by_tensor)
 
     def use_model(self, model: torch.nn.Module) -> None:
         """Takes the names and views of an island's ``PlacedModel`` from now on."""
@@ -124,8 +132,8 @@ class OptimizerState:
         """See ``InnerState``.
 
         Raises:
-            UsageError: ``CONFIG_INVALID`` if the optimizer keeps state that belongs to no
-                parameter, or that only a pickle could hold.
+            UsageError: ``CONFIG_INVALID`` if the optimizer keeps more than a few numbers that
+                belong to no parameter, or state that only a pickle could hold.
         """
         return copied(self.live())
 
@@ -137,11 +145,11 @@ class OptimizerState:
         )
 
     def live(self) -> NotedTensors:
-        """Like `capture`, without a copy. The notes have the forms, and each optimizer's keys."""
+        """Like `capture`, without a copy. The notes have the forms, the keys and the groups."""
         local = self._local_parameters()
         known = {*(id(x.parameter) for x in local.values()), *map(id, self._memories)}
         for optimizer in {x.optimizer for x in local.values()}:
-            if any(id(key) not in known for key in optimizer.state):
+            if not all(id(k) in known or is_carried(k, x) for k, x in optimizer.state.items()):
                 raise _unfit(
                     f"{type(optimizer).__name__} keeps state that belongs to no parameter; "
                     "inner state is moved by parameter name only"
@@ -154,7 +162,8 @@ class OptimizerState:
             state |= {f"{PREFIX}{name}.{key}": x for key, x in tensors.items()}
             forms |= {f"{PREFIX}{name}.{key}": x for key, x in own_forms.items()}
             keys.setdefault(type(stepped.optimizer).__name__, set()).update(map(_root, tensors))
-        return noted(state, {"keys": {k: sorted(x) for k, x in keys.items()}, "forms": forms})
+        listed = {kind: sorted(own) for kind, own in keys.items()}
+        return noted(state, {"keys": listed, "forms": forms, GROUPS: self.groups.capture()})
 
     def restore(self, state: Mapping[str, torch.Tensor]) -> None:
         """See ``InnerState``; the optimizer's state may still be empty.
@@ -198,9 +207,11 @@ class OptimizerState:
                 states = [(local[name], given[name]) for name in names]
                 built[tensor], more = slots.unflatten_views(states, own_forms)
             writes += more
+        restore_groups = self.groups.prepare_restore(notes.get(GROUPS))
 
         @torch.no_grad()
         def restore() -> None:
+            restore_groups()
             for target, values in writes:
                 write_values(target, values)
                 note_progress()
@@ -233,6 +244,7 @@ class OptimizerState:
     @torch.no_grad()
     def repair(self) -> None:
         """Sets NaN or infinite state to zero; in place, since CUDA graphs may refer to it."""
+        self.groups.repair()
         whole = {x.parameter: x._replace(view=None) for x in self._local_parameters().values()}
         for stepped in whole.values():
             (optimizer, _, parameter, _), (tensors, forms) = stepped, _flat(stepped)
@@ -255,6 +267,12 @@ class OptimizerState:
     def _memories(self) -> set[torch.Tensor]:
         """The tensors that placements name. Some may hold nothing but padding on this rank."""
         return self._model.memories if isinstance(self._model, PlacedModel) else set()
+
+    def _names_by_tensor(self) -> dict[torch.Tensor, list[str]]:
+        names: dict[torch.Tensor, list[str]] = {}
+        for name, stepped in self._parameters().items():
+            names.setdefault(stepped.parameter, []).append(name)
+        return names
 
     def _local_parameters(self) -> dict[str, Stepped]:
         """As `_parameters`, without those whose state another rank keeps."""
@@ -346,6 +364,11 @@ def is_finite(tensor: torch.Tensor) -> bool:
     is_split = is_flat and local.numel() > _CHECKED_AT_ONCE
     portions = local.view(-1).split(_CHECKED_AT_ONCE) if is_split else [local]  # type: ignore[no-untyped-call]
     return all(bool(portion.isfinite().all()) for portion in portions)
+
+
+def has_nan(tensor: torch.Tensor) -> bool:
+    """Whether a plain tensor holds NaN. It needs little memory unless the tensor is not finite."""
+    return not is_finite(tensor) and bool(tensor.isnan().any())
 
 
 def check_finite(state: Mapping[str, torch.Tensor]) -> None:

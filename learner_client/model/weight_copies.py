@@ -28,7 +28,7 @@ WeightCopiesAdapter = Mapping[Tensor, _Copies] | Callable[[Tensor], _Copies]
 
 # The state keys of ASGD and the variants of Lookahead, which give the weights for an evaluation.
 _EVALUATION_KEYS: Final = frozenset(
-    {"ax", "slow_param", "slow_buffer", "lookahead_slow_buff", "cached_params"}
+    {"ax", "slow_param", "slow_params", "slow_buffer", "lookahead_slow_buff", "cached_params"}
 )
 _SCHEDULE_FREE_KEYS: Final = frozenset({"x", "y", "z"})
 # MADGRAD, D-Adaptation and Prodigy measure their progress from these.

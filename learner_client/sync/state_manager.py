@@ -443,7 +443,7 @@ class StateManager:
         exchange = self._exchange
         donor = self._donor
         self._last_complete_step = exchange.core.counters.totals.num_steps
-        if self._registry is not None and (warning := self._registry.objects.rates.after_step()):
+        for warning in () if self._registry is None else self._registry.check_step():
             exchange.warn(Reason.FRESH_STATE, warning)
         if exchange.snapshots.holds_copy or self._is_state_discarded:
             if donor is not None:

@@ -45,6 +45,19 @@ def test_each_rank_takes_the_state_of_the_same_rank_of_a_peer(job, way):
     assert len(set(map(repr, job.run(cases.hand_over, way)))) == 4
 
 
+@pytest.mark.release
+@pytest.mark.parametrize("layouts", ["fsdp to zero", "zero to hsdp", "fsdp to fsdp"])
+def test_steps_keep_their_length_after_a_peer_s_state_or_a_checkpoint(job, layouts, tmp_path):
+    kinds = layouts.split(" to ")
+    ratios = job.run(cases.compare_steps_from_peer, *kinds)
+    ratios += job.run(cases.compare_steps_from_checkpoint, *kinds, str(tmp_path))
+    assert ratios == pytest.approx([1] * 8, rel=0.01)
+
+
+def test_each_rank_takes_the_group_values_of_the_same_rank_of_a_peer(job):
+    assert job.run(cases.hand_over_counts_by_rank) == [1, 2, 3, 4]
+
+
 @pytest.mark.parametrize(
     ("kind", "room", "is_short"),
     [("fsdp", 5, True), ("fsdp", 9, False), ("ddp", 11, True), ("ddp", 16, False)],

@@ -77,7 +77,7 @@ def test_a_state_that_cannot_be_measured_does_not_stop_training(tmp_path, monkey
     limit_room(monkeypatch, 5)
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters())
-    optimizer.register_step_pre_hook(lambda *_: optimizer.state["other"].update(count=1))
+    optimizer.register_step_pre_hook(lambda *_: optimizer.state["other"].update(log=object()))
     assert train_alone(model, optimizer, tmp_path) == 3
     assert "MEMORY_TOO_SMALL" not in caplog.text
 

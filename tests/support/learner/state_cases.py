@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import warnings
 from itertools import islice
 from pathlib import Path
 from unittest import mock
@@ -21,6 +22,7 @@ from learner_client.core.progress import ProgressMeter, note_progress
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.tensors import local_tensor
 from tests.support.learner import island_cases as cases
+from tests.support.learner.step_lengths import GroupAdam
 
 
 class PerRank(torch.optim.Optimizer):
@@ -202,3 +204,61 @@ def read_data(folder: str, num_shares: int, num_steps: int) -> list[list[int]]:
             optimizer.step()
             batches.append(batch.tolist())
     return batches
+
+
+def build_counting(kind: str):
+    """Returns a model and its `GroupAdam`, which "zero" divides among the ranks."""
+    model = cases.spread("ddp" if kind == "zero" else kind)
+    if kind != "zero":
+        return model, GroupAdam(model.parameters())
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # PyTorch's own use of torch.jit
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    return model, ZeroRedundancyOptimizer(model.parameters(), GroupAdam, lr=1e-3)
+
+
+def measure_steps(model, optimizer, num_steps: int) -> float:
+    """Trains, and returns the length of the way that the whole model has gone."""
+
+    def read():
+        return torch.cat([torch.tensor(cases.whole(x)).flatten() for x in model.parameters()])
+
+    before = read()
+    for _ in range(num_steps):
+        cases.train(model, optimizer)
+    return float((read() - before).norm())
+
+
+def compare_steps_from_peer(giving: str, taking: str) -> float:
+    """Returns the taker's next 100 steps as a multiple of its donor's, from equal weights."""
+    donor, taker = (cases.side_of(*build_counting(x), Ranks(240)) for x in (giving, taking))
+    measure_steps(donor.model, donor.optimizer, 30)
+    measure_steps(taker.model, GroupAdam(taker.model.parameters()), 30)
+    cases.give_to(taker, cases.given_by(donor))
+    cases.close_sides()
+    found, expected = (measure_steps(x.model, x.optimizer, 100) for x in (taker, donor))
+    return found / expected
+
+
+def compare_steps_from_checkpoint(saving: str, loading: str, folder: str) -> float:
+    """Returns the 100 steps after a restart as a multiple of those without one."""
+
+    def run(kind: str, name: str, *phases: int) -> float:
+        model, optimizer = build_counting(kind)
+        settings = RunSettings(num_fragments=3, overlap=1)
+        options = {"mode": "local", "settings": settings, "checkpoints": f"{folder}/{name}"}
+        with Island(model, optimizer, tokens_per_step=1, **options):
+            return [measure_steps(model, optimizer, x) for x in phases][-1]
+
+    run(saving, "parts", 30)
+    return run(loading, "parts", 100) / run(saving, "whole", 30, 100)
+
+
+def hand_over_counts_by_rank() -> int:
+    donor, taker = (cases.side_of(*build_counting("fsdp"), Ranks(240)) for _ in range(2))
+    cases.train(donor.model, donor.optimizer)
+    donor.optimizer.param_groups[0]["step"] += dist.get_rank()
+    cases.give_to(taker, cases.given_by(donor))
+    cases.close_sides()
+    return taker.optimizer.param_groups[0]["step"]
