@@ -186,7 +186,7 @@ test-trainers: trainer-environments
 test-jax: export JAX_COMPILATION_CACHE_DIR := $(CURDIR)/.make/trainers-jax/compiled
 test-jax: jax-environment
 	@JAX_PLATFORMS=cpu JAX_NUM_CPU_DEVICES=4 $(PYTEST_ENV) .make/trainers-jax/bin/python $(PYTEST) -n 0 \
-		$(addprefix tests/trainers/test_,jax.py jax_fleets.py) \
+		$(addprefix tests/trainers/test_,jax.py jax_state.py jax_fleets.py) \
 		tests/compatibility/test_released_surface.py $(ARGS)
 
 # The scripts run pytest with $PYTHON. A value that the user gives to make must not reach them: it

@@ -97,6 +97,7 @@ class Watchdog:
     Attributes:
         activity: takes the loop's batches and losses.
         skips: if it is set, training whose steps are skipped is no progress.
+        has_computed: finds work that the stack does not show. Only an idle thread is checked so.
         idle_s: seconds since the last progress; None before the watch begins.
         is_excused: whether the thread is in an intended pause, or has another reason not to step.
     """
@@ -115,6 +116,7 @@ class Watchdog:
         self._warn = warn
         self.activity = Activity()
         self.skips: SkipTimer | None = None
+        self.has_computed: Callable[[], bool] = lambda: False
         self._module_call: CodeType | None = None
         self._stacks_after_s = _STACKS_AFTER_S
         self.idle_s: float | None = None
@@ -195,6 +197,7 @@ class Watchdog:
             if done.wait(_IDLE_LOOK_S if idle_s >= _IDLE_AFTER_S and not has_run else left_s):
                 return None
             has_run = has_run or self._has_stepped or self._runs_model()
+            has_run = has_run or (idle_s >= _IDLE_AFTER_S and self.has_computed())
         before = self._num_iterations
         self._num_iterations = self.activity.num_iterations
         return has_run or before != self._num_iterations

@@ -9,13 +9,14 @@ from pathlib import Path
 import jax
 import numpy as np
 import pytest
-from flax.traverse_util import unflatten_dict
+from flax.traverse_util import flatten_dict, unflatten_dict
 from safetensors.numpy import load_file
 
 from benchmarks.harness.process import Process
 from diloco_fleet.local.plan import free_ports
 from examples import flax_transformer as example
 from learner_client.integrations.jax import load_published
+from tests.trainers import flax_resnet
 from tests.trainers.launched import EXAMPLES, Launched
 
 pytestmark = pytest.mark.release
@@ -89,6 +90,33 @@ def test_a_mixed_fleet_ends_with_equal_bits(tmp_path, libraries):
     for name in ("learner-0", "learner-1"):
         own = load_file(tmp_path / f"{name}.safetensors")
         jax.tree.map(np.testing.assert_array_equal, own, exported)
+
+
+@pytest.mark.timeout(600)
+def test_a_resnet_trains_through_a_kill_and_is_exported_with_its_statistics(tmp_path):
+    fleet = launch(tmp_path)
+    flags = [*FLEET, "--total-tokens=40000", "--checkpoint-every-s=1000"]
+    with fleet.running(*flags, "--", "python", flax_resnet.__file__) as run:
+        fleet.wait_until(lambda: min(len(fleet.steps(x)) for x in (0, 1)) > 50, "50 steps of each")
+        fleet.kill("learner-1")
+        assert run.wait(400) == 0
+    assert fleet.restarts() == {"learner-1": 1}
+    assert fleet.lines("learner-1", "recovered")[-1]["source"] == "peer"
+    fleet.call("diloco", "export", fleet.files.root, "--out", "export")
+    exported = load_file(tmp_path / "export/model.safetensors")
+    blank = flax_resnet.create_variables()
+    params, stats = (
+        unflatten_dict({name: exported[name] for name in flatten_dict(blank[x], sep=".")}, sep=".")
+        for x in ("params", "batch_stats")
+    )
+    options = {"buffers": blank["batch_stats"], "axes": flax_resnet.AXES}
+    *loaded, _ = load_published(blank["params"], fleet.files.root, **options)
+    jax.tree.map(np.testing.assert_array_equal, loaded, [params, stats])
+    accuracy = float(flax_resnet.measure_accuracy(params, stats))
+    own = [read_figures(fleet, f"learner-{x}", "own accuracy")[-1] for x in (0, 1)]
+    print(f"accuracy: export {accuracy:.2f}, learners {own}")  # noqa: T201
+    assert accuracy > 90
+    assert own == pytest.approx([accuracy] * 2, abs=2)
 
 
 def test_the_example_passes_a_leader_kill(tmp_path):

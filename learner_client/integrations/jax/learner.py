@@ -7,18 +7,21 @@ are the merged ones.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 import jax
+import numpy as np
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.checkpoint.registry import Registry
 from learner_client.errors import some_of
-from learner_client.integrations.jax.axes import describe_leaves
+from learner_client.integrations.jax.activity import NewArrays
+from learner_client.integrations.jax.axes import LeafForm, describe_leaves
+from learner_client.integrations.jax.buffers import TreeBuffers, name_buffers
 from learner_client.integrations.jax.parameters import TreeParameters
 from learner_client.integrations.jax.shards import copy_first
-from learner_client.integrations.jax.state import TreeRegistry, TreeState
+from learner_client.integrations.jax.state import PrivateState, TreeRegistry, TreeState
 from learner_client.integrations.jax.trees import PyTree, Tree
 from learner_client.learner import Learner
 from learner_client.session import Session
@@ -34,10 +37,16 @@ _TORCH_ONLY: Final = {
     "scheduler_steps": "compute the rate from learner.progress",
     "embedding_names": "declare a table as axes={NAME: 'lookup out'}",
     "frozen_weights": "leave frozen leaves out of params",
-    "merged_buffers": "put the leaves to merge into params",
     "weight_copies": "pass the master weights as params",
     "check_updates": "leave it out",
 }
+_TORCH_GUESSES: Final = frozenset(
+    {
+        *("stale_weights", "undone_updates", "weight_copies"),
+        *("equal_replicas", "frozen_changes", "same_batches"),
+    }
+)
+"""The guesses that watch a PyTorch model."""
 
 
 class JaxLearner(Learner):
@@ -53,13 +62,22 @@ class JaxLearner(Learner):
             learner.adopt_published()
             params = learner.params
 
-    The learner never changes or donates an array. It returns new ones with the same dtypes and
-    shardings, which the loop may donate. A leaf's name is its path, such as ``mlp.up.kernel``.
+    If ``buffers`` or ``private`` are given, they follow ``opt_state`` in `state` and in `step`.
+
+    The learner never changes or donates an array. It returns new ones with the same dtypes,
+    shardings, kinds of memory and layouts, which the loop may donate. A leaf's name is its path,
+    such as ``mlp.up.kernel``.
 
     Args:
         params: a pytree of the trained arrays.
         opt_state: a pytree of arrays and numbers, such as optax's state. It is saved, and sent to
-            recovering peers, but never merged.
+            recovering peers, but never merged. The learner keeps its own random keys in it, and the
+            script's values of the injected hyperparameters that training has not changed.
+        buffers: a pytree of arrays that are learned without gradients, such as Flax's
+            ``batch_stats``. It is averaged over the learners once per full sync, and exported.
+            ``merged_buffers`` may narrow the averaging to some of its leaves.
+        private: a pytree of arrays and numbers that only this learner's own checkpoints give back,
+            such as random keys and averaged weights.
         axes: the axes of the leaves that match each shell-style pattern; the first match counts.
             Give one word for each axis: ``in`` and ``out`` for a layer's inputs and outputs,
             ``lookup`` and ``out`` for an embedding, and ``stack`` for layers or experts. The single
@@ -80,6 +98,8 @@ class JaxLearner(Learner):
         params: PyTree,
         opt_state: PyTree,
         *,
+        buffers: PyTree = None,
+        private: PyTree = None,
         axes: Mapping[str, str] | None = None,
         tied: Mapping[str, str] | None = None,
         rename: Callable[[str], str] | None = None,
@@ -89,20 +109,32 @@ class JaxLearner(Learner):
             if name in options:
                 raise UsageError(Reason.CONFIG_CONFLICT, f"{name} is for PyTorch; {remedy}")
         self._params = Tree("params", params)
-        self._inner = TreeState(opt_state)
         forms = describe_leaves(self._params.leaves, axes, tied, rename)
-        self._parameters = TreeParameters(self._params, forms)
+        self._inner = TreeState(opt_state, self._params)
+        self._buffers = Tree("buffers", buffers)
+        self._private = PrivateState(private, self._params)
+        optional = (self._buffers, buffers), (self._private.tree, private)
+        self._trees = [self._params, self._inner.tree, *(x for x, y in optional if y is not None)]
+        averaged = None
+        if names := name_buffers(self._buffers, rename, {form.spec.name for form in forms}):
+            averaged = TreeBuffers(self._buffers, names)
+            if options.get("merged_buffers") is None:
+                options["merged_buffers"] = "*"
+        elif options.get("merged_buffers"):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "merged_buffers selects among buffers, which is empty; pass the leaves to average "
+                "there, as in buffers=variables['batch_stats']",
+            )
+        self._parameters = TreeParameters(self._params, forms, self._inner, averaged)
+        self._counts_by_step: list[dict[str, int]] = []
         self._late_tokens = _LateNumber("num_tokens")
         self._late_loss = _LateNumber("loss")
         self._previous_step_marker: jax.Array | None = None
         super().__init__(self._parameters, inner_state=self._inner, **options)
-        if unknown := [form.name for form in forms if not form.is_known]:
-            _LOG.warning(
-                "the axes of %s are not declared, so the outer optimizer takes them for vectors, "
-                "which may cost loss; pass axes={PATTERN: 'in out'}, with one word for each "
-                "axis, or 'vector'",
-                some_of(unknown),
-            )
+        self._watchdog.has_computed = NewArrays().have_appeared
+        self._turn_off_torch_guesses()
+        _warn_of_params(forms)
 
     @property
     def params(self) -> PyTree:
@@ -115,18 +147,28 @@ class JaxLearner(Learner):
         return self._inner.tree.take()
 
     @property
+    def buffers(self) -> PyTree:
+        """The newest buffers; None if the learner has none."""
+        return self._buffers.take()
+
+    @property
+    def private(self) -> PyTree:
+        """The newest private state; None if the learner has none."""
+        return self._private.tree.take()
+
+    @property
     def state(self) -> Iterable[PyTree]:
-        """Unpacks into `params` and `opt_state`.
+        """Unpacks into `params` and `opt_state`, and then `buffers` and `private` if they exist.
 
         Take them after entering, ``wait_synced`` and ``adopt_published``, which replace arrays.
         """
-        return _State(self)
+        return _State(self._trees)
 
     def step(  # type: ignore[override]
         self,
         params: PyTree,
         opt_state: PyTree,
-        *,
+        *others: PyTree,
         num_tokens: int | jax.Array,
         loss: float | jax.Array | None = None,
         num_samples: int | None = None,
@@ -136,6 +178,14 @@ class JaxLearner(Learner):
         It waits until the devices have finished the previous step, but not this one. A loss or a
         count of tokens that is an array is therefore reported one step later.
 
+        Args:
+            params: the result of the step.
+            opt_state: likewise.
+            others: the step's ``buffers`` and ``private``, as far as the learner has them.
+            num_tokens: as for ``Learner.step``.
+            loss: likewise.
+            num_samples: likewise.
+
         Returns:
             The `state` on which the loop must continue, with the fleet's updates in it.
 
@@ -144,9 +194,17 @@ class JaxLearner(Learner):
                 form, or their arrays have been donated.
             DilocoError: as ``Learner.step``.
         """
-        self._params.accept(params)
-        self._inner.tree.accept(opt_state)
+        values = (params, opt_state, *others)
+        if len(values) != len(self._trees):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"learner.step got {len(values)} trees; pass those that the learner was made with: "
+                + ", ".join(tree.label for tree in self._trees),
+            )
+        for tree, value in zip(self._trees, values, strict=True):
+            tree.accept(value)
         self._parameters.check_leaves()
+        self._check_step_counts()
         # Otherwise the host would run ahead, and report steps that no device has taken.
         jax.block_until_ready(self._previous_step_marker)
         self._previous_step_marker = copy_first(next(iter(self._params.leaves.values())))
@@ -158,6 +216,35 @@ class JaxLearner(Learner):
             num_samples=num_samples,
         )
         return self.state
+
+    def _turn_off_torch_guesses(self) -> None:
+        """Leaves them out of the logged behaviors, and warns of those asked for by name."""
+        options = self._options
+        asked = f"{options.automatic} {options.client.automatic}".lower().replace("-", "_")
+        for name in sorted(options.behaviors & _TORCH_GUESSES):
+            if f"+{name}" in asked:
+                self._script.warn(
+                    Reason.FEATURE_DISABLED,
+                    f"the guess {name} needs a PyTorch model, and checks nothing in a JAX learner; "
+                    "remove it from automatic",
+                )
+        options.behaviors -= _TORCH_GUESSES
+
+    def _check_step_counts(self) -> None:
+        """Warns if the second call of `step` covers several of the optimizer's steps."""
+        if len(self._counts_by_step) == 2:
+            return
+        counts = {
+            name: np.asarray(x).max(initial=0).item() for name, x in self._inner.counts.items()
+        }
+        self._counts_by_step.append(counts)
+        moves = (count - self._counts_by_step[0][name] for name, count in counts.items())
+        if (num_steps := min((x for x in moves if x > 0), default=1)) > 1:
+            _LOG.warning(
+                "the optimizer takes %d steps for each call of learner.step, as under lax.scan, "
+                "but the run counts one; divide sync_interval by that number to merge as often",
+                num_steps,
+            )
 
     def _begin(self, entered_at: float) -> None:
         """Compiles the reads and writes of all fragments, once the leader has sent their layout."""
@@ -172,24 +259,44 @@ class JaxLearner(Learner):
         super()._begin(entered_at)
 
     def _create_registry(self, *_: object) -> Registry:
-        return TreeRegistry(self._params, self._inner, self._options.stateful, self._position)
+        stateful = self._options.stateful
+        return TreeRegistry(self._trees, self._inner, self._private, stateful, self._position)
 
     def _call(self, name: str, work: Callable[[Session], T]) -> T:
         self._params.check_alive()
         return super()._call(name, work)
 
 
+def _warn_of_params(forms: Sequence[LeafForm]) -> None:
+    """Warns of the leaves that the outer optimizer would treat wrongly."""
+    if unknown := [form.name for form in forms if not form.is_known]:
+        _LOG.warning(
+            "the axes of %s are not declared, so the outer optimizer takes them for vectors, "
+            "which may cost loss; pass axes={PATTERN: 'in out'}, with one word for each "
+            "axis, or 'vector'",
+            some_of(unknown),
+        )
+    names = {form.name for form in forms}
+    layers = (name.removesuffix("var") for name in names if name.rpartition(".")[2] == "var")
+    if variances := sorted(f"{layer}var" for layer in layers if f"{layer}mean" in names):
+        _LOG.warning(
+            "params holds the batch statistics %s, which the outer optimizer may drive below "
+            "zero, so that the model evaluates to NaN; pass them as buffers, in a new run",
+            some_of(variances),
+        )
+
+
 class _State:
-    """Unpacks into the parameters and the optimizer's state, and only then counts them as taken.
+    """Unpacks into the learner's trees, and only then counts them as taken.
 
     Unlike a tuple, it thus lets the learner notice a loop that drops the result of ``step``.
     """
 
-    def __init__(self, learner: JaxLearner) -> None:
-        self._learner = learner
+    def __init__(self, trees: Sequence[Tree]) -> None:
+        self._trees = trees
 
     def __iter__(self) -> Iterator[PyTree]:
-        return iter((self._learner.params, self._learner.opt_state))
+        return iter([tree.take() for tree in self._trees])
 
 
 class _LateNumber:

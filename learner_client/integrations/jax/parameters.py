@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from math import prod
 
+import jax
 import numpy as np
 import torch
 
@@ -20,7 +21,10 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.kernels import Floats
 from decoupled_diloco.layout import Fragment
 from learner_client.integrations.jax.axes import LeafForm
+from learner_client.integrations.jax.buffers import TreeBuffers
+from learner_client.integrations.jax.replicas import are_replicated, repeat_first
 from learner_client.integrations.jax.shards import start_reading, write_box
+from learner_client.integrations.jax.state import TreeState
 from learner_client.integrations.jax.trees import Tree
 from learner_client.model.boxes import Box, shape_of
 from learner_client.model.captures import HostCapture
@@ -33,13 +37,25 @@ class TreeParameters:
     Args:
         tree: the parameters.
         forms: one for each leaf.
+        state: the optimizer's, whose copies of the weights move with each write.
+        buffers: the tree that the run averages.
 
     Attributes:
         tensors: the name, shape and dtype under which the run holds each leaf.
+        buffers: as given.
     """
 
-    def __init__(self, tree: Tree, forms: Sequence[LeafForm]) -> None:
+    def __init__(
+        self,
+        tree: Tree,
+        forms: Sequence[LeafForm],
+        state: TreeState | None = None,
+        buffers: TreeBuffers | None = None,
+    ) -> None:
         self._tree = tree
+        self._state = TreeState(()) if state is None else state
+        self.buffers = buffers
+        self._is_replicated = are_replicated(tree.leaves.values())
         self._forms = {form.spec.name: form for form in forms}
         self._types = {name: (leaf.dtype, leaf.shape) for name, leaf in tree.leaves.items()}
         self.tensors = tuple(form.spec for form in forms)
@@ -74,14 +90,14 @@ class TreeParameters:
             scratch = torch.empty(fragment.num_elements, dtype=torch.float32, device="cpu")
             for form, box, [view] in self._split(fragment, scratch):
                 leaf = self._tree.leaves[form.name]
-                kind = (leaf.shape, leaf.dtype, leaf.sharding, leaf.committed, box, form.order)
+                kind = (leaf.shape, leaf.dtype, leaf.format, leaf.committed, box, form.order)
                 if kind in seen:
                     continue
                 seen.add(kind)
                 view.fill(0)
                 list(start_reading(leaf, box, form.order, view))
-                write_box(leaf, box, form.order, view).block_until_ready()
-                write_box(leaf, box, form.order, view, pushed=view).block_until_ready()
+                jax.block_until_ready(self._compute_write(form, box, view))
+                jax.block_until_ready(self._compute_write(form, box, view, view))
 
     def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
         """Copies a fragment into ``out``, and waits for the devices."""
@@ -131,8 +147,20 @@ class TreeParameters:
 
     def _write(self, fragment: Fragment, *vectors: torch.Tensor) -> None:
         for form, box, views in self._split(fragment, *vectors):
-            leaf = write_box(self._tree.leaves[form.name], box, form.order, *views)
+            leaf, anchors = self._compute_write(form, box, *views)
             self._tree.replace(form.name, leaf)
+            for name, anchor in anchors.items():
+                self._state.tree.replace(name, anchor)
+
+    def _compute_write(
+        self, form: LeafForm, box: Box, *views: Floats
+    ) -> tuple[jax.Array, dict[str, jax.Array]]:
+        """Returns a leaf after a write, and the optimizer's copies of it by name."""
+        before = self._tree.leaves[form.name]
+        after = write_box(before, box, form.order, *views)
+        if self._is_replicated:
+            after = repeat_first(after)
+        return after, self._state.shift_anchors(form.name, before, after)
 
     def _split(
         self, fragment: Fragment, *vectors: torch.Tensor

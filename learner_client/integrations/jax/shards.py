@@ -10,17 +10,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
-from typing import NamedTuple
+from typing import Any, Final, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import numpy.typing as npt
 from jax.sharding import SingleDeviceSharding
 
 from decoupled_diloco.kernels import Floats
 from learner_client.model.boxes import Box, index_within, intersection, shape_of, whole_box
 
 Order = tuple[int, ...]
+
+_SAMPLE_SIZE: Final = 64
 
 
 class _Shard(NamedTuple):
@@ -44,7 +47,9 @@ def start_reading(
     for shard in {x.box: x for x in _list_shards(leaf)}.values():
         if (part := intersection(box, shard.box)) is not None:
             with jax.set_mesh(None):  # The script's mesh would forbid work on a single device.
-                copy = _slice(shard.data, shard.locate(part), shape_of(part), order)
+                copy = _slice(
+                    _to_device_memory(shard.data), shard.locate(part), shape_of(part), order
+                )
             copy.copy_to_host_async()
             yield _narrow(out, box, part, order), copy
 
@@ -68,7 +73,8 @@ def write_box(
             continue
         values = [_narrow(source, box, part, order) for source in sources]
         with jax.set_mesh(None):
-            results.append(_update(shard.data, shard.locate(part), order, *values))
+            updated = _update(_to_device_memory(shard.data), shard.locate(part), order, *values)
+            results.append(place_like(shard.data, updated))
     if not leaf.committed:  # It is its own only shard; see `_list_shards`.
         return results[0]
     return jax.make_array_from_single_device_arrays(leaf.shape, leaf.sharding, results)
@@ -76,9 +82,57 @@ def write_box(
 
 def copy_first(leaf: jax.Array) -> jax.Array:
     """Copies one element. It is ready once the leaf is, and outlives a donation of the leaf."""
-    data = _list_shards(leaf)[0].data
     with jax.set_mesh(None):
+        data = _to_device_memory(_list_shards(leaf)[0].data)
         return _slice(data, (0,) * leaf.ndim, (1,) * leaf.ndim, tuple(range(leaf.ndim)))
+
+
+def read_whole(leaf: jax.Array, out: npt.NDArray[Any]) -> None:
+    """Copies a leaf to the host, one shard at a time, and waits for it.
+
+    JAX keeps the result of ``np.asarray`` for as long as the array lives. So each shard is read
+    through a second array on the same memory, which ends here.
+    """
+    for data, box in {x.box: x for x in _list_shards(leaf)}.values():
+        twin = jax.make_array_from_single_device_arrays(data.shape, data.sharding, [data])
+        out[index_within(box, whole_box(leaf.shape))] = np.asarray(twin)
+
+
+def read_sample(leaf: jax.Array) -> Floats:
+    """Returns a few elements from the start of a leaf, and waits for them."""
+    sizes = [*(1 for _ in leaf.shape[1:]), _SAMPLE_SIZE]
+    box = whole_box(tuple(map(min, leaf.shape, sizes)))
+    out = np.empty(shape_of(box), np.float32)
+    for view, copy in start_reading(leaf, box, tuple(range(leaf.ndim)), out):
+        view[...] = np.asarray(copy)
+    return out
+
+
+def shift(leaf: jax.Array, before: jax.Array, after: jax.Array) -> jax.Array:
+    """Returns ``leaf + (after - before)``, with the leaf's dtype and placement."""
+    own = _to_device_memory(leaf)
+    ends = [_to_device_memory(x) for x in (before, after)]
+    if own.committed:
+        ends = [jax.device_put(x, own.sharding) for x in ends]
+    return place_like(leaf, _shift(own, *ends))
+
+
+def place_like(leaf: jax.Array, values: jax.Array) -> jax.Array:
+    """Returns an array with a leaf's sharding, kind of memory and layout."""
+    if not leaf.committed:
+        return values
+    # Asking for a layout runs a program on the device, so only an unusual layout is asked for.
+    if values.sharding != leaf.sharding:
+        values = jax.device_put(values, leaf.sharding)
+    return values if values.format == leaf.format else jax.device_put(values, leaf.format)
+
+
+def _to_device_memory(array: jax.Array) -> jax.Array:
+    """Returns an array that may be offloaded to the host where a device can compute with it."""
+    kind = next(iter(array.devices())).default_memory().kind
+    if array.sharding.memory_kind == kind:
+        return array
+    return jax.device_put(array, array.sharding.with_memory_kind(kind))
 
 
 def _list_shards(leaf: jax.Array) -> list[_Shard]:
@@ -114,6 +168,12 @@ def _slice(
     data: jax.Array, start: tuple[int, ...], shape: tuple[int, ...], order: Order
 ) -> jax.Array:
     return jnp.copy(jax.lax.dynamic_slice(data, start, shape).transpose(order))
+
+
+@jax.jit  # type: ignore[untyped-decorator]
+def _shift(leaf: jax.Array, before: jax.Array, after: jax.Array) -> jax.Array:
+    move = after.astype(jnp.float32) - before.astype(jnp.float32)
+    return (leaf + move).astype(leaf.dtype)
 
 
 # Where a scalar is overwritten, the unused argument still selects the device.

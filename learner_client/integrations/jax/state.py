@@ -1,10 +1,16 @@
-"""Brings pytrees into checkpoints and snapshots, and the optimizer's to recovering peers."""
+"""Brings pytrees into checkpoints and snapshots, and the optimizer's to recovering peers.
+
+Each of a learner's trees is one of the four kinds of state in `checkpoint.registry`: ``params`` is
+merged, ``buffers`` is averaged, ``opt_state`` is shareable, and ``private`` is private.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import logging
-from collections.abc import Collection, Mapping
-from typing import Final
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Any, Final
 
 import jax
 import jax.numpy as jnp
@@ -17,65 +23,209 @@ from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.outline import Tensors
 from learner_client.checkpoint.registry import Extent, Registry
 from learner_client.checkpoint.stateful import Stateful
-from learner_client.checkpoint.training_state import TrainingState
+from learner_client.checkpoint.training_state import OBJECT_MARK, TrainingState
+from learner_client.core.progress import note_progress
 from learner_client.data.position import DataPosition
-from learner_client.integrations.jax.trees import Leaf, PyTree, Tree, convert_like
-from learner_client.model.inner_state import check_finite
+from learner_client.errors import some_of
+from learner_client.integrations.jax.mirrors import find_anchors, find_mirrors, holds_weights
+from learner_client.integrations.jax.shards import shift
+from learner_client.integrations.jax.trees import Leaf, PyTree, Tree, convert_like, is_key, to_torch
+from learner_client.model.inner_state import ALLOWS_INFINITY, has_nan, is_finite
+from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
 
 _LOG: Final = logging.getLogger("learner_client")
+_HYPERPARAMETER: Final = re.compile(r"(?:^|\.)hyperparams\.")
+"""Matches the leaves in which ``optax.inject_hyperparams`` keeps an optimizer's arguments."""
+_GIVEN: Final = "hyperparameters"
+"""The key of the notes that has the values of those leaves in the saving script."""
+_MAX_REMEMBERED: Final = 1024
+"""The elements of the largest leaf whose first value is kept on the host, for a repair."""
 
 
-class TreeState:
-    """The ``InnerState`` of an optax optimizer, or of any other pytree of arrays and numbers.
+class _LocalTree:
+    """A tree that the run does not hold, so that no published copy can repair it after NaN.
 
     Attributes:
         tree: holds the state.
 
     Raises:
+        UsageError: ``CONFIG_INVALID`` for a leaf that is no array and no number.
+    """
+
+    def __init__(self, label: str, value: PyTree, params: Tree | None, remedy: str) -> None:
+        self.tree = Tree(label, value)
+        leaves = self.tree.leaves
+        for leaf in leaves.values():
+            if not isinstance(leaf, jax.Array | np.ndarray | np.generic | int | float):
+                raise UsageError(
+                    Reason.CONFIG_INVALID,
+                    f"{label} holds a {type(leaf).__name__}, which cannot be saved; {remedy}",
+                )
+        self._params = Tree("params", {}) if params is None else params
+        self._mirrors = find_mirrors(leaves, self._params.leaves)
+        self._parameter_of = {k: x for mirror in self._mirrors.values() for k, x in mirror.items()}
+        self._first = {
+            name: to_torch(leaf)
+            for name, leaf in leaves.items()
+            if name not in self._parameter_of and np.size(leaf) <= _MAX_REMEMBERED
+        }
+
+    def _reset(self, name: str, values: torch.Tensor) -> None:
+        self.tree.replace(name, convert_like(self.tree.leaves[name], values))
+
+    def _reset_to_weights(self, names: Collection[str]) -> None:
+        for name in names:
+            self._reset(name, to_torch(self._params.leaves[self._parameter_of[name]]))
+
+
+class PrivateState(_LocalTree):
+    """The tree that only this learner's own files hold, such as random keys or averaged weights."""
+
+    def __init__(self, value: PyTree, params: Tree) -> None:
+        super().__init__("private", value, params, "pass only arrays and numbers")
+
+    def repair(self) -> None:
+        """Sets broken copies of the weights to the weights, and small leaves back to their start.
+
+        Nothing is zeroed, and only in a copy of the weights does infinity count as broken.
+        """
+        leaves = self.tree.leaves
+        copies = [name for name in self._parameter_of if _has(leaves[name], _is_not_finite)]
+        self._reset_to_weights(copies)
+        others = [name for name, leaf in leaves.items() if _has(leaf, jnp.isnan)]
+        small = [name for name in others if name in self._first]
+        for name in small:
+            self._reset(name, self._first[name])
+        outcomes = {
+            "begin again at the published weights": copies,
+            "are back at their first values": small,
+            "stay so, until the script resets them": [x for x in others if x not in small],
+        }
+        for outcome, names in outcomes.items():
+            if names:
+                _LOG.warning("the private leaves %s held NaN, and %s", some_of(names), outcome)
+
+
+class TreeState(_LocalTree):
+    """The ``InnerState`` of an optax optimizer, or of any other pytree of arrays and numbers.
+
+    Args:
+        opt_state: the script's pytree.
+        params: the parameters, if the state is to follow their updates.
+
+    Raises:
         UsageError: ``CONFIG_INVALID`` for any other leaf, and for a schedule-free optimizer.
     """
 
-    def __init__(self, opt_state: PyTree) -> None:
-        for node in jax.tree.leaves(opt_state, is_leaf=_is_schedule_free):
-            if _is_schedule_free(node):
-                raise UsageError(
-                    Reason.CONFIG_INVALID,
-                    "a schedule-free optimizer keeps weights in its state, which the fleet's "
-                    "updates would not reach; use another, with a schedule over learner.progress",
+    def __init__(self, opt_state: PyTree, params: Tree | None = None) -> None:
+        if any(map(_is_schedule_free, jax.tree.leaves(opt_state, is_leaf=_is_schedule_free))):
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                "a schedule-free optimizer keeps weights in its state, which the fleet's "
+                "updates would not reach; use another, with a schedule over learner.progress",
+            )
+        super().__init__(
+            "opt_state", opt_state, params, "pass the result of optimizer.init(params)"
+        )
+        anchors = self._mirrors.keys() & find_anchors(opt_state)
+        self._anchors: dict[str, list[str]] = {}
+        for path in anchors:
+            for name, parameter in self._mirrors[path].items():
+                self._anchors.setdefault(parameter, []).append(name)
+        self._copies: set[str] = set()
+        for path, mirror in self._mirrors.items():
+            if path not in anchors and holds_weights(mirror, self.tree.leaves, self._params.leaves):
+                self._copies.update(mirror)
+                _LOG.warning(
+                    "opt_state holds the weights at %r, where the fleet's updates do not reach "
+                    "them; pass averaged weights as private, and master weights as params",
+                    path,
                 )
-            if not isinstance(node, jax.Array | np.ndarray | np.generic | int | float):
-                raise UsageError(
-                    Reason.CONFIG_INVALID,
-                    f"opt_state holds a {type(node).__name__}, which cannot be saved; pass the "
-                    "result of optimizer.init(params)",
-                )
-        self.tree = Tree("opt_state", opt_state)
+        self._given = {k: x for k, x in self._first.items() if _HYPERPARAMETER.search(k)}
+
+    @property
+    def counts(self) -> dict[str, Leaf]:
+        """The step counts of optax's transformations, by name."""
+        return {k: x for k, x in self.tree.leaves.items() if k.rpartition(".")[2] == "count"}
 
     def capture(self) -> Tensors:
         """Returns a copy of each leaf on the host, by name."""
-        return self.tree.copy_to_host()
+        given = {name: values.tolist() for name, values in self._given.items()}
+        return noted(self.tree.copy_to_host(), {_GIVEN: given, ALLOWS_INFINITY: True})
 
     def restore(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Loads a result of `capture`. If it does not fit or is not finite, nothing changes."""
+        """Loads a result of `capture`. If it does not fit or holds NaN, nothing changes.
+
+        An injected hyperparameter that training has not changed stays this script's.
+        """
         self.tree.check_fit(state)
-        check_finite(state)
+        for key, values in state.items():
+            note_progress()
+            if has_nan(values):
+                raise UsageError(Reason.NON_FINITE, f"state {key} is NaN")
         self.tree.load(state)
+        self._keep_hyperparameters(notes_of(state).get(_GIVEN, {}))
+
+    @contextlib.contextmanager
+    def keeping_keys(self) -> Iterator[None]:
+        """Undoes the block's changes to random keys, which are private wherever they lie."""
+        keys = {name: x for name, x in self.tree.leaves.items() if is_key(x) or _is_raw_key(x)}
+        try:
+            yield
+        finally:
+            self.tree.leaves.update(keys)
+
+    def shift_anchors(
+        self, parameter: str, before: jax.Array, after: jax.Array
+    ) -> dict[str, jax.Array]:
+        """Returns a parameter's anchors by name, moved as far as an update has moved it."""
+        names = self._anchors.get(parameter, ())
+        return {name: shift(self.tree.leaves[name], before, after) for name in names}
 
     def repair(self) -> None:
-        """Sets the leaves that are not finite to zero.
+        """Starts the leaves that are not finite anew, unless they began with infinity.
 
         The nearest step count begins again too, or Adam's bias correction would not fit the zeros.
+        So do the parameter's anchors, or an optimizer without its sums would return to them.
         """
         leaves = self.tree.leaves
-        broken = [name for name, leaf in leaves.items() if _is_broken(leaf)]
-        counts = [name for name in leaves if name.rpartition(".")[2] == "count"]
-        reset = set(broken)
-        for name in broken:
+        broken = {name for name, leaf in leaves.items() if _has(leaf, self._fault_of(name))}
+        parameters = {self._parameter_of[name] for name in broken & self._parameter_of.keys()}
+        copies = broken & self._copies | {x for k in parameters for x in self._anchors.get(k, ())}
+        self._reset_to_weights(copies)
+        counts = list(self.counts)
+        for name in broken - copies:
+            first = self._first.get(name, _zeros_like(leaves[name]))
+            self._reset(name, first.masked_fill(first.isnan(), 0))
             enclosing_counts = (x for x in counts if name.startswith(x.removesuffix("count")))
-            reset.add(max(enclosing_counts, key=len, default=name))
-        for name in reset:
-            zeros = torch.zeros(np.shape(leaves[name]), device="cpu")
-            self.tree.replace(name, convert_like(leaves[name], zeros))
+            if count := max(enclosing_counts, key=len, default=None):
+                self._reset(count, _zeros_like(leaves[count]))
+        if broken:
+            paths = (path for path, mirror in self._mirrors.items() if broken & mirror.keys())
+            names = sorted({*paths, *broken - self._parameter_of.keys()})
+            _LOG.warning("opt_state was not finite at %s, which begin anew", some_of(names))
+
+    def _fault_of(self, name: str) -> Callable[[Leaf], jax.Array]:
+        began_infinite = name in self._first and not is_finite(self._first[name])
+        return jnp.isnan if began_infinite else _is_not_finite
+
+    def _keep_hyperparameters(self, given_there: Mapping[str, Any]) -> None:
+        """Takes the script's values, where the restored ones are just those of the other script."""
+        for name, given in self._given.items():
+            restored = to_torch(self.tree.leaves[name]).tolist()
+            schedule = name.replace("hyperparams.", "hyperparams_states.") + "."
+            if restored == given_there.get(name):
+                self._reset(name, given)
+            elif given.tolist() not in (restored, given_there.get(name)) and not any(
+                other.startswith(schedule) for other in self.tree.leaves
+            ):
+                _LOG.warning(
+                    "opt_state.%s is %s in the restored state, which replaces the script's %s; "
+                    "to change it, set it after `params, opt_state = learner.state`",
+                    name,
+                    restored,
+                    given.tolist(),
+                )
 
 
 class TreeRegistry(Registry):
@@ -83,58 +233,103 @@ class TreeRegistry(Registry):
 
     def __init__(
         self,
-        params: Tree,
+        trees: Sequence[Tree],
         state: TreeState,
+        private: PrivateState,
         stateful: Mapping[str, Stateful] | None,
         position: DataPosition,
     ) -> None:
-        # The base class gets an empty model. `_copy` and `restore` handle the parameters instead.
+        """``trees`` are those of ``params``, ``opt_state``, and any others, in this order."""
+        # The base class gets an empty model. `_copy` and `restore` handle the other trees instead.
         super().__init__(nn.Module(), state, stateful, position, None)
-        self._params = params
-        self._opt_state = state.tree
+        self._trees = trees
+        self._params, _, *self._others = trees
+        self._state = state
+        self._private = private
 
     @property
     def is_stateless(self) -> bool:
         """Whether the optimizer keeps no state."""
-        return not self._opt_state.leaves
+        return not self._state.tree.leaves
 
     @property
     def can_capture(self) -> bool:
         """False, with a warning, if the loop has ended between a donation and ``step``."""
-        if is_deleted := self._params.is_deleted or self._opt_state.is_deleted:
+        if is_deleted := any(tree.is_deleted for tree in self._trees):
             _LOG.warning(
                 "no last checkpoint is written, because the learner's arrays have been donated; "
                 "call learner.step before leaving the loop"
             )
         return not is_deleted
 
+    def repair(self) -> None:
+        """Resets the leaves that a step with NaN has spoiled."""
+        super().repair()
+        self._private.repair()
+
     def restore(self, main: TrainingState, path: Location, extent: Extent) -> None:
-        """Loads a checkpoint. With the extent "published", the weights stay as they are."""
-        self._params.check_fit(main.model)
-        super().restore(main, path, extent)
-        if extent != "published":
-            self._params.load(main.model)
+        """Loads a checkpoint. With the extent "published", the trees stay as they are."""
+        self._params.check_fit({k: x for k, x in main.model.items() if not _is_of_others(k)})
+        with contextlib.nullcontext() if extent == "all" else self._state.keeping_keys():
+            super().restore(main, path, extent)
+        if extent == "published":
+            return
+        self._params.load(main.model)
+        # A script may gain or lose such a leaf, which must not cost it the optimizer's state.
+        for tree in () if extent == "optimizer" else self._others:
+            if unfit := tree.load(main.model):
+                self.objects.problems.add(
+                    f"{some_of(unfit)} are not restored: the checkpoint has none of that shape"
+                )
+
+    def take(self, received: NotedTensors) -> None:
+        """Restores a peer's state, without its random keys."""
+        with self._state.keeping_keys():
+            super().take(received)
+
+    def _prepared(self, state: Tensors, **_: bool) -> Callable[[], None]:
+        """Leaves the checks to `TreeState.restore`, which allows infinity."""
+        return super()._prepared(state, is_checked=False)
 
     def _copy(
         self, model: Tensors, inner: Tensors, extra: Tensors, *, may_overlap: bool
     ) -> TrainingState:
-        """Adds the parameters to the host copy from which a checkpoint is written."""
+        """Adds the other trees to the host copy from which a checkpoint is written."""
         state = super()._copy(model, inner, extra, may_overlap=may_overlap)
-        state.model.update(self._params.copy_to_host())
+        for tree in (self._params, *self._others):
+            state.model.update(tree.copy_to_host())
         return state
 
     def _copied_sizes(self, merged: Collection[str]) -> dict[str, int]:
-        """Returns the bytes that a checkpoint copies to the host, which are both whole trees."""
-        trees = {"params": self._params, "opt_state": self._opt_state}
+        """Returns the bytes that a checkpoint copies to the host, which are all whole trees."""
         return {
-            label: sum(getattr(leaf, "nbytes", 0) for leaf in tree.leaves.values())
-            for label, tree in trees.items()
+            tree.label: sum(getattr(leaf, "nbytes", 0) for leaf in tree.leaves.values())
+            for tree in self._trees
         }
+
+
+def _is_of_others(key: str) -> bool:
+    """Whether a file's tensor belongs to an optional tree, or to an object in ``stateful``."""
+    return key.startswith(("buffers.", "private.", OBJECT_MARK))
 
 
 def _is_schedule_free(node: object) -> bool:
     return type(node).__name__ == "ScheduleFreeState"
 
 
-def _is_broken(leaf: Leaf) -> bool:
-    return jnp.issubdtype(jnp.result_type(leaf), jnp.inexact) and not jnp.isfinite(leaf).all()
+def _is_raw_key(leaf: Leaf) -> bool:
+    """Whether a leaf has the form of ``jax.random.PRNGKey``, or of several such keys."""
+    return getattr(leaf, "dtype", None) == np.uint32 and leaf.shape[-1:] == (2,)
+
+
+def _has(leaf: Leaf, fault: Callable[[Leaf], jax.Array]) -> bool:
+    is_inexact = not is_key(leaf) and jnp.issubdtype(jnp.result_type(leaf), jnp.inexact)
+    return bool(is_inexact and fault(leaf).any())
+
+
+def _is_not_finite(leaf: Leaf) -> jax.Array:
+    return ~jnp.isfinite(leaf)
+
+
+def _zeros_like(leaf: Leaf) -> torch.Tensor:
+    return torch.zeros(np.shape(leaf), device="cpu")

@@ -17,6 +17,7 @@ import torch
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.core.progress import note_progress
+from learner_client.integrations.jax.shards import place_like, read_whole
 
 PyTree: TypeAlias = Any
 Leaf: TypeAlias = Any
@@ -31,6 +32,7 @@ class Tree:
         value: the script's pytree.
 
     Attributes:
+        label: as given.
         leaves: by their dotted paths.
 
     Raises:
@@ -45,7 +47,7 @@ class Tree:
                 f"this JAX job has {count} processes, but one process must hold the whole model; "
                 "leave out jax.distributed.initialize(), and make each host a learner of its own",
             )
-        self._label = label
+        self.label = label
         self._structure = jax.tree.structure(value)
         self._is_taken = True
         self.leaves = _name_leaves(label, value)
@@ -81,15 +83,16 @@ class Tree:
         if not self._is_taken:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"the loop has trained on outdated {self._label}, which would undo the fleet's "
+                f"the loop has trained on outdated {self.label}, which would undo the fleet's "
                 "work; write `params, opt_state = learner.step(...)`, and `params, opt_state = "
                 "learner.state` after entering, wait_synced and adopt_published",
             )
         if structure != self._structure:
             raise UsageError(
                 Reason.LAYOUT_MISMATCH,
-                f"{self._label} has another structure than when the learner was made; pass "
-                "params and opt_state in this order, with the same containers and leaves",
+                f"{self.label} has another structure than when the learner was made; pass "
+                "params, opt_state and any buffers and private in this order, with the same "
+                "containers and leaves",
             )
         self.leaves = dict(zip(self.leaves, leaves, strict=True))
         self.check_alive()
@@ -99,17 +102,17 @@ class Tree:
         if self.is_deleted:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"the arrays of {self._label} have been donated; pass the results of each "
+                f"the arrays of {self.label} have been donated; pass the results of each "
                 "training step to learner.step before any other call of the learner",
             )
 
     def copy_to_host(self) -> dict[str, torch.Tensor]:
         """Returns a copy of each whole leaf, under the label and its name."""
-        return {f"{self._label}.{name}": _to_torch(leaf) for name, leaf in self.leaves.items()}
+        return {f"{self.label}.{name}": to_torch(leaf) for name, leaf in self.leaves.items()}
 
     def check_fit(self, saved: Mapping[str, torch.Tensor]) -> None:
         """Raises ``LAYOUT_MISMATCH`` unless tensors have the keys and shapes of `copy_to_host`."""
-        here = {f"{self._label}.{k}": np.shape(_unwrap_key(x)) for k, x in self.leaves.items()}
+        here = {f"{self.label}.{k}": np.shape(_unwrap_key(x)) for k, x in self.leaves.items()}
         there = {key: tuple(tensor.shape) for key, tensor in saved.items()}
         for key in here | there:
             if here.get(key) != there.get(key):
@@ -119,14 +122,20 @@ class Tree:
                     f"{there.get(key, 'missing')} there, and {here.get(key, 'missing')} here",
                 )
 
-    def load(self, saved: Mapping[str, torch.Tensor]) -> None:
-        """Undoes `copy_to_host`, for tensors that have passed `check_fit`."""
+    def load(self, saved: Mapping[str, torch.Tensor]) -> list[str]:
+        """Undoes `copy_to_host`. Returns the keys that are missing or have another shape."""
+        unfit = []
         for name, leaf in self.leaves.items():
-            self.replace(name, convert_like(leaf, saved[f"{self._label}.{name}"]))
+            key = f"{self.label}.{name}"
+            if key in saved and saved[key].shape == np.shape(_unwrap_key(leaf)):
+                self.replace(name, convert_like(leaf, saved[key]))
+            else:
+                unfit.append(key)
+        return unfit
 
 
 def convert_like(leaf: Leaf, tensor: torch.Tensor) -> Leaf:
-    """Returns a copy of a CPU tensor, with the dtype and the sharding of a leaf."""
+    """Returns a copy of a CPU tensor, with the dtype, the sharding and the layout of a leaf."""
     note_progress()  # Keeps a long series of copies from counting as a hang.
     # The detour over bytes serves the dtypes that NumPy itself lacks, such as bfloat16.
     data = tensor.detach().reshape(-1).view(torch.uint8).numpy()
@@ -136,26 +145,33 @@ def convert_like(leaf: Leaf, tensor: torch.Tensor) -> Leaf:
     values = values.astype(_unwrap_key(leaf).dtype)
     if not isinstance(leaf, jax.Array):
         return values
-    if _is_key(leaf):
+    if is_key(leaf):
         values = jax.random.wrap_key_data(values, impl=jax.random.key_impl(leaf))
     # Committing an array to its device would make jit compile again, or refuse it beside a mesh.
-    return jax.device_put(values, leaf.sharding if leaf.committed else None)
+    placed = jax.device_put(values, leaf.sharding if leaf.committed else None)
+    return placed if is_key(leaf) else place_like(leaf, placed)
 
 
-def _to_torch(leaf: Leaf) -> torch.Tensor:
+def to_torch(leaf: Leaf) -> torch.Tensor:
+    """Returns a copy of a whole leaf on the CPU; of a random key, its data."""
     note_progress()  # Keeps a long series of copies from counting as a hang.
-    values = np.asarray(_unwrap_key(leaf))
+    values = _unwrap_key(leaf) if isinstance(leaf, jax.Array) else np.asarray(leaf)
     tensor = torch.empty(values.size, dtype=getattr(torch, values.dtype.name), device="cpu")
-    tensor.view(torch.uint8).numpy().view(values.dtype)[:] = values.reshape(-1)
+    out = tensor.view(torch.uint8).numpy().view(values.dtype).reshape(values.shape)
+    if isinstance(values, jax.Array):
+        read_whole(values, out)
+    else:
+        out[...] = values
     return tensor.view(values.shape)
 
 
-def _is_key(leaf: Leaf) -> bool:
+def is_key(leaf: Leaf) -> bool:
+    """Whether a leaf is a result of ``jax.random.key``."""
     return isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
 
 
 def _unwrap_key(leaf: Leaf) -> Leaf:
-    return jax.random.key_data(leaf) if _is_key(leaf) else leaf
+    return jax.random.key_data(leaf) if is_key(leaf) else leaf
 
 
 def _name_leaves(label: str, value: PyTree) -> dict[str, Leaf]:
