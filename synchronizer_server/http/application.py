@@ -168,11 +168,11 @@ class Pages:
         return web.Response(body=body, headers={"Content-Type": content_type})
 
     async def _health(self, request: web.Request) -> web.Response:
-        """Fails while the store hangs. A liveness probe excludes that, as no restart mends a disk.
+        """Passes until the process stops. With ``?check=store``, it also fails on a hung store.
 
-        The exclusion is a query instead of a route, so that a manifest also fits older images.
+        Liveness probes ask the plain route, and a restart would not mend the disk.
         """
-        checks_store = "store" not in request.query.getall("exclude", ())
+        checks_store = "store" in request.query.getall("check", ())
         return self._answer_probe(self._store_hang() if checks_store else "")
 
     async def _readiness(self, _: web.Request) -> web.Response:

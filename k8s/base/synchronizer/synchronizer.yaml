@@ -142,7 +142,7 @@ spec:
           # standby are Ready, unless their disk hangs. A drain or an update waits for that before it
           # takes the other pod.
           startupProbe:
-            httpGet: {path: "/healthz?exclude=store", port: http}
+            httpGet: {path: /healthz, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 120 # 10 minutes, for images that load slowly
@@ -152,7 +152,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 3
           livenessProbe:
-            httpGet: {path: "/healthz?exclude=store", port: http}
+            httpGet: {path: /healthz, port: http}
             periodSeconds: 20
             timeoutSeconds: 10
             failureThreshold: 6

@@ -95,7 +95,7 @@ ports:
   - {name: grpc, containerPort: 50051}
   - {name: http, containerPort: 8080}
 startupProbe:
-  httpGet: {path: "/healthz?exclude=store", port: http}
+  httpGet: {path: /healthz, port: http}
   periodSeconds: 5
   timeoutSeconds: 5
   failureThreshold: 120
@@ -105,7 +105,7 @@ readinessProbe:
   timeoutSeconds: 5
   failureThreshold: 3
 livenessProbe:
-  httpGet: {path: "/healthz?exclude=store", port: http}
+  httpGet: {path: /healthz, port: http}
   periodSeconds: 20
   timeoutSeconds: 10
   failureThreshold: 6

@@ -21,9 +21,6 @@ OURS = ("synchronizer", "learner", "evaluator")
 """Roles whose processes are ours, and end with exit codes of ours."""
 _READ_ONLY_MODE = 0o440
 
-ALIVE = "/healthz?exclude=store"
-"""A restart mends no disk, and would take the status that names the hang with it."""
-
 
 def role(pod: Pod) -> str:
     """Which one a pod is."""
@@ -69,7 +66,9 @@ def probes(resources: list[Resource]) -> Iterator[str]:
                         yield f"{name} has no {kind}"
                 elif probe.get("periodSeconds", 10) * probe.get("failureThreshold", 3) < least_s:
                     yield f"{name}: {kind} is less patient than {least_s} s"
-                elif "exec" in probe or probe.get("httpGet", {}).get("path", ALIVE) != ALIVE:
+                elif "exec" in probe or probe.get("httpGet", {}).get("path", "/healthz") != (
+                    "/healthz"
+                ):
                     yield f"{name}: {kind} asks for more than whether it answers"
             if container["name"] == "synchronizer":
                 asked = container.get("readinessProbe", {}).get("httpGet", {}).get("path")

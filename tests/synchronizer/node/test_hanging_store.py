@@ -23,7 +23,7 @@ from synchronizer_server.stats.store_watch import StoreWatch
 from tests.support.synchronizer import shard_kit
 from tests.support.synchronizer.fake_learner import PATIENCE_S
 
-PROBES = ("/healthz", "/readyz", "/healthz?exclude=store")
+PROBES = ("/healthz?check=store", "/readyz", "/healthz")
 
 
 def test_a_write_gets_time_for_the_tensors_that_it_may_hold() -> None:
@@ -95,7 +95,7 @@ async def test_a_hang_shows_in_probes_page_and_metrics_until_the_write_returns(
             watch._asked_at -= watch._limit_s  # as if that time had passed
             assert (await anext(checks)).status == HealthCheckResponse.NOT_SERVING
             assert [(await get(path))[0] for path in PROBES] == [503, 503, 200]
-            assert "the store hangs" in (await get("/healthz"))[1]
+            assert "the store hangs" in (await get("/healthz?check=store"))[1]
             assert '"state":"hanging"' in (await get("/status.json"))[1]
             metrics = (await get("/metrics"))[1]
             assert 'diloco_health{reason="store_hangs",state="stalled"} 1' in metrics
