@@ -77,7 +77,7 @@ class Reason(StrEnum):
     TARGET_NOT_FOUND = "TARGET_NOT_FOUND"
     """A chaos scenario names a process that the fleet lacks."""
     ENGINE_UNAVAILABLE = "ENGINE_UNAVAILABLE"
-    """A chaos experiment cannot reach Docker or Kubernetes."""
+    """A command cannot reach Docker or Kubernetes."""
     # joining
     PROTOCOL_MISMATCH = "PROTOCOL_MISMATCH"
     """The two processes have no protocol version in common."""

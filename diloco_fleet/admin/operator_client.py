@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import time
 import uuid
-from collections.abc import Callable, Mapping
-from contextlib import closing, suppress
-from pathlib import Path
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from typing import Any, Final, TypeVar
 
-import click
 import grpc
 
-from decoupled_diloco.config.flags import ADDRESSES
 from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.channel import (
     Address,
@@ -24,9 +21,8 @@ from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from diloco_fleet.admin.formatting import wait_text
-from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.admin.status import REFUSALS, StatusClient, find_leader
-from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, read_fleet
+from diloco_fleet.admin.target import open_target
 
 PATIENCE_S: Final = 600.0
 _DEADLINE_S: Final = 5.0
@@ -36,53 +32,18 @@ _REPORTED_WAIT_S: Final = 1.0
 _NO_SUCH: Final = frozenset({Reason.UNKNOWN_LEARNER, Reason.UNKNOWN_FRAGMENT})
 
 M = TypeVar("M")
-F = TypeVar("F", bound=Callable[..., Any])
 
 
-def target_options(command: F) -> F:
-    """Adds the options that select a fleet."""
-    run_dir = click.option(
-        "--run-dir",
-        type=click.Path(path_type=Path),
-        help="run directory [default: the newest running fleet in runs/]",
-    )
-    address = click.option(
-        "--address",
-        type=ADDRESSES,
-        help="comma-separated host:port of the synchronizers, instead of --run-dir",
-    )
-    return run_dir(address(command))
-
-
-def fleet_options(command: F) -> F:
-    """Adds the options that select a fleet and secure the connection to it."""
-    return target_options(security_options(command))
-
-
-def open_operator(flags: Mapping[str, Any]) -> OperatorClient:
+@contextmanager
+def open_operator(flags: Mapping[str, Any]) -> Iterator[OperatorClient]:
     """Opens the admin service of the fleet that the options of ``fleet_options`` name.
 
     Raises:
-        UsageError: as ``fleet_address`` and ``security_of``.
+        UsageError: as ``open_target``.
         DilocoError: as ``OperatorClient``.
     """
-    address = flags["address"]
-    security = security_of(flags, is_run_dir=address is None)
-    return OperatorClient(fleet_address(flags["run_dir"], address), security)
-
-
-def fleet_address(run_dir: Path | None, address: str | None) -> str:
-    """Returns the comma-separated synchronizer addresses that the options select.
-
-    Raises:
-        UsageError: CONFIG_CONFLICT where both are given, RUN_NOT_FOUND where no fleet is found.
-    """
-    if run_dir is not None and address is not None:
-        raise UsageError(Reason.CONFIG_CONFLICT, "give --run-dir or --address, not both")
-    if address is not None:
-        return address
-    files = RunFiles(run_dir) if run_dir else find_run(RUNS_FOLDER, running=True)
-    return read_fleet(files.fleet).address
+    with open_target(flags) as target, OperatorClient(target.address, target.security) as client:
+        yield client
 
 
 class OperatorClient:

@@ -19,6 +19,7 @@ from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reaso
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage import presence
 from diloco_fleet.admin.security_options import security_of, security_options
+from diloco_fleet.admin.target import NAMESPACE
 from diloco_fleet.chaos.exclusive import lock_fleet
 from diloco_fleet.chaos.scenario import Scenario
 from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED, load_scenario
@@ -28,8 +29,8 @@ from diloco_fleet.local.command_argument import TakesCommand
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles
 
 if TYPE_CHECKING:
+    from diloco_fleet.admin.kubernetes.cluster import Cluster
     from diloco_fleet.chaos.injector import Injector
-    from diloco_fleet.chaos.kubernetes.cluster import Cluster
     from diloco_fleet.chaos.result import Result
     from diloco_fleet.chaos.runner import Interruption, Runtime
 
@@ -78,7 +79,7 @@ def list_command() -> None:
     help="docker: Compose project of the fleet",
 )
 @click.option(
-    "--namespace", default="diloco", show_default=True, help="kubernetes: namespace of the fleet"
+    "--namespace", default=NAMESPACE, show_default=True, help="kubernetes: namespace of the fleet"
 )
 @click.option(
     "--context",
@@ -242,7 +243,7 @@ def _alone(fleet: _Fleet, interruption: Interruption) -> Iterator[list[Cluster]]
 
 @contextmanager
 def _alone_in_clusters(fleet: _Fleet, interruption: Interruption) -> Iterator[list[Cluster]]:
-    from diloco_fleet.chaos.kubernetes.cluster import open_cluster
+    from diloco_fleet.admin.kubernetes.cluster import open_cluster
     from diloco_fleet.chaos.kubernetes.lease import lock_namespace
 
     def lost(why: str) -> None:

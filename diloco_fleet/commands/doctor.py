@@ -20,8 +20,8 @@ from decoupled_diloco.config.flags import ADDRESSES, KEYWORD, SecondsRange
 from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.admin.operator_client import fleet_address
 from diloco_fleet.admin.security_options import security_of, security_options
+from diloco_fleet.admin.target import fleet_address
 from diloco_fleet.doctor import machine
 from diloco_fleet.doctor.findings import Finding, IslandCheck, Status, exit_code_of
 from diloco_fleet.doctor.nodes import Nodes, read_nodes

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import click
 
-from diloco_fleet.admin.operator_client import fleet_options, open_operator
+from diloco_fleet.admin.operator_client import open_operator
+from diloco_fleet.admin.target import fleet_options
 
 
 @click.command()

@@ -6,7 +6,7 @@ import logging
 import re
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -14,9 +14,11 @@ import click
 
 from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url, is_url, path_or_url
 from diloco_fleet.admin.security_options import security_of, security_options
+from diloco_fleet.admin.target import cluster_flag, cluster_options, open_in_cluster
 from diloco_fleet.run_files import RunFiles
 
 if TYPE_CHECKING:
@@ -101,7 +103,7 @@ def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
 
 
 @click.command()
-@click.argument("source")
+@click.argument("source", required=False)
 @click.option(
     "--out",
     "target",
@@ -137,10 +139,11 @@ def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
     show_default=True,
     help="how long to retry an address that fails, in seconds",
 )
+@cluster_options
 @security_options
 def command(
     *,
-    source: str,
+    source: str | None,
     target: str,
     names: Names,
     dtype: str,
@@ -151,13 +154,20 @@ def command(
     """Write the published model of a run as safetensors.
 
     SOURCE is a run directory, a store, a snapshot, a folder or URL of snapshots, or the host:port
-    of a running synchronizer (several separated by commas). The run is not disturbed, and the
-    model's code is not needed. Tensors have the names of the model's state_dict(); tied weights and
-    persistent buffers are included. A PEFT model also gives an adapter. A model of
-    transformers or of the shipped trainer gets its configuration and tokenizer, for
-    from_pretrained. Earlier weights in the directory are replaced; other files, such as
-    config.json, stay.
+    of a running synchronizer (several separated by commas). For a fleet on Kubernetes, give
+    --context or --namespace instead, and the model is downloaded to this machine.
+
+    The run is not disturbed, and the model's code is not needed. Tensors have the names of the
+    model's state_dict(); tied weights and persistent buffers are included. A PEFT model also gives
+    an adapter. A model of transformers or of the shipped trainer gets its configuration and
+    tokenizer, for from_pretrained. Earlier weights in the directory are replaced; other files, such
+    as config.json, stay.
     """
+    if (source is None) != bool(cluster_flag(flags)):
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "give either a SOURCE, or --context or --namespace for a fleet on Kubernetes",
+        )
     max_shard_bytes = _parse_size(max_shard_size)
     out = path_or_url(target)
     if isinstance(out, Url):
@@ -166,9 +176,15 @@ def command(
     from learner_client.published.export import write_export
     from learner_client.published.sources import is_address, open_published
 
-    security = security_of(flags, is_run_dir=False) if is_address(source) else None
     scratch = out if isinstance(out, Path) else Path(tempfile.gettempdir())
-    with _showing_progress(), open_published(source, security, timeout, scratch) as model:
+    with _showing_progress(), ExitStack() as stack:
+        security: Security | None
+        if source is None:
+            hub = stack.enter_context(open_in_cluster(flags))
+            source, security = hub.address, hub.security
+        else:
+            security = security_of(flags, is_run_dir=False) if is_address(source) else None
+        model = stack.enter_context(open_published(source, security, timeout, scratch))
         export = write_export(
             model, out, names=names, as_float32=dtype == "float32", max_shard_bytes=max_shard_bytes
         )

@@ -13,9 +13,10 @@ from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.admin.operator_client import OperatorClient, fleet_address, fleet_options
-from diloco_fleet.admin.security_options import security_of
+from diloco_fleet.admin.operator_client import OperatorClient
+from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.admin.status import LEADING, StatusClient
+from diloco_fleet.admin.target import fleet_address, target_options
 
 
 @click.command()
@@ -25,7 +26,8 @@ from diloco_fleet.admin.status import LEADING, StatusClient
     "--timeout", "timeout_s", type=SecondsRange(min=0.0), default=60.0, show_default=True,
     help="seconds to wait for the standby to become the leader",
 )  # fmt: skip
-@fleet_options
+@target_options
+@security_options
 def command(lost_hub: bool, yes: bool, timeout_s: float, **fleet: object) -> None:
     """Force a failover when the leader and Redis are both down.
 

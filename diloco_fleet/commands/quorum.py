@@ -8,7 +8,8 @@ import click
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.admin.operator_client import fleet_options, open_operator
+from diloco_fleet.admin.operator_client import open_operator
+from diloco_fleet.admin.target import fleet_options
 
 _NUM_SET_ARGUMENTS: Final = 2
 _MAX_DIGITS: Final = 18

@@ -6,7 +6,8 @@ import click
 
 from decoupled_diloco.config.flags import IntegerRange, SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
-from diloco_fleet.admin.operator_client import fleet_options, open_operator
+from diloco_fleet.admin.operator_client import open_operator
+from diloco_fleet.admin.target import fleet_options
 
 
 @click.command()

@@ -9,8 +9,9 @@ import click
 from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.urls import Url, path_or_url
-from diloco_fleet.admin.operator_client import fleet_options, open_operator
+from diloco_fleet.admin.operator_client import open_operator
 from diloco_fleet.admin.snapshots import describe_snapshot, wait_for_snapshot
+from diloco_fleet.admin.target import cluster_flag, fleet_options
 from diloco_fleet.local.restore import list_snapshots, snapshots_in
 from diloco_fleet.local.settings import stored_fleet
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
@@ -37,8 +38,11 @@ def command(what: tuple[str, ...], wait: bool, timeout_s: float | None, **fleet:
         return
     if what == ("list",):
         run_dir = fleet["run_dir"]
-        if fleet["address"] is not None:
-            raise UsageError(Reason.CONFIG_CONFLICT, "list reads a run directory: give --run-dir")
+        if fleet["address"] is not None or cluster_flag(fleet):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "list reads a run directory: give --run-dir, or the snapshots' PATH or URL",
+            )
         files = (
             RunFiles(run_dir) if isinstance(run_dir, Path) else find_run(RUNS_FOLDER, running=False)
         )

@@ -5,26 +5,19 @@ from __future__ import annotations
 import dataclasses
 import json
 import time
-from dataclasses import dataclass
-from pathlib import Path
 
 import click
 from rich.console import Console
 
 from decoupled_diloco.errors import CATALOGUE, EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.plain import to_plain
-from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.text import printable
-from diloco_fleet.admin.operator_client import target_options
-from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.admin.status import Seen, Snapshot, StatusClient, StatusPoller, newest
+from diloco_fleet.admin.target import Target, fleet_options, open_target
 from diloco_fleet.report.records import last_evaluation
 from diloco_fleet.run_files import (
     EVALUATOR,
-    RUNS_FOLDER,
     FleetFile,
-    RunFiles,
-    find_run,
     is_running,
     read_fleet,
 )
@@ -42,47 +35,28 @@ _SILENCE = {
 """Explanation for a synchronizer that does not answer, by the state in ``fleet.json``."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Target:
-    """The fleet to show. Without a run directory, only its address is known."""
-
-    address: str
-    files: RunFiles | None
-
-    def fleet(self) -> FleetFile | None:
-        return read_fleet(self.files.fleet) if self.files else None
-
-    def is_running(self) -> bool:
-        """Whether ``diloco run`` holds the run directory, even if no synchronizer answers."""
-        return self.files is not None and is_running(self.files)
-
-
 @click.command()
-@target_options
 @click.option("--json", "as_json", is_flag=True, help="print the full status as one JSON object")
 @click.option("--watch", is_flag=True, help="refresh until the run is complete or Ctrl-C")
-@security_options
-def command(
-    run_dir: Path | None, address: str | None, as_json: bool, watch: bool, **flags: object
-) -> int:
+@fleet_options
+def command(as_json: bool, watch: bool, **flags: object) -> int:
     """Show the current state of a running fleet."""
-    if run_dir is not None and address is not None:
-        raise UsageError(Reason.CONFIG_CONFLICT, "give --run-dir or --address, not both")
     if watch and as_json:
         raise UsageError(Reason.CONFIG_CONFLICT, "give --watch or --json, not both")
-    target = _target(run_dir, address)
-    security = security_of(flags, is_run_dir=address is None)
-    seen = _ask(target, security)
+    with open_target(flags) as target:
+        seen = _ask(target)
+        if watch:
+            _watch(target)
+            return EXIT_OK
     status = newest(seen)
-    if watch:
-        _watch(target, security)
-        return EXIT_OK
     if as_json:
-        fleet = target.fleet()
+        fleet = _fleet_file(target)
         values = {
-            "address": target.address,
+            "address": target.named(target.address),
             "status": to_plain(status) if status else None,
-            "synchronizers": [{"address": x.address, "role": x.role, "term": x.term} for x in seen],
+            "synchronizers": [
+                {"address": target.named(x.address), "role": x.role, "term": x.term} for x in seen
+            ],
             "fleet": dataclasses.asdict(fleet) if fleet else None,
         }
         click.echo(json.dumps(values, indent=2))
@@ -94,44 +68,41 @@ def command(
     return EXIT_OK if status is not None else CATALOGUE[Reason.UNAVAILABLE].exit_code
 
 
-def _ask(target: _Target, security: Security) -> tuple[Seen, ...]:
+def _fleet_file(target: Target) -> FleetFile | None:
+    return read_fleet(target.files.fleet) if target.files else None
+
+
+def _ask(target: Target) -> tuple[Seen, ...]:
     """Returns the synchronizers' answers; empty if none answers but the fleet is running.
 
     Raises:
         DilocoError: UNAVAILABLE if none answers and no fleet is known to be running.
     """
-    client = StatusClient(target.address, security)
+    client = StatusClient(target.address, target.security)
     try:
         return client.look()
     except DilocoError as error:
-        if error.reason is Reason.UNAVAILABLE and target.is_running():
+        if error.reason is Reason.UNAVAILABLE and target.files and is_running(target.files):
             return ()
         raise
     finally:
         client.close()
 
 
-def _show_silence(target: _Target) -> None:
+def _show_silence(target: Target) -> None:
     """Shows what the supervisor knows of a fleet whose synchronizer does not answer."""
-    fleet = target.fleet()
+    fleet = _fleet_file(target)
     assert fleet is not None, "found by its file"
     click.echo(f"{printable(fleet.run_id)}  {fleet.address}  {fleet.state}")
     click.echo(_SILENCE.get(fleet.state, _SILENCE["running"]))
     Console().print(process_table(_processes(fleet)))
 
 
-def _target(run_dir: Path | None, address: str | None) -> _Target:
-    if address is not None:
-        return _Target(address=address, files=None)
-    files = RunFiles(run_dir) if run_dir else find_run(RUNS_FOLDER, running=True)
-    return _Target(address=read_fleet(files.fleet).address, files=files)
-
-
-def _watch(target: _Target, security: Security) -> None:
+def _watch(target: Target) -> None:
     screen = open_screen(Console(), click.echo)
     eta = Eta()
     warnings = WarningFeed()
-    with StatusPoller(target.address, security) as poller, screen:
+    with StatusPoller(target.address, target.security) as poller, screen:
         while True:
             snapshot = poller.snapshot()
             for line in warnings.news(snapshot.status):
@@ -142,21 +113,23 @@ def _watch(target: _Target, security: Security) -> None:
             time.sleep(0.2)
 
 
-def _scene(target: _Target, snapshot: Snapshot, eta: Eta) -> Scene:
+def _scene(target: Target, snapshot: Snapshot, eta: Eta) -> Scene:
     status = snapshot.status
-    fleet = target.fleet()
+    fleet = _fleet_file(target)
     evaluation = last_evaluation(target.files.metrics_of(EVALUATOR)) if target.files else None
     phase = fleet.state if fleet else ""
     return Scene(
         run_id=status.run_id if status else "",
-        address=target.address,
+        address=target.named(target.address),
         phase=phase,
         status=status,
         away_s=snapshot.away_s,
         eta_s=eta.of(time.monotonic(), status, phase=phase, away_s=snapshot.away_s),
         evaluation=evaluation,
         processes=_processes(fleet) if fleet else {},
-        synchronizers=snapshot.synchronizers,
+        synchronizers=tuple(
+            dataclasses.replace(x, address=target.named(x.address)) for x in snapshot.synchronizers
+        ),
         pages=fleet.pages if fleet else (),
     )
 

@@ -17,8 +17,8 @@ from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, may_be_gone
-from diloco_fleet.chaos.kubernetes.errors import ConflictError
+from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, may_be_gone
+from diloco_fleet.admin.kubernetes.errors import ConflictError
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, is_over, main_container, role_of
 from diloco_fleet.chaos.kubernetes.partition import Separation
 from diloco_fleet.chaos.network import packet_filter

@@ -10,15 +10,13 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.telemetry.segments import split_name
-from diloco_fleet.chaos.kubernetes.cluster import FLEET, Cluster, Object, labels_of_pods
+from diloco_fleet.admin.kubernetes.cluster import FLEET, ROLE, Cluster, Object, labels_of_pods
 from diloco_fleet.chaos.naming import Slot, name_slots
 from diloco_fleet.chaos.targets import LEARNER, is_learner
 from diloco_fleet.run_files import is_synchronizer
 
-_ROLE: Final = "app.kubernetes.io/component"
 _SHARD_OF: Final = "decoupled-diloco/shard-of"
 _INDEX: Final = "batch.kubernetes.io/job-completion-index"
-_GRPC: Final = "grpc"
 _OVER: Final = frozenset({"Succeeded", "Failed"})
 _HEADER: Final = re.compile(r"\n==> (.+) <==\n")
 """The header that `_reading` prints before each file's content."""
@@ -66,7 +64,7 @@ class KubernetesFleet:
         if not any(map(is_learner, self._slots)):
             problem = (
                 f"{everywhere} {has} no active Job of learners labelled {FLEET} and "
-                f"{_ROLE}=learner; start the fleet, name its --namespace, or add a --context for "
+                f"{ROLE}=learner; start the fleet, name its --namespace, or add a --context for "
                 "each cluster with learners"
             )
         elif not any(map(is_synchronizer, self._slots)):
@@ -227,18 +225,6 @@ class KubernetesFleet:
                 raise
             return ""
 
-    def port(self, name: str) -> int:
-        """The port of a synchronizer.
-
-        Raises:
-            DilocoError: TARGET_NOT_FOUND if it has no pod.
-        """
-        ports = main_container(self.pod(name)).get("ports") or []
-        found = [port["containerPort"] for port in ports if port.get("name") == _GRPC]
-        if not found:
-            raise DilocoError(Reason.TARGET_NOT_FOUND, f"{name} has no port that is called {_GRPC}")
-        return int(found[0])
-
     # -- metrics ----------------------------------------------------------------------------------
 
     def collect(self, names: Iterable[str]) -> None:
@@ -281,7 +267,7 @@ class KubernetesFleet:
 
 def role_of(pod: Object) -> str:
     """The role of a pod; empty for none."""
-    return str((pod["metadata"].get("labels") or {}).get(_ROLE, ""))
+    return str((pod["metadata"].get("labels") or {}).get(ROLE, ""))
 
 
 def main_container(pod: Object) -> Object:
@@ -343,7 +329,7 @@ def _slots(workloads: Iterable[Object], cluster: int) -> list[Slot]:
             number = spec.get("replicas", 1)
         labels = labels_of_pods(found)
         name = _meta(found, "name")
-        role = labels.get(_ROLE, "")
+        role = labels.get(ROLE, "")
         shard_of = labels.get(_SHARD_OF, "")
         slots += [Slot(role, name, x, shard_of, cluster) for x in range(first, first + number)]
     return slots

@@ -14,13 +14,13 @@ from typing import ClassVar, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
+from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, grpc_port, may_be_gone
+from diloco_fleet.admin.kubernetes.forward import Forward
 from diloco_fleet.admin.status import Seen
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import Injector
-from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, may_be_gone
 from diloco_fleet.chaos.kubernetes.filters import FilterBarrier
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, is_over, shares_processes
-from diloco_fleet.chaos.kubernetes.forward import Forward
 from diloco_fleet.chaos.kubernetes.nodes import Drains
 from diloco_fleet.chaos.kubernetes.partition import Barrier, KubernetesPartitions
 from diloco_fleet.chaos.kubernetes.pods import empty_redis, freeze, scale_away, signal_pod
@@ -200,7 +200,7 @@ class KubernetesInjector(Injector):
     def _forward(self, name: str) -> str:
         """Returns the address of a local port that leads to a synchronizer."""
         pod = self._fleet.stable_pod(name)
-        port = self._fleet.port(name)
+        port = grpc_port(self._fleet.pod(name))
         forward = Forward(partial(self._fleet.cluster(name).dial, pod, port), name)
         return self._stack.enter_context(forward).address
 

@@ -7,8 +7,8 @@ from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, may_be_gone
-from diloco_fleet.chaos.kubernetes.errors import HeldUpError
+from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, may_be_gone
+from diloco_fleet.admin.kubernetes.errors import HeldUpError
 from diloco_fleet.chaos.kubernetes.partition import MARK
 from diloco_fleet.chaos.undo import Keep
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object
+from diloco_fleet.admin.kubernetes.cluster import Cluster, Object
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
 from diloco_fleet.chaos.kubernetes.partition import MARK, Separation
 from diloco_fleet.chaos.undo import Keep

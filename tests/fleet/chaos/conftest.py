@@ -7,9 +7,9 @@ from typing import Any, cast
 
 import pytest
 
+from diloco_fleet.admin.kubernetes.cluster import Cluster
 from diloco_fleet.chaos.docker.injector import DockerInjector
 from diloco_fleet.chaos.docker.links import Links
-from diloco_fleet.chaos.kubernetes.cluster import Cluster
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from tests.support.chaos.fake_cluster import NOWHERE, FakeCluster, cluster_of
 from tests.support.chaos.fake_engine import PROJECT, FakeEngine, FakeHold, FakeHost

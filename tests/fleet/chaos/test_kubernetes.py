@@ -16,9 +16,9 @@ from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason, UsageError
 from decoupled_diloco.telemetry.segments import move_to_segment
 from decoupled_diloco.v1 import admin_pb2
+from diloco_fleet.admin.kubernetes.cluster import Cluster
 from diloco_fleet.admin.status import Seen
 from diloco_fleet.chaos.conductor import Begin
-from diloco_fleet.chaos.kubernetes.cluster import Cluster
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from diloco_fleet.chaos.kubernetes.partition import KubernetesPartitions

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.chaos.kubernetes.cluster import Cluster
+from diloco_fleet.admin.kubernetes.cluster import Cluster
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
 from diloco_fleet.chaos.kubernetes.pods import freeze, signal_pod, thaw
 from tests.support.chaos.fake_cluster import FakeCluster

@@ -16,9 +16,9 @@ from kubernetes.config import kube_config
 
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import EXIT_USAGE, Reason, UsageError
+from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, open_cluster
+from diloco_fleet.admin.kubernetes.forward import Forward
 from diloco_fleet.chaos.injector import refuse_impossible
-from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, open_cluster
-from diloco_fleet.chaos.kubernetes.forward import Forward
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from diloco_fleet.chaos.kubernetes.lease import LEASE, clear_up, lock_namespace
 from diloco_fleet.chaos.kubernetes.nodes import Drains

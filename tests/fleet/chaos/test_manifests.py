@@ -9,10 +9,10 @@ from typing import Any, Final
 import pytest
 import yaml
 
+from diloco_fleet.admin.kubernetes.cluster import Cluster, grpc_port
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.kubernetes import injector as kubernetes_injector
-from diloco_fleet.chaos.kubernetes.cluster import Cluster
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, shares_processes
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from diloco_fleet.chaos.kubernetes.lease import LEASE
@@ -85,7 +85,7 @@ def test_the_shipped_fleet_is_known_by_its_names_and_what_it_writes_is_found(
     learners = {f"learner-{index}" for index in range(3)}
     synchronizers = {"synchronizer-0", "synchronizer-1"}
     assert fleet.names() == learners | synchronizers | {"redis", "evaluator"}
-    assert {fleet.port(name) for name in synchronizers} == {50051}
+    assert {grpc_port(fleet.pod(name)) for name in synchronizers} == {50051}
     for name in fleet.names():
         assert shares_processes(fleet.pod(name)), name
     fleet.collect(fleet.names())

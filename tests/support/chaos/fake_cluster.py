@@ -14,7 +14,7 @@ from typing import Any
 import yaml
 from aiohttp import WSMsgType, web
 
-from diloco_fleet.chaos.kubernetes.cluster import Cluster
+from diloco_fleet.admin.kubernetes.cluster import Cluster
 from tests.support.chaos.fake_exec import Answer, break_off, respond
 
 NAMESPACE = "diloco"

@@ -8,14 +8,17 @@ from contextlib import closing, contextmanager
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from diloco_fleet.chaos.kubernetes.errors import cluster_errors, command_not_run
-from diloco_fleet.chaos.kubernetes.forward import Tunnel
+from diloco_fleet.admin.kubernetes.errors import cluster_errors, command_not_run
+from diloco_fleet.admin.kubernetes.forward import Tunnel
 
 Object = dict[str, Any]
 """An API object as parsed JSON."""
 
 FLEET: Final = "app.kubernetes.io/part-of=decoupled-diloco"
 """Label selector for all objects of a fleet."""
+
+ROLE: Final = "app.kubernetes.io/component"
+"""The label that names the role of a pod."""
 
 _CALL_S: Final = 10.0
 _COMMAND_S: Final = 30.0
@@ -38,7 +41,7 @@ def open_cluster(namespace: str, context: str | None = None) -> Cluster:
     except ImportError as error:
         raise UsageError(
             Reason.ENGINE_UNAVAILABLE,
-            "injector kubernetes needs the Python package kubernetes: pip install kubernetes",
+            "reaching a cluster needs the Python package kubernetes: pip install kubernetes",
         ) from error
     configuration = client.Configuration()
     try:
@@ -355,6 +358,20 @@ def labels_of_pods(workload: Object) -> dict[str, str]:
     """The labels of the pods that a workload starts."""
     labels: dict[str, str] = workload["spec"]["template"].get("metadata", {}).get("labels") or {}
     return labels
+
+
+def grpc_port(pod: Object) -> int:
+    """Returns the port of a synchronizer's pod.
+
+    Raises:
+        DilocoError: TARGET_NOT_FOUND if the pod declares none.
+    """
+    ports = [port for x in pod["spec"]["containers"] for port in x.get("ports") or ()]
+    found = [int(port["containerPort"]) for port in ports if port.get("name") == "grpc"]
+    if not found:
+        name = pod["metadata"]["name"]
+        raise DilocoError(Reason.TARGET_NOT_FOUND, f"{name} has no port that is called grpc")
+    return found[0]
 
 
 def _exit_code(end: bytes, pod: str) -> int | None:

@@ -1,0 +1,1 @@
+"""Reaches the pods of a fleet through the Kubernetes API."""
