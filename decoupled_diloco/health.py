@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
+from typing import Final
 
 import click
 
@@ -14,6 +15,9 @@ from decoupled_diloco.config.flags import ADDRESSES, CONTEXT_SETTINGS, SECONDS
 from decoupled_diloco.config.loading import cli_errors
 from decoupled_diloco.config.text_files import read_text
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
+from decoupled_diloco.telemetry.segments import end_of, read_range
+
+_TAIL_BYTES: Final = 65536
 
 
 @click.group(context_settings=CONTEXT_SETTINGS)
@@ -40,7 +44,10 @@ def serving(address: str, timeout: float) -> int:
     "--max-age", type=SECONDS, default=0.0, show_default=True, help="seconds; 0 accepts any age"
 )
 def writing(run_dir: Path, name: str | None, name_file: Path | None, max_age: float) -> int:
-    """Check that a process writes metrics under RUN_DIR, as a learner does at every step."""
+    """Check that a process writes metrics under RUN_DIR, as a learner does at every step.
+
+    With --max-age, a learner must also have finished a step since its start.
+    """
     if (name is None) == (name_file is None):
         raise UsageError(Reason.CONFIG_CONFLICT, "give exactly one of --name and --name-file")
     if name_file is not None:
@@ -48,7 +55,10 @@ def writing(run_dir: Path, name: str | None, name_file: Path | None, max_age: fl
             name = read_text(name_file).strip()
         except ValueError as error:
             raise _unhealthy(f"{name_file} cannot be read yet ({error})") from error
-    check_writing(run_dir / "metrics" / f"{name}.jsonl", max_age_s=max_age, now=time.time())
+    journal = run_dir / "metrics" / f"{name}.jsonl"
+    check_writing(journal, max_age_s=max_age, now=time.time())
+    if max_age and name != "evaluator":
+        _check_stepped(journal)
     return EXIT_OK
 
 
@@ -101,6 +111,14 @@ def check_writing(path: Path, *, max_age_s: float, now: float) -> None:
         raise _unhealthy(f"{path} cannot be read yet ({error.strerror})") from error
     if max_age_s and age_s > max_age_s:
         raise _unhealthy(f"{path} was written {age_s:.0f} s ago, the limit is {max_age_s:.0f} s")
+
+
+def _check_stepped(journal: Path) -> None:
+    """A learner that waits or is refused writes too, and its journal may hold an earlier life."""
+    end = end_of(journal)
+    tail = read_range(journal, max(end - _TAIL_BYTES, 0), end)
+    if tail.rfind(b'{"kind": "step"') <= tail.rfind(b'{"kind": "start"'):
+        raise _unhealthy(f"{journal} has no step since the learner's start; see its log")
 
 
 def _unhealthy(message: str) -> DilocoError:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent import futures
+from contextlib import closing
 from pathlib import Path
 
 import grpc
@@ -16,6 +17,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from decoupled_diloco import health as ours
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.telemetry.journal import Journal
 from tests.support.messages import mentions
 
 
@@ -65,8 +67,16 @@ def test_learner_is_healthy_while_it_writes_its_steps(tmp_path: Path) -> None:
     assert mentions(unwell(*arguments), "learner-7.jsonl", "read")
     journal = tmp_path / "metrics" / "learner-7.jsonl"
     journal.parent.mkdir()
-    journal.touch()
-    assert ask(*arguments).return_value == 0
+    for kind, is_healthy in (
+        ("start", False), ("offline", False), ("step", True), ("offline", True),
+        ("start", False), ("joined", False), ("step", True),
+    ):  # fmt: skip
+        with closing(Journal(journal)) as writer:
+            writer.write(kind)
+        if is_healthy:
+            assert ask(*arguments).return_value == 0
+        else:
+            assert "has no step" in unwell(*arguments)
     os.utime(journal, (0, 0))
     assert "the limit is 60 s" in unwell(*arguments)
     assert ask("writing", str(tmp_path), "--name", "learner-7").return_value == 0
