@@ -7,6 +7,7 @@ imports nothing, and all nodes share one copy of PyTorch in memory.
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import tempfile
 from pathlib import Path
@@ -24,7 +25,8 @@ LEARNER, SYNCHRONIZER, TRAIN, NEXT_TRAIN, PAUSE, COREDNS = (
 )
 RELEASED = {
     commit: tuple(f"decoupled-diloco/{name}:{commit}" for name in ("learner", "synchronizer"))
-    for commit in RELEASES.values()
+    for release, commit in RELEASES.items()
+    if release in os.environ.get("K8S_RELEASES", release).split()
 }
 REDIS = "redis:7-bookworm"
 ROUTER = "haproxy:3.2"
