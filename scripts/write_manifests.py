@@ -88,12 +88,15 @@ def versioned_files() -> dict[Path, str]:
 
 
 def manifests() -> dict[Path, str]:
-    """Content of every copy from compose/observability."""
-    dashboard = SOURCE / "grafana" / "dashboards" / DASHBOARD
+    """Content of every copy from compose/observability. Helm would warn of symbolic links."""
+    dashboard = (SOURCE / "grafana" / "dashboards" / DASHBOARD).read_text(encoding="utf-8")
     return {
         TARGET / "hub" / "alerts.yaml": alerts("synchronizer"),
         TARGET / "learners" / "alerts.yaml": alerts("learner"),
-        TARGET / "hub" / DASHBOARD: dashboard.read_text(encoding="utf-8"),
+        TARGET / "hub" / DASHBOARD: dashboard,
+        CHART / "files" / "synchronizer-alerts.yaml": alerts("synchronizer"),
+        CHART / "files" / "learner-alerts.yaml": alerts("learner"),
+        CHART / "files" / "dashboard.json": dashboard,
     }
 
 

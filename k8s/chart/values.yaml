@@ -30,6 +30,9 @@ learner:
   # Pods per learner, and torchrun's processes per pod (0: one per GPU). More than one makes an island.
   pods: 1
   processes: 0
+  # An island trains on with so many of its pods, and grows again when the others return. 0 means all.
+  # It needs run.data_mode leases, and Kubernetes 1.31.
+  minPods: 0
   # A node label, such as topology.kubernetes.io/zone. The pods of one learner then run only on nodes
   # that have the same value for it.
   topologyKey: ""
@@ -67,6 +70,9 @@ learner:
   tolerations: []
   podAnnotations: {}
   serviceAccountAnnotations: {}
+  # As the values of the same names at the end of this file, for this workload alone.
+  podLabels: {}
+  podSpec: {}
 
 # A restarted learner takes its optimizer state from a peer, or else from its own checkpoint.
 checkpoints:
@@ -97,8 +103,9 @@ synchronizer:
   # Defaults to `image`. Set it so that a new learner image does not restart the synchronizers.
   image: ""
   # Shards of each of the two synchronizers. With 1, a synchronizer holds the model itself. Shards
-  # take its image, resources, nodeSelector and tolerations. With snapshots.location, they also take
-  # its volumes, serviceAccountAnnotations, envFrom, and env other than DILOCO_*.
+  # take its image, resources, nodeSelector, tolerations, podLabels, and podSpec without containers.
+  # With snapshots.location, they also take its volumes, serviceAccountAnnotations, envFrom, and env
+  # other than DILOCO_*.
   shards: 1
   # The default resources and claims suffice for 45M parameters per process.
   storage: 10Gi
@@ -112,10 +119,10 @@ synchronizer:
 
 # Lets other clusters reach all shards through one more load balancer, instead of through the leader.
 # Set it in every release. The values under `hub` apply to its Service too. It also takes resources,
-# nodeSelector, tolerations and podAnnotations.
+# nodeSelector, tolerations, podAnnotations, podLabels and podSpec.
 router:
   enabled: false
-  # Role `datacenter`: the DNS name of the hub's Service `router`.
+  # Role `datacenter`: the DNS name or IP address of the hub's Service `router`.
   address: ""
   # HAProxy 2.6 or later, with a shell. It drains only if the image has STOPSIGNAL SIGUSR1, as this one does.
   image: haproxy:3.2
@@ -125,7 +132,7 @@ router:
 standby:
   # The datacenter whose release runs it.
   datacenter: ""
-  # The DNS name of that release's Service `standby-router`.
+  # The DNS name or IP address of that release's Service `standby-router`.
   address: ""
 
 # Sums the pushes of this datacenter's learners and fetches each update once, so that the link to the
@@ -148,12 +155,20 @@ evaluator:
   # Seconds in which a stopped evaluator writes the model.
   graceSeconds: 120
 
+# A small pod that lets killed pods return within ten seconds, draws the secrets of a rendered chart,
+# and records which run the volumes hold. It runs synchronizer.image, and takes the same keys for its
+# pod as the router. Turn it off if you may not create a Role in the namespace.
+caretaker:
+  enabled: true
+
 redis:
   image: redis:7-bookworm
   # Three Redis servers with Sentinel on three nodes, so that merging survives the loss of any node.
   sentinel: false
   nodeSelector: {}
   tolerations: []
+  podLabels: {}
+  podSpec: {}
   external:
     # An address as in docs/redis.md, without the password. The chart then runs no Redis.
     url: ""
@@ -180,7 +195,7 @@ hub:
   serviceType: LoadBalancer
   serviceAnnotations: {}
   allowFrom: [0.0.0.0/0]
-  # Role `datacenter`: the DNS names of those two Services, and the networks that they are in.
+  # Role `datacenter`: the DNS names or IP addresses of those two Services, and their networks.
   addresses: []
   networks: [0.0.0.0/0]
 
@@ -207,7 +222,13 @@ storageClass: ""
 # Creates two PriorityClasses, so that learners are preempted before synchronizers.
 priorityClasses: false
 # A Secret with keys `key`, `redis-password` and, for Sentinel, `redis-admin-password`. By default
-# the chart generates one. Set this if you apply the output of `helm template`, as Argo CD does.
+# the chart generates one. Without the caretaker, each `helm template` would generate another.
 existingSecret: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
+# Labels for all pods.
+podLabels: {}
+# Any fields of a pod's spec, for all pods, such as runtimeClassName, affinity or priorityClassName.
+# Maps are merged into the chart's, and null removes a field. An object in a list changes the one of
+# the same name, and is otherwise added.
+podSpec: {}

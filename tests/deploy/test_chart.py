@@ -21,11 +21,11 @@ from diloco_fleet.local.settings import resolve
 from learner_client.config.settings import INTEGRATIONS, EvaluatorSettings, LearnerSettings
 from learner_client.train.settings import TrainSettings
 from synchronizer_server.settings import ServerSettings
-from tests.support.deploy import k8s_checks, k8s_workload_checks
 from tests.support.deploy.chart import (
     CHART,
     helm_template,
     install_notes,
+    problems,
     render,
     render_text,
 )
@@ -66,11 +66,6 @@ CASES = {
 
 def containers(resources, name):
     return [c for pod in pods(resources) for _, c in pod.containers() if c["name"] == name]
-
-
-def problems(resources):
-    checks = (*k8s_checks.CHECKS, *k8s_workload_checks.CHECKS)
-    return [what for check in checks for what in check(resources)]
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -114,6 +109,7 @@ STATE_VARIABLES = {
     f"DILOCO_{x}" for x in ("CHECKPOINTS", "CHECKPOINT_EVERY_S", "STEP_TIMEOUT_S", "STOP_TIMEOUT_S")
 }
 NO_CHECKPOINTS = {"checkpoints": {"enabled": False}}
+NO_CARETAKER = {"caretaker": {"enabled": False}}
 
 
 def with_one_learner(resources):
@@ -147,6 +143,10 @@ def without_redis_password(resources):
 def comparable(resources):
     """Resources by name, without what may differ: order, generated names, and unused entries."""
     resources = without_redis_password(with_one_learner(resources))
+    for job in (x["spec"] for x in resources if name_of(x).startswith("Job/evaluator-")):
+        # The chart counts failures per index, for its caretaker.
+        del job["completionMode"], job["completions"]
+        job["backoffLimit"] = job.pop("backoffLimitPerIndex")
     settings = {x["metadata"]["name"]: x["data"] for x in of_kind(resources, "ConfigMap")}
     for pod in pods(resources):
         pod.spec["volumes"].sort(key=lambda x: x["name"])
@@ -201,7 +201,7 @@ OVERLAYS = {
 
 @pytest.mark.parametrize("folder", OVERLAYS)
 def test_the_chart_and_the_overlays_agree(folder):
-    values = {**OVERLAYS[folder], **NO_CHECKPOINTS, "priorityClasses": True}
+    values = {**OVERLAYS[folder], **NO_CHECKPOINTS, **NO_CARETAKER, "priorityClasses": True}
     own = {**values.get("synchronizer", {}), "image": "decoupled-diloco/synchronizer:dev"}
     chart, overlay = comparable(render(**values | {"synchronizer": own})), comparable(build(folder))
     assert sorted(chart) == sorted(overlay)
@@ -289,7 +289,15 @@ def test_the_schema_has_every_setting_that_a_user_may_give():
         ({"evaluator": {"uploadTo": "bucket/model"}}, "such as s3://bucket/model"),
         ({"redis": {"external": {"url": "cache:6379"}}}, "such as redis://host:6379"),
         ({"hub": {"addresses": ["a.example:443"]}}, "without a port"),
-        ({"hub": {"addresses": ["192.0.2.1"]}}, "no IP address"),
+        ({"hub": {"addresses": ["192.0.2.256"]}}, "an IPv4 address or a DNS name"),
+        ({"podLabels": {"app.kubernetes.io/component": "x"}}, "choose another label"),
+        ({"learner": {"podSpec": {"spec": {}}}}, "podSpec has spec"),
+        (COMMAND | {"learner": {"pods": 2, "minPods": 3}}, "an island has only 2 pods"),
+        (COMMAND | {"learner": {"pods": 2, "minPods": 1}}, "set run.data_mode to leases"),
+        (
+            COMMAND | {"learner": {"pods": 2, "minPods": 1}, "run": {"data_mode": "leases"}},
+            "Kubernetes 1.31",
+        ),
         ({"snapshots": {"location": "s3://bucket/a"}}, "would block snapshots.location"),
         ({"checkpoints": {"location": "/data"}}, "a writable volume of learner.volumeMounts"),
         ({"snapshots": {"restore": 1.2}}, 'in quotes, such as "1.200"'),
@@ -392,7 +400,8 @@ def test_leased_data_lets_learners_be_added_to_the_running_fleet():
     values = {"run": {"num_learners": 2}}
     old, new = render(**values, learners=2), render(**values, learners=5)
     assert all(job in new for job in of_kind(old, "Job"))
-    assert [*walk(new, "parallelism")] == [*walk(new, "completions")] == [1] * 5
+    jobs = [x for x in new if name_of(x).startswith("Job/learner")]
+    assert [*walk(jobs, "parallelism")] == [*walk(jobs, "completions")] == [1] * 5
     assert of_kind(old, "StatefulSet") == of_kind(new, "StatefulSet")
 
 
@@ -428,7 +437,7 @@ def test_the_users_variables_volumes_and_resources_are_applied():
         "resources": {"requests": {"memory": "64Gi"}},
     }
     learner = own | {"gpus": 1, "securityContext": {"readOnlyRootFilesystem": False}}
-    resources = render(learner=learner, synchronizer=own, evaluator=own)
+    resources = render(learner=learner, synchronizer=own, evaluator=own, **NO_CARETAKER)
     for pod in (x for x in pods(resources) if x.name != "StatefulSet/redis"):
         assert pod.spec["volumes"][-1] == own["volumes"][0]
         for _, container in pod.containers():
@@ -442,7 +451,7 @@ def test_the_users_variables_volumes_and_resources_are_applied():
 
 
 def test_three_nodes_never_hold_two_of_a_kind():
-    servers = [x for x in pods(render(**CASES["three nodes"])) if x.replicas]
+    servers = [x for x in pods(render(**CASES["three nodes"])) if x.replicas > 1]
     assert {x.name: x.replicas for x in servers} == {
         "StatefulSet/redis": 3,
         "StatefulSet/synchronizer": 2,
@@ -506,7 +515,8 @@ def test_printed_secrets_hold_every_file_that_the_pods_read(tmp_path, monkeypatc
 
 
 def test_the_values_of_the_guide_render():
-    blocks = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/helm.md").read_text(), re.DOTALL)
+    text = (ROOT / "docs/helm.md").read_text() + (CHART / "README.md").read_text()
+    blocks = re.findall(r"```yaml\n(.*?)```", text, re.DOTALL)
     assert len(blocks) > 2
     for block in blocks:
         role = "role: hub\n" if "datacenters:" in block else ""

@@ -14,8 +14,7 @@ from decoupled_diloco.security.certificates import load_certificate
 from diloco_fleet.cli import main
 from diloco_fleet.commands.certs import command as certs
 from diloco_fleet.local.settings import resolve
-from tests.support.deploy import k8s_checks, k8s_workload_checks
-from tests.support.deploy.chart import CHART, IMAGE, helm
+from tests.support.deploy.chart import CHART, IMAGE, helm, problems
 from tests.support.deploy.manifests import environment, find, of_kind, pods, quantity
 
 pytestmark = pytest.mark.integration
@@ -59,8 +58,7 @@ def rendered(*flags: str) -> list[dict]:
 def release(*flags: str) -> list[dict]:
     """Also applies the checks of the manifests, which know only cert-manager's Secrets."""
     resources = rendered("--set=tls.mode=cert-manager", *flags)
-    checks = (*k8s_checks.CHECKS, *k8s_workload_checks.CHECKS)
-    assert [what for check in checks for what in check(resources)] == []
+    assert problems(resources) == []
     resolve({}, find(resources, "ConfigMap", "run")["data"], None, default_run_id="x")
     return rendered(*flags)
 

@@ -11,8 +11,7 @@ from click.testing import CliRunner
 from decoupled_diloco.rpc.channel import BULK_TCP_TIMEOUT_S
 from decoupled_diloco.security.certificates import load_certificate
 from diloco_fleet.commands.certs import command as certs
-from tests.support.deploy import k8s_checks, k8s_workload_checks
-from tests.support.deploy.chart import IMAGE, helm_template, render
+from tests.support.deploy.chart import IMAGE, helm_template, problems, render
 from tests.support.deploy.manifests import environment, find, name_of, of_kind, walk
 from tests.support.tiers import for_release
 
@@ -79,8 +78,7 @@ def aliases(resources, target):
 )
 def test_every_release_passes_the_checks_of_the_manifests(values):
     for resources in releases(**values):
-        checks = (*k8s_checks.CHECKS, *k8s_workload_checks.CHECKS)
-        assert [what for check in checks for what in check(resources)] == []
+        assert problems(resources) == []
         assert len({name_of(x) for x in resources}) == len(resources)
 
 
@@ -126,7 +124,7 @@ def test_a_remote_standby_and_the_hub_reach_each_other():
     ("values", "message"),
     [
         ({"router": {"enabled": True}}, "needs router.address"),
-        ({"router": {"enabled": True, "address": "192.0.2.1"}}, "no IP address"),
+        ({"router": {"enabled": True, "address": "192.0.2.1:443"}}, "without a port"),
         ({"role": "all", "datacenters": {}}, "with role all, remove them"),
         (STANDBY | {"router": {}}, "set router.enabled"),
         ({"standby": {"datacenter": "dc-c"}}, "one of dc-a, dc-b"),

@@ -1,12 +1,13 @@
-"""The chart refuses an upgrade that Kubernetes would fail halfway, while it is still rendering."""
+"""The chart refuses an upgrade that cannot succeed, and says which run an install continues."""
 
 import json
 import shutil
 
 import pytest
+import yaml
 
-from tests.support.deploy.chart import CHART, helm, render
-from tests.support.deploy.manifests import of_kind
+from tests.support.deploy.chart import CHART, NOTES_AS_RESOURCE, helm, render
+from tests.support.deploy.manifests import environment, find, of_kind
 
 pytestmark = pytest.mark.integration
 
@@ -20,25 +21,60 @@ INSTALLED = {
 }
 FAKE_CLUSTER = """
 {{- define "diloco.live" }}{{ (index . 0).Files.Get (index . 2) }}{{ end }}
+{{- define "diloco.hasCluster" }}true{{ end }}
 {{- define "diloco.canExpand" }}{{ if eq . "elastic" }}true{{ end }}{{ end }}
 """
+KINDS = ("ConfigMap", "Deployment", "Job", "PersistentVolumeClaim", "Pod", "StatefulSet")
 
 
 @pytest.fixture
-def upgrade(tmp_path):
-    """Renders a change while the cluster holds some resources; returns Helm's error, if any."""
+def apply(tmp_path):
+    """Renders a change while the cluster holds some resources."""
     chart = shutil.copytree(CHART, tmp_path / "chart")
     (chart / "templates/_live.tpl").write_text(FAKE_CLUSTER)
+    (chart / "templates/notes.yaml").write_text(NOTES_AS_RESOURCE)
+
+    def apply(live, change, *flags):
+        for kind in KINDS:
+            bound = ({"status": {"phase": "Bound"}} | x for x in of_kind(live, kind))
+            (chart / kind).write_text(json.dumps({x["metadata"]["name"]: x for x in bound}))
+        flags = ("--values=-", f"--set=image=train:2,{change}", *flags)
+        return helm("template", chart, *flags, given=json.dumps(INSTALLED))
+
+    return apply
+
+
+@pytest.fixture
+def upgrade(apply):
+    """Returns Helm's error, if any."""
 
     def upgrade(live, change):
-        for kind in ("Job", "PersistentVolumeClaim", "StatefulSet"):
-            bound = (x | {"status": {"phase": "Bound"}} for x in of_kind(live, kind))
-            (chart / kind).write_text(json.dumps({x["metadata"]["name"]: x for x in bound}))
-        flags = ("--values=-", f"--set=image=train:2,{change}")
-        done = helm("template", chart, *flags, given=json.dumps(INSTALLED))
+        done = apply(live, change, "--is-upgrade")
         return done.stderr if done.returncode else ""
 
     return upgrade
+
+
+def notes_of(done):
+    assert done.returncode == 0, done.stderr
+    [notes] = of_kind([*filter(None, yaml.safe_load_all(done.stdout))], "Notes")
+    return notes["text"]
+
+
+def stores(resources, **facts):
+    """The claim of a release's first store. With facts, the caretaker has recorded its run."""
+    [container] = find(resources, "Deployment", "caretaker")["spec"]["template"]["spec"][
+        "containers"
+    ]
+    run = json.loads(environment(container)["RELEASE"]) | facts
+    annotations = {"decoupled-diloco/run": json.dumps(run)} if facts else {}
+    metadata = {"name": "state-synchronizer-0", "annotations": annotations}
+    return [{"kind": "PersistentVolumeClaim", "metadata": metadata}]
+
+
+def synchronizer(name, *, exit_code, is_ready):
+    status = {"ready": is_ready, "lastState": {"terminated": {"exitCode": exit_code}}}
+    return {"kind": "Pod", "metadata": {"name": name}, "status": {"containerStatuses": [status]}}
 
 
 @pytest.mark.parametrize(
@@ -77,3 +113,69 @@ def test_the_claims_of_a_stopped_fleet_keep_their_class(upgrade, name):
 def test_learners_that_a_failed_upgrade_left_behind_are_reported(upgrade):
     orphans = of_kind(render(**INSTALLED | {"image": "train:0"}), "Job")
     assert "several sets of learners" in upgrade([*render(**INSTALLED), *orphans], "learners=2")
+
+
+SHARDS = "run.data_mode=shards"
+BEGUN = INSTALLED | {"run": {"data_mode": "shards"}, "trainer": {"seed": 0, "batch_size": 2}}
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (f"{SHARDS},learners=3", "among 2 learners, so it can never have 3. Only a run with"),
+        ("run.data_mode=leases", "run.data_mode shards, which can never change to leases"),
+        (f"{SHARDS},run.run_id=other", "run.run_id run, which can never change"),
+        (f"{SHARDS},trainer.seed=1", "trainer.seed 0, which can never change"),
+        (f"{SHARDS},trainer.batch_size=4", "trainer.batch_size 2, which can never change"),
+    ],
+)
+def test_a_change_that_the_store_would_refuse_never_asks_for_a_stop(upgrade, change, message):
+    running = render(**BEGUN)
+    stopped = stores(running, finished=False)
+    without_caretaker = render(**BEGUN, caretaker={"enabled": False})
+    for live in (running + stopped, stopped, without_caretaker):
+        error = upgrade(live, change)
+        assert message in error
+        assert "another namespace" in error
+        assert "Stop it" not in error
+
+
+def test_other_spellings_of_the_fixed_settings_are_accepted(upgrade):
+    stopped = stores(render(**BEGUN), finished=False)
+    assert upgrade(stopped, "run.data_mode=Shards,run.num_learners=2e0,run.sync_interval=48") == ""
+
+
+def test_a_run_that_has_not_merged_may_still_change(upgrade):
+    running = render(**BEGUN)
+    assert "Stop it" in upgrade(running + stores(running), f"{SHARDS},learners=3")
+    assert upgrade(stores(running), f"{SHARDS},learners=3") == ""
+
+
+def test_a_run_with_leases_is_told_how_to_add_learners_without_a_stop(upgrade):
+    running = render(**INSTALLED)
+    stopped = stores(running, finished=False)
+    assert "set run.num_learners=2" in upgrade(running + stopped, "learners=3")
+    assert upgrade(running + stopped, "learners=3,run.num_learners=2") == ""
+    assert upgrade(stopped, "learners=3") == ""
+
+
+@pytest.mark.parametrize("has_caretaker", [True, False])
+def test_the_way_back_from_refused_settings_is_open(apply, upgrade, has_caretaker):
+    live = render(**BEGUN, learners=3, caretaker={"enabled": has_caretaker})
+    live += stores(render(**BEGUN), finished=False) if has_caretaker else []
+    live.append(synchronizer("synchronizer-0", exit_code=64, is_ready=False))
+    assert "delete pod" in notes_of(apply(live, SHARDS, "--is-upgrade"))
+    assert upgrade([*live, synchronizer("synchronizer-1", exit_code=137, is_ready=True)], SHARDS)
+
+
+def test_an_install_says_which_run_it_continues(apply):
+    old = render(**INSTALLED)
+    assert "WARNING" not in notes_of(apply([], "learners=2"))
+    assert "Its run continues" in notes_of(apply(stores(old), "learners=2"))
+    unfinished, finished = (stores(old, finished=x) for x in (False, True))
+    assert "WARNING" not in notes_of(apply(unfinished, "learners=2", "--is-upgrade"))
+    for flags in ((), ("--is-upgrade",)):
+        notes = notes_of(apply(finished, "learners=2", *flags))
+        assert "FINISHED run" in notes
+        assert "another script: the shipped trainer in train:1" in notes
+    assert "another script" not in notes_of(apply(finished, "image=train:1"))

@@ -335,7 +335,7 @@ def test_a_namespace_suffices() -> None:
 
 def test_copies_from_compose_are_current() -> None:
     written = runpy.run_path(str(ROOT / "scripts/write_manifests.py"))["manifests"]()
-    assert len(written) == 3
+    assert len(written) == 6
     for path, content in written.items():
         assert path.read_text(encoding="utf-8") == content, f"{path}: run `make manifests`"
     rules = [

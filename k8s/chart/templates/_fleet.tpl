@@ -10,6 +10,8 @@
 {{- define "diloco.hasTotalTokens" }}{{ if ne (toString ((.Values.run).total_tokens | default 0)) "0" }}true{{ end }}{{ end }}
 {{- define "diloco.pinsHosts" }}{{ if and (eq .Values.role "all") .Values.redis.sentinel }}true{{ end }}{{ end }}
 {{- define "diloco.secretName" }}{{ .Values.existingSecret | default "synchronizer" }}{{ end }}
+{{- define "diloco.hasOwnSecret" }}{{ if and (include "diloco.hasHub" .) (not .Values.existingSecret) }}true{{ end }}{{ end }}
+{{- define "diloco.hasCaretaker" }}{{ if dig "enabled" true (.Values.caretaker | default dict) }}true{{ end }}{{ end }}
 {{- define "diloco.isRouted" }}{{ if (.Values.router).enabled }}true{{ end }}{{ end }}
 {{- define "diloco.standbyDatacenter" }}{{ (.Values.standby).datacenter | default "" }}{{ end }}
 {{- define "diloco.hasStandby" }}{{ if and (eq .Values.role "datacenter") (eq .Values.datacenter (include "diloco.standbyDatacenter" .)) }}true{{ end }}{{ end }}
@@ -89,6 +91,11 @@
 {{/* Not empty if a learner has several GPUs, processes or pods. */}}
 {{- define "diloco.hasSeveralRanks" }}
 {{- with .Values.learner }}{{ if gt (max .pods (.processes | default .gpus)) 1 }}true{{ end }}{{ end }}
+{{- end }}
+
+{{/* Not empty if an island trains on without some of its pods. */}}
+{{- define "diloco.isElastic" }}
+{{- with .Values.learner }}{{ if and .minPods (lt (int .minPods) (int .pods)) }}true{{ end }}{{ end }}
 {{- end }}
 
 {{/* A digest of everything that cannot change while the fleet runs. */}}

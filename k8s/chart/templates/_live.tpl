@@ -11,6 +11,11 @@
 {{- toJson $found }}
 {{- end }}
 
+{{/* Not empty unless the chart is only rendered. A cluster answers even an empty list with its kind. */}}
+{{- define "diloco.hasCluster" }}
+{{- if lookup "v1" "PersistentVolumeClaim" .Release.Namespace "" }}true{{ end }}
+{{- end }}
+
 {{/* Not empty if the storage class of this name can grow its volumes. */}}
 {{- define "diloco.canExpand" }}
 {{- if and . (lookup "storage.k8s.io/v1" "StorageClass" "" .).allowVolumeExpansion }}true{{ end }}

@@ -42,7 +42,7 @@ automountServiceAccountToken: false
 {{- $graces := dict "redis" 30 "evaluator" 120 "learner" (add 10 (include "diloco.stopTimeout" $root)) }}
 {{- $user := ternary 999 10001 (eq $component "redis") -}}
 serviceAccountName: {{ $component }}
-automountServiceAccountToken: false
+automountServiceAccountToken: {{ eq $component "caretaker" }}
 enableServiceLinks: false
 {{- if ne $component "redis" }}
 shareProcessNamespace: true
@@ -58,6 +58,9 @@ securityContext:
   fsGroup: {{ $user }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
+{{- with include "diloco.hostAliases" $root | fromJsonArray }}
+hostAliases: {{ toJson . }}
+{{- end }}
 {{- with $root.Values.imagePullSecrets }}
 imagePullSecrets: {{ toJson . }}
 {{- end }}
@@ -82,6 +85,10 @@ Arguments: the root context, the workload's values, and our container as YAML.
 {{- $own := index . 1 }}
 {{- $container := index . 2 | fromYaml }}
 {{- with $container.Error }}{{ fail . }}{{ end }}
+{{- if include "diloco.hostAliases" (index . 0) | fromJsonArray }}
+{{- /* gRPC's own resolver would also wait for DNS, which does not know these names. */}}
+{{- $_ := set $container "env" (append ($container.env | default list) (dict "name" "GRPC_DNS_RESOLVER" "value" "native")) }}
+{{- end }}
 {{- $theirs := dict }}
 {{- range $own.env }}{{ $_ := set $theirs .name . }}{{ end }}
 {{- $env := list }}
@@ -267,7 +274,10 @@ volumeClaimTemplates:
       {{- include "diloco.claim" (list (index . 0).Values.storageClass (index . 2)) | nindent 6 }}
 {{- end }}
 
-{{/* A Job's rules for exit codes. Arguments: the action after a permanent failure, and its codes. */}}
+{{/*
+A Job's rules for exit codes. Arguments: the action after a permanent failure, and its codes.
+The Job needs backoffLimitPerIndex, which keeps its back-off on the pods, where the caretaker clears it.
+*/}}
 {{- define "diloco.failurePolicy" -}}
 podReplacementPolicy: Failed
 podFailurePolicy:

@@ -46,3 +46,34 @@ of that cluster's router elsewhere. A route is such a name with its ports, and t
 {{- end }}
 {{- toJson $ports }}
 {{- end }}
+
+{{/* The addresses of the servers in other clusters, by their names. */}}
+{{- define "diloco.remoteServers" }}
+{{- $servers := dict }}
+{{- if eq .Values.role "datacenter" }}
+{{- range $index, $address := .Values.hub.addresses }}{{ $_ := set $servers (print "synchronizer-" $index) $address }}{{ end }}
+{{- range include "diloco.hubRoutes" . | fromJson | keys }}{{ $_ := set $servers . ($.Values.router.address | default "") }}{{ end }}
+{{- end }}
+{{- if not (include "diloco.hasStandby" .) }}
+{{- range include "diloco.standbyRoutes" . | fromJson | keys }}{{ $_ := set $servers . ($.Values.standby.address | default "") }}{{ end }}
+{{- end }}
+{{- toJson $servers }}
+{{- end }}
+
+{{- define "diloco.isIpAddress" }}
+{{- if regexMatch `^((25[0-5]|(2[0-4]|1\d|[1-9])?\d)\.){4}$` (print . ".") }}true{{ end }}
+{{- end }}
+
+{{/*
+A pod's /etc/hosts names the servers that have only an IP address. A Service for one would need an
+EndpointSlice, which a namespace's administrator may not write, and which Argo CD leaves out.
+*/}}
+{{- define "diloco.hostAliases" }}
+{{- $names := dict }}
+{{- range $name, $address := include "diloco.remoteServers" . | fromJson }}
+{{- if include "diloco.isIpAddress" $address }}{{ $_ := set $names $address (append (get $names $address | default list) $name) }}{{ end }}
+{{- end }}
+{{- $aliases := list }}
+{{- range $address, $hosts := $names }}{{ $aliases = append $aliases (dict "ip" $address "hostnames" $hosts) }}{{ end }}
+{{- toJson $aliases }}
+{{- end }}

@@ -6,7 +6,7 @@ metadata:
   {{- include "diloco.metadata" (list . "run" "") | nindent 2 }}
 data:
   {{- toYaml $settings | nindent 2 }}
-{{- if and (include "diloco.hasHub" .) (not .Values.existingSecret) }}
+{{- if include "diloco.hasOwnSecret" . }}
 {{- $kept := (lookup "v1" "Secret" .Release.Namespace "synchronizer").data | default dict }}
 ---
 # It outlives the release, as the stores do.
@@ -15,10 +15,13 @@ kind: Secret
 metadata:
   {{- include "diloco.metadata" (list . "synchronizer" "") | nindent 2 }}
   annotations: {helm.sh/resource-policy: keep}
+{{- /* `helm template` cannot see the existing keys and would replace them, so the caretaker draws them. */}}
+{{- if or (include "diloco.hasCluster" .) (not (include "diloco.hasCaretaker" .)) }}
 data:
   {{- range list "key" "redis-password" "redis-admin-password" }}
   {{ . }}: {{ get $kept . | default (randAlphaNum 64 | b64enc) }}
   {{- end }}
+{{- end }}
 {{- end }}
 {{- if and (include "diloco.hasTls" .) (or (include "diloco.hasSynchronizers" .) (include "diloco.hasRelay" .)) }}
 ---

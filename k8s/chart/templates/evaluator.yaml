@@ -49,8 +49,14 @@ volumeMounts:
 {{- end }}
 
 {{- define "diloco.evaluatorJob" }}
+{{- include "diloco.customized" (list . .Values.evaluator (include "diloco.plainEvaluatorJob" .)) }}
+{{- end }}
+
+{{- define "diloco.plainEvaluatorJob" }}
 {{- $own := .Values.evaluator -}}
-backoffLimit: 50
+completionMode: Indexed
+completions: 1
+backoffLimitPerIndex: 50
 {{ include "diloco.failurePolicy" (list "FailJob" 64 65) }}
 template:
   metadata:

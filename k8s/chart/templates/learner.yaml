@@ -115,6 +115,9 @@ env:
     valueFrom:
       fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}
   - {name: PET_MASTER_ADDR, value: "{{ .job }}-0.learner"}
+  {{- if include "diloco.isElastic" .root }}
+  - {name: DILOCO_MIN_NODES, value: "{{ int $own.minPods }}"}
+  {{- end }}
   {{- end }}
   - {name: DILOCO_COMMAND, value: {{ include "diloco.command" .root | toJson }}}
   {{- with $v.integration }}
@@ -159,6 +162,10 @@ volumeMounts:
 
 {{- /* The fields of the Job that Kubernetes does not allow to change. */}}
 {{- define "diloco.learnerJob" }}
+{{- include "diloco.customized" (list .root .root.Values.learner (include "diloco.plainLearnerJob" .)) }}
+{{- end }}
+
+{{- define "diloco.plainLearnerJob" }}
 {{- $root := .root }}
 {{- $v := $root.Values }}
 {{- $own := $v.learner -}}
@@ -167,6 +174,11 @@ backoffLimitPerIndex: 50
 {{- if gt (int $own.pods) 1 }}
 # An island cannot train without one of its pods.
 maxFailedIndexes: 0
+{{- end }}
+{{- if include "diloco.isElastic" $root }}
+# A pod that is away when the run ends never succeeds. The first waits for all that trained with it.
+successPolicy:
+  rules: [{succeededIndexes: "0"}]
 {{- end }}
 {{ include "diloco.failurePolicy" (list "FailIndex" 64 65 80) }}
 template:

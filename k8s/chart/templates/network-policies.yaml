@@ -63,6 +63,26 @@ spec:
       ports:
         - {protocol: UDP, port: 53}
         - {protocol: TCP, port: 53}
+    {{- if .Capabilities.APIVersions.Has "security.openshift.io/v1" }}
+    - to:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: openshift-dns}
+      ports:
+        - {protocol: UDP, port: 5353}
+        - {protocol: TCP, port: 5353}
+    {{- end }}
+
+{{- if include "diloco.hasCaretaker" . }}
+{{- $caretaker := include "diloco.components" (list "caretaker") }}
+{{- include "diloco.policy" (list . "caretaker" $caretaker "Egress") }}
+  # No portable rule selects the API server.
+  egress: [{}]
+{{- if include "diloco.hasHub" . }}
+{{- include "diloco.policy" (list . "from-caretaker" $synchronizers "Ingress") }}
+  ingress:
+    {{- include "diloco.rule" (list "from" $caretaker 8080) | nindent 4 }}
+{{- end }}
+{{- end }}
 
 {{- range $client, $exists := dict "learner" (include "diloco.hasLearners" .) "evaluator" (include "diloco.hasEvaluator" .) "relay" $relay }}
 {{- if $exists }}

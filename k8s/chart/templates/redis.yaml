@@ -1,5 +1,5 @@
-{{- if include "diloco.hasRedis" . }}
-{{- $own := .Values.redis }}
+{{- define "diloco.redisSet" }}
+{{- $own := .Values.redis -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -47,6 +47,11 @@ spec:
           secret: {secretName: redis-tls, defaultMode: 288} # 0440
         {{- end }}
   {{- include "diloco.claimTemplates" (list . "data" "1Gi") | nindent 2 }}
+{{- end }}
+
+{{- if include "diloco.hasRedis" . }}
+{{- $own := .Values.redis }}
+{{ include "diloco.customized" (list . $own (include "diloco.redisSet" .)) }}
 ---
 apiVersion: v1
 kind: Service

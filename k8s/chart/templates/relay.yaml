@@ -47,6 +47,10 @@ volumeMounts:
 {{- end }}
 
 {{- define "diloco.relaySet" }}
+{{- include "diloco.customized" (list . .Values.relay (include "diloco.plainRelaySet" .)) }}
+{{- end }}
+
+{{- define "diloco.plainRelaySet" }}
 {{- $own := .Values.relay }}
 {{- $name := print "relay-" .Values.datacenter -}}
 apiVersion: apps/v1

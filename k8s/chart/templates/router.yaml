@@ -84,18 +84,9 @@ volumeMounts:
   - {name: tmp, mountPath: /tmp}
 {{- end }}
 
-{{- if include "diloco.ownRoutes" . | fromJson }}
+{{- define "diloco.routerDeployment" }}
 {{- $own := .Values.router }}
-{{- $config := include "diloco.routerConfig" . }}
-{{- $service := ternary "router" "standby-router" (eq .Values.role "hub") }}
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  {{- include "diloco.metadata" (list . "router" "router") | nindent 2 }}
-data:
-  haproxy.cfg: |
-    {{- $config | nindent 4 }}
----
+{{- $config := include "diloco.routerConfig" . -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -125,6 +116,20 @@ spec:
           configMap: {name: router}
         - name: tmp
           emptyDir: {sizeLimit: 16Mi}
+{{- end }}
+
+{{- if include "diloco.ownRoutes" . | fromJson }}
+{{- $own := .Values.router }}
+{{- $service := ternary "router" "standby-router" (eq .Values.role "hub") }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "diloco.metadata" (list . "router" "router") | nindent 2 }}
+data:
+  haproxy.cfg: |
+    {{- include "diloco.routerConfig" . | nindent 4 }}
+---
+{{ include "diloco.customized" (list . $own (include "diloco.routerDeployment" .)) }}
 ---
 apiVersion: v1
 kind: Service

@@ -41,8 +41,69 @@ volumeMounts:
   {{- end }}
 {{- end }}
 
+{{- /* Arguments: the root context, the shards' values, and their synchronizer. */}}
+{{- define "diloco.shardSet" }}
+{{- $root := index . 0 }}
+{{- $own := index . 1 }}
+{{- $of := index . 2 }}
+{{- $other := ternary "synchronizer-1" "synchronizer-0" (eq $of "synchronizer-0") }}
+{{- $name := print $of "-shard" -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "diloco.metadata" (list $root $name "shard") | nindent 2 }}
+spec:
+  serviceName: {{ $name }}
+  replicas: {{ int $root.Values.synchronizer.shards }}
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      {{- include "diloco.selector" "shard" | nindent 6 }}
+      decoupled-diloco/shard-of: {{ $of }}
+  template:
+    metadata:
+      labels:
+        {{- include "diloco.labels" "shard" | nindent 8 }}
+        decoupled-diloco/shard-of: {{ $of }}
+    spec:
+      {{- include "diloco.pod" (list $root "shard" $own) | nindent 6 }}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range list "decoupled-diloco/shard-of" "statefulset.kubernetes.io/pod-name" }}
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchExpressions:
+                    - {key: {{ . }}, operator: In, values: [{{ $other }}]}
+            {{- end }}
+            - weight: 20
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchExpressions:
+                    - {key: decoupled-diloco/shard-of, operator: Exists}
+      containers:
+        {{- include "diloco.container" (list $root $own (include "diloco.shardContainer" $root)) | nindent 8 }}
+      volumes:
+        - name: tmp
+          emptyDir: {sizeLimit: 256Mi}
+        {{- if include "diloco.hasTls" $root }}
+        - name: denied
+          configMap: {name: denied}
+        - name: tls
+          secret: {secretName: {{ $name }}-tls, defaultMode: 288} # 0440
+        {{- end }}
+        {{- range $own.volumes }}
+        - {{ toJson . }}
+        {{- end }}
+  {{- include "diloco.claimTemplates" (list $root "state" $root.Values.synchronizer.shardStorage) | nindent 2 }}
+{{- end }}
+
 {{- if and (include "diloco.hasSynchronizers" .) (include "diloco.hasShards" .) }}
-{{- $own := pick .Values.synchronizer "resources" "nodeSelector" "tolerations" "graceSeconds" }}
+{{- $own := pick .Values.synchronizer "resources" "nodeSelector" "tolerations" "graceSeconds" "podLabels" }}
+{{- $_ := set $own "podSpec" (omit (.Values.synchronizer.podSpec | default dict) "containers" "initContainers") }}
 {{- with .Values.synchronizer.shardEnv }}{{ $_ := set $own "env" . }}{{ end }}
 {{- with .Values.synchronizer.shardResources }}{{ $_ := set $own "resources" . }}{{ end }}
 {{- if include "diloco.snapshots" . }}
@@ -55,7 +116,6 @@ volumeMounts:
 {{- end }}
 {{- end }}
 {{- range $of := include "diloco.ownSynchronizers" . | fromJsonArray }}
-{{- $other := ternary "synchronizer-1" "synchronizer-0" (eq $of "synchronizer-0") }}
 {{- $name := print $of "-shard" }}
 {{- if include "diloco.isRouted" $ }}
 {{- range include "diloco.shardsOf" (list $ $of) | fromJsonArray }}
@@ -88,57 +148,7 @@ spec:
   ports:
     - {name: grpc, port: 50051, targetPort: grpc}
 ---
-apiVersion: apps/v1
-kind: StatefulSet
-metadata:
-  {{- include "diloco.metadata" (list $ $name "shard") | nindent 2 }}
-spec:
-  serviceName: {{ $name }}
-  replicas: {{ int $.Values.synchronizer.shards }}
-  podManagementPolicy: Parallel
-  selector:
-    matchLabels:
-      {{- include "diloco.selector" "shard" | nindent 6 }}
-      decoupled-diloco/shard-of: {{ $of }}
-  template:
-    metadata:
-      labels:
-        {{- include "diloco.labels" "shard" | nindent 8 }}
-        decoupled-diloco/shard-of: {{ $of }}
-    spec:
-      {{- include "diloco.pod" (list $ "shard" $own) | nindent 6 }}
-      affinity:
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            {{- range list "decoupled-diloco/shard-of" "statefulset.kubernetes.io/pod-name" }}
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchExpressions:
-                    - {key: {{ . }}, operator: In, values: [{{ $other }}]}
-            {{- end }}
-            - weight: 20
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchExpressions:
-                    - {key: decoupled-diloco/shard-of, operator: Exists}
-      containers:
-        {{- include "diloco.container" (list $ $own (include "diloco.shardContainer" $)) | nindent 8 }}
-      volumes:
-        - name: tmp
-          emptyDir: {sizeLimit: 256Mi}
-        {{- if include "diloco.hasTls" $ }}
-        - name: denied
-          configMap: {name: denied}
-        - name: tls
-          secret: {secretName: {{ $name }}-tls, defaultMode: 288} # 0440
-        {{- end }}
-        {{- range $own.volumes }}
-        - {{ toJson . }}
-        {{- end }}
-  {{- include "diloco.claimTemplates" (list $ "state" $.Values.synchronizer.shardStorage) | nindent 2 }}
+{{ include "diloco.customized" (list $ $own (include "diloco.shardSet" (list $ $own $of))) }}
 {{- end }}
 ---
 {{ include "diloco.serviceAccount" (list . "shard" $own) }}

@@ -129,6 +129,10 @@ volumeMounts:
 {{- end }}
 
 {{- define "diloco.synchronizerSet" }}
+{{- include "diloco.customized" (list . .Values.synchronizer (include "diloco.plainSynchronizerSet" .)) }}
+{{- end }}
+
+{{- define "diloco.plainSynchronizerSet" }}
 {{- $own := .Values.synchronizer }}
 {{- $external := .Values.redis.external -}}
 apiVersion: apps/v1

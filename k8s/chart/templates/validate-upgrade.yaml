@@ -10,10 +10,23 @@ An upgrade that cannot succeed must therefore fail here, before anything is appl
 
 {{- if include "diloco.hasSynchronizers" . }}
 {{- $sets := include "diloco.live" (list . "apps/v1" "StatefulSet") | fromJson }}
+{{- /* A branch may choose other data. */}}
+{{- if not ($v.snapshots).branchFrom }}
+{{- with (include "diloco.storedRun" . | default "{}" | fromJson).settings }}{{ include "diloco.checkFixedSettings" (list $ .) }}{{ end }}
+{{- end }}
 {{- with $sets.synchronizer }}
 {{- /* Otherwise the next synchronizer to restart would disagree with the other one. */}}
-{{- if ne (dig "annotations" "decoupled-diloco/settings" "" .metadata) (include "diloco.digest" $) }}
-{{- fail (print "the run's settings, number of learners, shards, TLS mode or Redis differ from those of the running fleet. " $stop) }}
+{{- $differs := ne (dig "annotations" "decoupled-diloco/settings" "" .metadata) (include "diloco.digest" $) }}
+{{- if and $differs (not (include "diloco.isStranded" $)) }}
+{{- $remedy := $stop }}
+{{- with ((include "diloco.live" (list $ "v1" "ConfigMap") | fromJson).run).data }}
+{{- /* Without a caretaker, nothing records whether the run has begun. */}}
+{{- if not (include "diloco.live" (list $ "apps/v1" "Deployment") | fromJson).caretaker }}{{ include "diloco.checkFixedSettings" (list $ .) }}{{ end }}
+{{- if and (eq (lower .DILOCO_DATA_MODE) "leases") (ne .DILOCO_NUM_LEARNERS (include "diloco.settings" $ | fromJson).DILOCO_NUM_LEARNERS) }}
+{{- $remedy = printf "%s. A run with leases needs no stop to add or remove learners, if you set run.num_learners=%s" $stop .DILOCO_NUM_LEARNERS }}
+{{- end }}
+{{- end }}
+{{- fail (print "the run's settings, number of learners, shards, TLS mode or Redis differ from those of the running fleet. " $remedy) }}
 {{- end }}
 {{- if not (has (include "diloco.restore" $) (list "" (dig "annotations" "decoupled-diloco/restore" "" .metadata))) }}
 {{- fail (print "snapshots.restore cannot be applied to a running fleet. " $stop) }}

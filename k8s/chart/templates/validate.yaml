@@ -23,8 +23,8 @@
 {{- end }}
 {{- range $value, $addresses := dict "hub.addresses" $v.hub.addresses "router.address" (compact (list ($v.router).address)) "standby.address" (compact (list ($v.standby).address)) }}
 {{- range $addresses }}
-{{- if not (regexMatch `^[a-z0-9.-]*[a-z][a-z0-9.-]*$` .) }}
-{{- fail (printf "%s has %q; give a DNS name in lower case, without a port, and no IP address" $value .) }}
+{{- if not (or (regexMatch `^[a-z0-9.-]*[a-z][a-z0-9.-]*$` .) (include "diloco.isIpAddress" .)) }}
+{{- fail (printf "%s has %q; give an IPv4 address or a DNS name in lower case, without a port" $value .) }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -88,10 +88,10 @@
 {{- fail (printf "datacenter is %s; set it to one of %s" $v.datacenter (keys $v.datacenters | sortAlpha | join ", ")) }}
 {{- end }}
 {{- if ne (len ($v.hub.addresses | default list)) 2 }}
-{{- fail "role datacenter needs hub.addresses, the DNS names of the hub's Services synchronizer-0 and synchronizer-1" }}
+{{- fail "role datacenter needs hub.addresses, the addresses of the hub's Services synchronizer-0 and synchronizer-1" }}
 {{- end }}
 {{- if and (include "diloco.hubRoutes" . | fromJson) (not $v.router.address) }}
-{{- fail "with router.enabled, role datacenter needs router.address, the DNS name of the hub's Service router" }}
+{{- fail "with router.enabled, role datacenter needs router.address, the address of the hub's Service router" }}
 {{- end }}
 {{- end }}
 {{- with include "diloco.standbyDatacenter" . }}
@@ -102,7 +102,7 @@
 {{- fail "a standby outside the hub reaches Redis and the shards through the router; set router.enabled" }}
 {{- end }}
 {{- if not (or $v.standby.address (include "diloco.hasStandby" $)) }}
-{{- fail (printf "standby.datacenter needs standby.address, the DNS name of the Service standby-router in %s" .) }}
+{{- fail (printf "standby.datacenter needs standby.address, the address of the Service standby-router in %s" .) }}
 {{- end }}
 {{- end }}
 {{- /* The synchronizers would refuse these settings only after the install. `atoi` gives 0 for 1e3. */}}
@@ -120,6 +120,17 @@
 {{- end }}
 {{- if and ($v.snapshots).skipData (ne (toString ($v.snapshots).skipData) "discarded") (ne (lower $run.DILOCO_DATA_MODE) "leases") }}
 {{- fail "a number in snapshots.skipData needs a run with run.data_mode leases; set it to discarded" }}
+{{- end }}
+{{- with $v.learner.minPods }}
+{{- if gt (int .) (int $v.learner.pods) }}
+{{- fail (printf "learner.minPods is %d, but an island has only %d pods; lower it, or raise learner.pods" (int .) (int $v.learner.pods)) }}
+{{- end }}
+{{- end }}
+{{- if and (include "diloco.isElastic" .) (ne (lower $run.DILOCO_DATA_MODE) "leases") }}
+{{- fail "with learner.minPods, the number of an island's ranks changes, which needs leased data; set run.data_mode to leases in every release" }}
+{{- end }}
+{{- if and (include "diloco.isElastic" .) (include "diloco.hasLearners" .) (semverCompare "<1.31.0-0" .Capabilities.KubeVersion.Version) }}
+{{- fail "learner.minPods needs the success policy of Kubernetes 1.31, without which a Job that lacks a pod never completes; upgrade the cluster, or remove the value" }}
 {{- end }}
 {{- $usual := ternary 12 $declared.run.num_fragments.default (has (lower ($run.DILOCO_RECIPE | default "")) (list "fast" "finetune")) }}
 {{- $fragments := atoi ($run.DILOCO_NUM_FRAGMENTS | default (toString $usual)) }}
@@ -151,7 +162,7 @@
   "synchronizer" (include "diloco.synchronizerSet" . | fromYaml).spec
   "evaluator" (include "diloco.evaluatorJob" . | fromYaml) }}
 {{- if include "diloco.hasRelay" . }}{{ $_ := set $specs "relay" (include "diloco.relaySet" . | fromYaml).spec }}{{ end }}
-{{- $resources := dict "synchronizer.shardResources" $v.synchronizer.shardResources "router.resources" ($v.router).resources }}
+{{- $resources := dict "synchronizer.shardResources" $v.synchronizer.shardResources "router.resources" ($v.router).resources "caretaker.resources" ($v.caretaker).resources }}
 {{- range keys $specs }}{{ $_ := set $resources (print . ".resources") (get $v .).resources }}{{ end }}
 {{- range $value, $given := $resources }}
 {{- range $kind, $amounts := pick ($given | default dict) "requests" "limits" }}

@@ -19,16 +19,6 @@ require_sandbox()
 SCRIPT = "python /shared/script.py"
 
 
-def stop(release: Fleet) -> None:
-    ours = "--selector=app.kubernetes.io/part-of=decoupled-diloco"
-    release.kubectl.run("delete", "job,statefulset", ours, "--cascade=foreground")
-
-
-def upgrade(release: Fleet, **values: object) -> None:
-    flags = ("--reuse-values", "--values=-")
-    release.helm("upgrade", "run", "k8s/chart", *flags, given=json.dumps(values))
-
-
 def phases(release: Fleet) -> list[str]:
     """Returns the phase of each pod of a release's Jobs."""
     pods = release.pods("learner") | release.pods("evaluator")
@@ -79,7 +69,7 @@ class Releases(Deployment):
     def start_site(self, site, pace_s):
         learner = self._mounted | {"env": [{"name": "DILOCO_PACE", "value": str(pace_s)}]}
         if site in self._sites:
-            upgrade(self._sites[site], learner=learner)
+            self._sites[site].upgrade(learner=learner)
             return
         self._sites[site] = release = Fleet(self._hub.cluster, namespace=site)
         self._values["datacenters"][site] = 1
@@ -95,16 +85,16 @@ class Releases(Deployment):
         del self._values["datacenters"][site]
 
     def change_settings(self, **settings):
-        stop(self._hub)
-        upgrade(self._hub, run=settings, datacenters=self._values["datacenters"])
+        self._hub.stop()
+        self._hub.upgrade(run=settings, datacenters=self._values["datacenters"])
 
     def stop_sites(self):
         for release in self._sites.values():
-            stop(release)
+            release.stop()
 
     def roll_back(self, snapshot):
-        stop(self._hub)
-        upgrade(self._hub, snapshots={"restore": snapshot, "skipData": "discarded"})
+        self._hub.stop()
+        self._hub.upgrade(snapshots={"restore": snapshot, "skipData": "discarded"})
 
     def finish(self):
         for release in (*self._sites.values(), self._hub):

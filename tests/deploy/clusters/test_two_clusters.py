@@ -5,18 +5,15 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 import time
 from itertools import pairwise
-from pathlib import Path
 
 from tests.deploy.k8s.cluster import SYNCHRONIZERS, Object, wait_for
-from tests.support.clusters.fleet import NAMESPACE, VALUES, Fleet
+from tests.support.clusters.fleet import DILOCO, VALUES, Fleet, give_certificates
 from tests.support.clusters.host import require_sandbox, run
 
 require_sandbox()
 
-DILOCO = (sys.executable, "-m", "diloco_fleet.cli")
 SCENARIOS = os.environ.get(
     "K8S_SCENARIOS", "learner-kill leader-kill shard-kill datacenter-partition"
 )
@@ -24,18 +21,6 @@ SCENARIOS = os.environ.get(
 MAX_STEP_S = 5.0
 FREEZE = {"name": "freeze", "point": "mid_push", "action": "stop", "after": "/tmp/armed"}
 """Holds a relay in the middle of a push once that file exists. Its next pod lacks the file."""
-
-
-def give_certificates(hub: Fleet, datacenter: Fleet, folder: Path, *members: str) -> None:
-    """Follows the steps of docs/helm.md for a cluster without cert-manager."""
-
-    def certs(*arguments: str) -> str:
-        return run(*DILOCO, "certs", *arguments, cwd=folder)
-
-    certs("fleet", *(f"--synchronizer={x}" for x in SYNCHRONIZERS), "--shards=2", *members)
-    for fleet, flags in ((hub, ()), (datacenter, ("--learners=dc-a",))):
-        fleet.kubectl.run("create", "namespace", NAMESPACE)
-        fleet.kubectl.run("apply", "--server-side", "--filename=-", given=certs("secrets", *flags))
 
 
 def install(hub: Fleet, datacenter: Fleet, num_learners: int, **values: object) -> None:

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections import defaultdict
 from itertools import pairwise
 from pathlib import Path
 
 from diloco_fleet.report.lineage import leaderships, lost_rounds
 from diloco_fleet.report.records import RunMetrics, parse_metrics
-from tests.deploy.k8s.cluster import COMPONENT, Object, is_ready, wait_for
+from tests.deploy.k8s.cluster import COMPONENT, SYNCHRONIZERS, Object, is_ready, wait_for
 from tests.support.clusters import images
 from tests.support.clusters.host import ROOT, run
 from tests.support.clusters.local import LocalCluster
 from tests.support.deploy.readme_image import COMMAND
 
 NAMESPACE = "diloco"
+DILOCO = (sys.executable, "-m", "diloco_fleet.cli")
 _SMALL = {"requests": {"cpu": "100m", "memory": "128Mi"}, "limits": {"memory": "1536Mi"}}
 VALUES = {
     "image": images.TRAIN,
@@ -35,13 +37,13 @@ class Fleet:
         self.cluster = cluster
         self.kubectl = cluster.kubectl(namespace)
 
-    def helm(self, *arguments: str, given: str = "") -> None:
-        """Runs helm in the fleet's namespace."""
+    def helm(self, *arguments: str, given: str = "") -> str:
+        """Runs helm in the fleet's namespace, and returns its output."""
         where = (f"--kube-context={self.kubectl.context}", f"--namespace={self.kubectl.namespace}")
-        run("helm", *arguments, *where, given=given)
+        return run("helm", *arguments, *where, given=given)
 
-    def install(self, tree: Path = ROOT, /, **values: object) -> None:
-        """Installs the chart of a source tree with VALUES, and these on top."""
+    def install(self, tree: Path = ROOT, /, **values: object) -> str:
+        """Installs a source tree's chart with VALUES, and these on top. Returns Helm's notes."""
         base = self.cluster.plane.folder / "values.json"
         settings = dict(VALUES["run"])
         declared = tree / "k8s/chart/files/settings.yaml"
@@ -49,7 +51,18 @@ class Fleet:
             del settings["recipe"]  # A chart before release 0.6.0 would refuse it.
         base.write_text(json.dumps(VALUES | {"run": settings}))
         flags = ("--create-namespace", f"--values={base}", "--values=-")
-        self.helm("install", "run", str(tree / "k8s/chart"), *flags, given=json.dumps(values))
+        chart = str(tree / "k8s/chart")
+        return self.helm("install", "run", chart, *flags, given=json.dumps(values))
+
+    def upgrade(self, **values: object) -> str:
+        """Changes some values, and returns Helm's notes."""
+        flags = ("--reuse-values", "--values=-")
+        return self.helm("upgrade", "run", "k8s/chart", *flags, given=json.dumps(values))
+
+    def stop(self) -> None:
+        """Stops the fleet as the manual says, which keeps its volumes."""
+        ours = "--selector=app.kubernetes.io/part-of=decoupled-diloco"
+        self.kubectl.run("delete", "job,statefulset", ours, "--cascade=foreground")
 
     def pods(self, component: str) -> dict[str, Object]:
         """Returns the pods of a component by name, including those that have ended."""
@@ -117,3 +130,15 @@ class Fleet:
         wait_for(has_caught_up, "the leader's journal has the rounds that the learners applied")
         metrics = self.metrics(*others)
         return lost_rounds(metrics.rounds, leaderships(metrics), steps)
+
+
+def give_certificates(hub: Fleet, datacenter: Fleet, folder: Path, *members: str) -> None:
+    """Follows the steps of docs/helm.md for a cluster without cert-manager."""
+
+    def certs(*arguments: str) -> str:
+        return run(*DILOCO, "certs", *arguments, cwd=folder)
+
+    certs("fleet", *(f"--synchronizer={x}" for x in SYNCHRONIZERS), "--shards=2", *members)
+    for fleet, flags in ((hub, ()), (datacenter, ("--learners=dc-a",))):
+        fleet.kubectl.run("create", "namespace", NAMESPACE)
+        fleet.kubectl.run("apply", "--server-side", "--filename=-", given=certs("secrets", *flags))

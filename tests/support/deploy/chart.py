@@ -12,15 +12,28 @@ from pathlib import Path
 
 import yaml
 
+from k8s.chart.files import caretaker
+from tests.support.deploy import k8s_checks, k8s_workload_checks
 from tests.support.deploy.manifests import K8S, Resource, of_kind
 from tests.support.programs import require
 
 CHART = K8S / "chart"
 IMAGE = "decoupled-diloco/learner:dev"
-_NOTES_AS_RESOURCE = """\
+_OLDEST = "1.29.0"
+NOTES_AS_RESOURCE = """\
 kind: Notes
 text: {{ include (print .Template.BasePath "/NOTES.txt") . | toJson }}
 """
+_OF_THE_CARETAKER = {
+    "Deployment/caretaker gets a token that it does not need",
+    "Deployment/caretaker/caretaker: nobody asks whether it is ready",
+    "Deployment/caretaker/caretaker has no livenessProbe",
+    "Deployment/caretaker/caretaker has no startupProbe",
+    "NetworkPolicy/caretaker lets out to everybody, or everywhere",
+    "port 8080 from Deployment/caretaker to StatefulSet/synchronizer is open at one end alone",
+    "Role/caretaker gives more than anybody needs",
+}
+"""It calls the API, and serves nothing. test_chart_caretaker.py pins its rights."""
 
 
 def helm(*arguments: object, given: str) -> subprocess.CompletedProcess[str]:
@@ -38,15 +51,17 @@ def helm(*arguments: object, given: str) -> subprocess.CompletedProcess[str]:
 
 
 @functools.cache
-def helm_template(values: str, chart: Path = CHART) -> subprocess.CompletedProcess[str]:
-    """Runs ``helm template`` with the text of a values file."""
-    flags = ("--namespace=diloco", "--kube-version=1.29.0", "--values=-")
+def helm_template(
+    values: str, chart: Path = CHART, version: str = _OLDEST
+) -> subprocess.CompletedProcess[str]:
+    """Runs ``helm template`` with the text of a values file, for a version of Kubernetes."""
+    flags = ("--namespace=diloco", f"--kube-version={version}", "--values=-")
     return helm("template", "run", chart, *flags, given=values)
 
 
-def render_text(values: str, chart: Path = CHART) -> list[Resource]:
+def render_text(values: str, chart: Path = CHART, version: str = _OLDEST) -> list[Resource]:
     """The resources for the text of a values file, new ones every time."""
-    done = helm_template(values, chart)
+    done = helm_template(values, chart, version)
     assert done.returncode == 0, done.stderr
     loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
     return [x for x in yaml.load_all(done.stdout, Loader=loader) if x]
@@ -65,6 +80,14 @@ def install_notes(**values: object) -> str:
     """
     with tempfile.TemporaryDirectory() as folder:
         chart = shutil.copytree(CHART, Path(folder, "chart"))
-        (chart / "templates/notes.yaml").write_text(_NOTES_AS_RESOURCE)
+        (chart / "templates/notes.yaml").write_text(NOTES_AS_RESOURCE)
         [notes] = of_kind(render_text(json.dumps({"image": IMAGE, **values}), chart), "Notes")
     return notes["text"]
+
+
+def problems(resources: list[Resource]) -> list[str]:
+    """What the checks of the manifests find in a release, once its Secret has been filled."""
+    for secret in of_kind(resources, "Secret"):
+        secret.setdefault("data", dict.fromkeys(caretaker._SECRET_KEYS, ""))
+    checks = (*k8s_checks.CHECKS, *k8s_workload_checks.CHECKS)
+    return [what for check in checks for what in check(resources) if what not in _OF_THE_CARETAKER]
