@@ -4,7 +4,7 @@ An oracle decides whether each fleet could merge safely. If it could, it must, a
 status must say why not (CONTRIBUTING.md). Prints each case with its seed and its outcome, and a
 summary by kind of fault. Exits with code 1 if any case fails.
 
-    make proof-lasting                        # about ten minutes of one core
+    make proof-lasting                        # about 20 minutes of one core
     make proof-lasting ARGS="--seed 7"        # with other timing
     make proof-lasting ARGS="--only shard"    # the cases whose names match a pattern
 """
