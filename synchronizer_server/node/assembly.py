@@ -157,16 +157,11 @@ async def assemble(
     """
     check_codecs(settings)
     store = resources.store
-    runner = resources.store_runner
     loaded = await _load(resources, settings.run_id, load or store.load)
     layout = restored = None
     if loaded is not None:
-        # Off the event loop, which must renew the lease while a large layout is built.
-        layout = await runner.submit(lambda: layout_from(store.read_run(), settings))
-        settings = settings_for(await runner.submit(store.read_run), settings)
-        loaded, restored = await _resume(loaded, settings, resources)
-        if claim is not None:
-            restored = after_failover(restored, settings)
+        layout, settings = await _read_run(settings, resources)
+        loaded, restored = await _resume(loaded, settings, resources, claim)
     claim = claim or _lone_claim(settings, store)
     clock = AwakeClock(resources.clock)
     deps = Dependencies(
@@ -189,14 +184,22 @@ async def assemble(
         scrub=resources.scrub,
     )
     if resources.tape is not None:
-        deps.tape = TapeSession(resources.tape, deps.core.state, restored, runner)
+        deps.tape = TapeSession(resources.tape, deps.core.state, restored, resources.store_runner)
     engine = Engine(deps, layout)
     joins = await _begin_serving(engine, resources, loaded, before_serving)
     return Assembled(engine=engine, joins=joins, clock=clock)
 
 
+async def _read_run(settings: RunSettings, resources: Resources) -> tuple[Layout, RunSettings]:
+    """Returns the stored run's layout, and the settings with which it continues."""
+    description = await resources.store_runner.submit(resources.store.read_run)
+    # Off the event loop, which must renew the lease while a large layout is built.
+    layout = await resources.store_runner.submit(lambda: layout_from(description, settings))
+    return layout, settings_for(description, settings)
+
+
 async def _resume(
-    loaded: Loaded, settings: RunSettings, resources: Resources
+    loaded: Loaded, settings: RunSettings, resources: Resources, claim: Claim | None
 ) -> tuple[Loaded, Restored]:
     """Returns the store's state as this run continues it, and the core's part of that."""
     description = await resources.store_runner.submit(resources.store.read_run)
@@ -204,6 +207,8 @@ async def _resume(
     _check_data(record, settings)
     restored = restored_from(record, await _read_back(resources.membership), settings.quorum)
     restored = dataclasses.replace(restored, inherited_tokens=inherited_tokens(description))
+    if claim is not None:
+        restored = after_failover(restored, settings)
     return (record, loaded[1]), restored
 
 
