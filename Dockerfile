@@ -2,7 +2,8 @@
 # or link (tc, for compose/chaos.yaml). compose/README.md says how they are used.
 #
 #   TORCH_INDEX   package index of torch's build; the CPU one by default, another one for CUDA:
-#                 docker build --target learner --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu126 .
+#                 docker build --target learner --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu130 .
+#                 cu130 serves GPUs from Turing to Blackwell, with driver 580 or later; cu126 lacks Blackwell
 #   COMPILER      yes adds the compiler and headers that torch.compile needs; auto does for a GPU build
 #   BASE          a Debian with Python 3.11 or later, by tag or digest
 #   VERSION, REVISION   for the labels

@@ -3,8 +3,8 @@ name: CI
 on:
   push:
     branches: [main]
-    tags: ["v*"]
   pull_request:
+  workflow_call: # publish.yml runs it for a tag
   workflow_dispatch:
 
 permissions:
@@ -31,7 +31,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - uses: mamba-org/setup-micromamba@v2 # for the pinned versions of Helm
+      - uses: mamba-org/setup-micromamba@v3 # for the pinned versions of Helm
         with:
           init-shell: none
       # Tests of network namespaces and full disks need root.
@@ -48,7 +48,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: make docs
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: site
           path: artifacts/site
@@ -81,7 +81,7 @@ jobs:
         with:
           persist-credentials: false
       - run: pipx run build --sdist
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: sdist
           path: dist/*.tar.gz
@@ -114,7 +114,7 @@ jobs:
         run: |
           pip install --constraint requirements.lock --extra-index-url https://download.pytorch.org/whl/cpu dist/*.whl
           diloco version | grep --line-regexp 'kernels C'
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: wheel-${{ matrix.arch }}
           path: dist/*.whl

@@ -130,3 +130,19 @@ def test_a_failed_early_image_build_is_left_to_the_container_stage(run_ci):
 
 def test_an_unknown_stage_is_refused_before_anything_runs(run_ci):
     assert run_ci("lint", "tests") == (64, [])
+
+
+@pytest.mark.parametrize("suffix", ["", "-rc1"])
+def test_only_the_tag_of_this_version_is_published_and_only_after_ci(tmp_path, suffix):
+    jobs = yaml.safe_load((ROOT / ".github/workflows/publish.yml").read_text())["jobs"]
+    assert jobs["ci"]["uses"] == "./.github/workflows/ci.yml"
+    assert "ci" in jobs["images"]["needs"]
+    assert "images" in jobs["chart"]["needs"]
+    version = yaml.safe_load((ROOT / "k8s/chart/Chart.yaml").read_text())["version"]
+    (output := tmp_path / "output").touch()
+    given = {"REF_NAME": f"v{version}{suffix}", "REPOSITORY": "Lab/DiLoCo", "OUTPUT": str(output)}
+    variables = os.environ | {f"GITHUB_{name}": value for name, value in given.items()}
+    script = jobs["release"]["steps"][-1]["run"]
+    code = subprocess.call(["bash", "-ec", script], cwd=ROOT, env=variables)
+    names = [f"version={version}", "registry=ghcr.io/lab/diloco"]
+    assert (code, output.read_text().split()) == ((1, []) if suffix else (0, names))
