@@ -23,6 +23,7 @@ _SECTIONS: Final[Mapping[str, Mapping[str, str]]] = {
         "doctor": "Check whether this machine can take part in a fleet, without joining it.",
     },
     "Set up a fleet on several machines": {
+        "init": "Write the files that run your script here, with Compose and on Kubernetes.",
         "plan": "Compare ways to divide chips into learners, and size the hub and the ranks.",
         "certs": "Create certificates and tokens for the processes of a fleet.",
         "prepare": "Prepare a run directory for a fleet that `diloco run` does not start.",

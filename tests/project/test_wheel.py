@@ -142,6 +142,7 @@ def test_the_wheel_holds_every_module_stub_proto_and_type_marker(wheel_names):
         if path.suffix in SHIPPED
     }
     wanted |= {str(path.relative_to(SCHEMAS)) for path in SCHEMAS.rglob("*.proto")}
+    wanted |= {str(path.relative_to(ROOT)) for path in ROOT.glob("diloco_fleet/templates/*")}
     missing = sorted(wanted - wheel_names)
     assert not missing, f"missing in the wheel (pyproject: packages, package-data): {missing}"
     for package in PACKAGES:

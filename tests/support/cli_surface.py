@@ -30,6 +30,7 @@ SURFACE = {
         --heartbeat-interval-s --heartbeat-timeout-s --push-floor-s --push-timeout-s
         --data-cache-mb --automatic --recipe --help-all """
     + CORPUS,
+    "init": "--total-tokens --nproc-per-node --clone",
     "prepare": "--settings-only --run-dir --key-file --config --data-mode " + CORPUS,
     "status": "--run-dir --address --json --watch " + SECURITY,
     "doctor": "--address --run-dir --role --device --model --embedding --step-seconds "

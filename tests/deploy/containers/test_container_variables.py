@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 
 import pytest
 import yaml
 
 from tests.deploy.containers.compose_fleet import ROOT, require_containers
+from tests.support.documents import run_shell
 
 require_containers()
 
@@ -38,3 +40,25 @@ def test_two_variables_select_the_users_image_and_command(variables, data_mode) 
         integration = found[name]["environment"]["DILOCO_INTEGRATION"]
         assert integration == variables.get("LEARNER_INTEGRATION", "")
         assert "build" not in found[name], "`up --build` would overwrite the user's image"
+
+
+@pytest.mark.integration
+def test_the_settings_of_diloco_init_reach_the_containers(tmp_path, monkeypatch) -> None:
+    for name in ("COMPOSE_FILE", "COMPOSE_PROJECT_NAME"):
+        monkeypatch.delenv(name, raising=False)
+    (project := tmp_path / "My Project").mkdir()
+    (project / "train.py").touch()
+    arguments = ["--note", 'it\'s "$HOME" #1 \\n']
+    run_shell(f"diloco init train.py --total-tokens 2e10 -- {shlex.join(arguments)}", project)
+    run_shell("docker compose --env-file compose.env config --output config.yaml", project)
+    # Compose writes a file that it could read again.
+    config = yaml.safe_load((project / "config.yaml").read_text().replace("$$", "$"))
+    prepare, learner = (config["services"][name] for name in ("prepare", "learner"))
+    assert (config["name"], learner["image"]) == ("my-project", "my-project:dev")
+    assert shlex.split(learner["environment"]["DILOCO_COMMAND"])[1:] == ["train.py", *arguments]
+    assert learner["environment"]["DILOCO_AUTOMATIC"] == "declared"
+    assert prepare["command"] == ["--data-mode=leases"]
+    run = (
+        prepare["environment"][f"DILOCO_{x}"] for x in ("RECIPE", "TOTAL_TOKENS", "SNAPSHOT_EVERY")
+    )
+    assert list(run) == ["fast", "20B", "1000"]

@@ -1,0 +1,165 @@
+"""``diloco init``: fills in the files of ``diloco_fleet/templates`` for a user's script."""
+
+from __future__ import annotations
+
+import importlib.metadata
+import json
+import os
+import re
+import shlex
+from pathlib import Path
+from string import Template
+from typing import Final
+from urllib.parse import unquote, urlsplit
+
+import click
+
+from decoupled_diloco.config.fields import parse_value, settings_of, toml_value
+from decoupled_diloco.config.spellings import TOKENS
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.files import storage_errors, write_file
+
+_PACKAGE: Final = Path(__file__).parents[1]
+_FILES: Final = ("run.toml", "Dockerfile", ".dockerignore", "compose.env", "values.yaml")
+_COMPOSE_FILE: Final = "compose/compose.yaml"
+_NEXT_STEPS: Final = Template("""
+Each learner runs `$command`, and the run ends after $total_tokens tokens. Start it with:
+  diloco run --config run.toml
+  docker build --tag $name:dev . && docker compose --env-file compose.env up
+  $playground
+The last two need the base image: make -C $quoted_clone images""")
+
+
+@click.command()
+@click.argument("script", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("arguments", nargs=-1, metavar="[-- ARGUMENTS...]")
+@click.option(
+    "--total-tokens",
+    default="100M",
+    show_default=True,
+    help="tokens that all learners train together, such as 20B",
+)
+@click.option(
+    "--nproc-per-node",
+    type=click.IntRange(1, 1024),
+    help="make each learner an island of so many ranks, which torchrun starts [default: python "
+    "starts the script]",
+)
+@click.option(
+    "--clone",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="clone of this project, for its Compose files and chart [default: the one that the "
+    "package was installed from]",
+)
+def command(
+    script: Path,
+    arguments: tuple[str, ...],
+    total_tokens: str,
+    nproc_per_node: int | None,
+    clone: Path | None,
+) -> None:
+    """Write the files that run your script here, with Compose and on Kubernetes.
+
+    Writes run.toml, Dockerfile, .dockerignore, compose.env and values.yaml into the working
+    directory, and keeps those that exist. ARGUMENTS are passed to SCRIPT.
+
+    The files choose the recipe fast, no guesses about the script, leased data, a token budget and
+    snapshots. The script must take its data from the learner, as with FleetBatchSampler.
+    """
+    clone = _short_path(_checked(clone or _installed_from()))
+    words = (_in_project(script), *arguments)
+    fields = {
+        "name": re.sub(r"[^a-z0-9]+", "-", Path.cwd().name.lower()).strip("-") or "train",
+        "total_tokens": _budget(total_tokens),
+        "clone": str(clone),
+        "quoted_clone": shlex.quote(str(clone)),
+        "chart": shlex.quote(f"{clone}/k8s/chart"),
+        "playground": shlex.quote(f"{clone}/k8s/playground.sh"),
+        "compose_file": _for_compose(f"{clone}/{_COMPOSE_FILE}"),
+        **_commands(words, nproc_per_node),
+    }
+    for name in _FILES:
+        _write(Path(name), fields)
+    click.echo(_NEXT_STEPS.substitute(fields))
+
+
+def _write(path: Path, fields: dict[str, str]) -> None:
+    """Writes one file of the project, unless something of that name exists."""
+    template = _PACKAGE / "templates" / path.name.removeprefix(".")
+    if os.path.lexists(path):
+        click.echo(f"kept {path}, which exists; compare it with {template}")
+        return
+    with storage_errors(path, "writing"):
+        write_file(path, Template(template.read_text(encoding="utf-8")).substitute(fields))
+    click.echo(f"wrote {path}")
+
+
+def _commands(words: tuple[str, ...], num_ranks: int | None) -> dict[str, str]:
+    """Returns the learners' command in the syntax of each file. YAML reads TOML's strings too."""
+    program = "python" if num_ranks is None else "torchrun"
+    flags = () if num_ranks is None else (f"--nproc-per-node={num_ranks}",)
+    line = shlex.join((program, *flags, *words))
+    return {
+        "command": line,
+        "local_command": toml_value((program, *flags, *words)),
+        "compose_command": _for_compose(line),
+        # The chart gives torchrun its number of processes.
+        "pod_command": toml_value((program, *words)),
+        "processes": str(num_ranks or 1),
+    }
+
+
+def _for_compose(text: str) -> str:
+    """Quotes a value of compose.env, in which a single ``$`` would begin a variable."""
+    return toml_value(text.replace("$", "$$"))
+
+
+def _budget(text: str) -> str:
+    """Returns a number of tokens in a spelling that all files accept, such as ``20B``."""
+    [setting] = (x for x in settings_of(RunSettings) if x.name == "total_tokens")
+    count = int(str(parse_value(setting, text, "--total-tokens")))
+    if not 0 < count <= setting.bounds[1]:
+        raise UsageError(
+            Reason.CONFIG_INVALID, f"--total-tokens is {text}; give a budget such as 20B"
+        )
+    for unit, size in reversed(TOKENS.items()):
+        if count % int(size) == 0:
+            return f"{count // int(size)}{unit}"
+    return str(count)
+
+
+def _in_project(script: Path) -> str:
+    """Returns the script's path from the working directory, which is all that the image holds."""
+    if not script.resolve().is_relative_to(Path.cwd()):
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"{script.resolve()} is outside the working directory, so the image would lack it; "
+            "copy it here, or run this command in its folder",
+        )
+    return script.resolve().relative_to(Path.cwd()).as_posix()
+
+
+def _installed_from() -> Path:
+    """Returns the source tree that runs, or else the folder that pip has recorded."""
+    if (_PACKAGE.parent / _COMPOSE_FILE).is_file():
+        return _PACKAGE.parent
+    record = importlib.metadata.distribution("decoupled-diloco").read_text("direct_url.json")
+    url = urlsplit(json.loads(record)["url"] if record else "")
+    return Path(unquote(url.path)) if url.scheme == "file" else _PACKAGE.parent
+
+
+def _checked(clone: Path) -> Path:
+    if not (clone / _COMPOSE_FILE).is_file():
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"{clone} is not a clone of this project, which has the Compose files and the chart; "
+            "clone the repository, and name its folder with --clone",
+        )
+    return clone.resolve()
+
+
+def _short_path(clone: Path) -> Path:
+    """Returns a relative path to a clone that is nearby, so that both can be moved together."""
+    relative = Path(os.path.relpath(clone))
+    return relative if relative.parts.count("..") <= 1 else clone
