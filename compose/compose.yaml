@@ -93,8 +93,9 @@ x-learner: &learner
   entrypoint: [diloco-learner]
   tmpfs: ["/tmp:exec"] # torch.compile loads its kernels from there
   shm_size: 1gb # DataLoader workers pass their batches through it
-  # Under --scale, each container keeps its learner id in its own volume (`self`). With leased data,
-  # any number of them may join and leave. A drained learner exits with 0, so it is not restarted.
+  # Each container takes a free learner id from the pool in `run`, and notes it in a volume of its own
+  # (`self`). With leased data, any number of them may join and leave. A drained learner exits with 0,
+  # so it is not restarted.
   command:
     - train
     - --address=synchronizer:50051,standby:50051
@@ -108,6 +109,8 @@ x-learner: &learner
     <<: *dials
     DILOCO_COMMAND: ${LEARNER_COMMAND:-}
     DILOCO_INTEGRATION: ${LEARNER_INTEGRATION:-}
+    # Not a flag, which a LEARNER_IMAGE of an earlier release would refuse.
+    DILOCO_LEARNER_ID_POOL: /var/lib/diloco/run/ids
     DILOCO_CHECKPOINTS: ${DILOCO_CHECKPOINTS:-/var/lib/diloco/run/checkpoints}
     DILOCO_CHECKPOINT_EVERY_S: ${DILOCO_CHECKPOINT_EVERY_S:-60}
     DILOCO_STEP_TIMEOUT_S: ${DILOCO_STEP_TIMEOUT_S:-3600}

@@ -195,6 +195,11 @@ class LearnerSettings(ClientSettings, LauncherSettings):
         "file that stores the id if learner_id is empty, created with a new id if missing; "
         "each learner needs its own",
     )
+    learner_id_pool: Path | None = setting(
+        None,
+        "folder that identically started learners share; each locks one of its ids, so that a "
+        "recreated container takes over from an earlier one",
+    )
     tls_pool: str = setting(
         "",
         "glob of folders that each hold tls.crt, tls.key and ca.crt; the learner locks a free "

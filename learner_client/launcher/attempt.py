@@ -52,13 +52,14 @@ class Attempt:
     Args:
         log: file that receives the output of the process; None if it is not read.
         journal: JSONL file that the library writes in that process; None if it is not read.
+        is_new: False takes the earlier runs in the journal as this one.
     """
 
-    def __init__(self, log: Path | None, journal: Path | None) -> None:
+    def __init__(self, log: Path | None, journal: Path | None, *, is_new: bool = True) -> None:
         self._log = log
         self._log_start = end_of(log) if log is not None else 0
         self._journal = journal
-        self._journal_start = end_of(journal) if journal is not None else 0
+        self._journal_start = end_of(journal) if journal is not None and is_new else 0
 
     def progress(self) -> AttemptProgress:
         """Returns the progress according to the first and last journal lines of this run."""

@@ -40,7 +40,7 @@ from learner_client.launcher.verdict import judge
 
 logger = logging.getLogger(__name__)
 
-_CONSUMED: Final = ("command", "learner_id_file", "tls_pool")
+_CONSUMED: Final = ("command", "learner_id_file", "learner_id_pool", "tls_pool")
 """Settings that this process has acted on, and that the command must not act on again."""
 _KEPT_LINES: Final = 4000
 _MAX_LINE_BYTES: Final = 4096

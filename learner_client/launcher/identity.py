@@ -1,9 +1,8 @@
-"""Determines a learner's id from its settings, its id file or its certificate."""
+"""Determines a learner's id from its settings, its certificate, a pool of ids or its id file."""
 
 from __future__ import annotations
 
 import dataclasses
-import secrets
 from pathlib import Path
 from typing import Final
 
@@ -12,10 +11,10 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role, named_by
 from decoupled_diloco.storage.files import storage_errors, write_file
 from learner_client.config.settings import LearnerSettings
+from learner_client.launcher.id_pool import new_id, take_id
 from learner_client.launcher.tls_pool import with_certificate
 
 _MAX_BYTES: Final = 256
-_RANDOM_BYTES: Final = 4
 
 
 def identified(settings: LearnerSettings) -> LearnerSettings:
@@ -23,7 +22,7 @@ def identified(settings: LearnerSettings) -> LearnerSettings:
 
     A new id is written to the file before use, so that a restarted process is the same learner.
     With a certificate, the id must be the name in it. With ``tls_pool``, a free certificate is
-    taken first.
+    taken first. Without one, ``learner_id_pool`` has the last word, and the file gets its choice.
 
     Raises:
         UsageError: CONFIG_INVALID if there is no id and no id file, the file holds no id, or no
@@ -35,18 +34,18 @@ def identified(settings: LearnerSettings) -> LearnerSettings:
     certified = _certified(settings)
     if settings.learner_id:
         return _checked(settings, certified)
-    if path is None and certified is not None:
-        return dataclasses.replace(settings, learner_id=certified)
-    if path is None:
+    kept = _read(path) if path is not None and path.exists() else ""
+    if certified is None and settings.learner_id_pool is not None:
+        learner_id = take_id(settings.learner_id_pool, settings.run_dir, settings.site, kept)
+    elif certified is None and path is None:
         raise UsageError(
             Reason.CONFIG_INVALID,
             "learner_id is empty; give --learner-id a stable name, or --learner-id-file a file "
             "that keeps one",
         )
-    if path.exists():
-        learner_id = _read(path)
     else:
-        learner_id = certified or f"learner-{secrets.token_hex(_RANDOM_BYTES)}"
+        learner_id = kept or certified or new_id()
+    if path is not None and learner_id != kept:
         with storage_errors(path.parent, "creating"):
             path.parent.mkdir(parents=True, exist_ok=True)
         write_file(path, learner_id + "\n")

@@ -47,7 +47,7 @@ def with_certificate(settings: LearnerSettings) -> LearnerSettings:
     folders = [Path(found) for found in sorted(glob.glob(settings.tls_pool), key=_by_number)]
     folders.sort(key=lambda folder: folder.name != before)
     for folder in folders:
-        if (folder / _FILES["tls_cert"]).exists() and _take(folder):
+        if (folder / _FILES["tls_cert"]).exists() and take(folder):
             if kept is not None and folder.name != before:
                 with storage_errors(kept, "removing"):
                     kept.unlink(missing_ok=True)
@@ -73,7 +73,7 @@ def _by_number(path: str) -> tuple[int, str]:
     return len(path), path
 
 
-def _take(folder: Path) -> bool:
+def take(folder: Path) -> bool:
     """Locks a folder. Returns False if it is locked, unreadable or was removed meanwhile."""
     try:
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
