@@ -153,7 +153,10 @@ class Session:
             saved.published.clear()  # else they outlive the updates that replace them
             self._wake()
         if self.view.finished:
-            _LOG.warning("the run is complete; to train again, start a new run with an empty store")
+            _LOG.warning(
+                "the run is complete, so this script trains nothing and gets the run's final "
+                "model; to train again, start a new run with an empty store"
+            )
         self._stepped_at = time.perf_counter()
         self._is_training = True
         self._monitor.journal.on_join(self.exchange)

@@ -16,6 +16,7 @@ from diloco_fleet.local.corpus_options import corpus_options
 from diloco_fleet.local.prepare import with_corpus, with_known_hash, write_run
 from diloco_fleet.local.settings import Resolved, resolve
 from diloco_fleet.local.standby import write_key
+from diloco_fleet.report.completion import describe_completion, is_complete
 from diloco_fleet.run_files import RunFiles, hold_run
 from learner_client.train.stopping import stop_on_signals
 
@@ -66,6 +67,9 @@ def command(
     resolved = resolved.without_recipe()
     with storage_errors(files.root, "creating"):
         files.root.mkdir(parents=True, exist_ok=True)
+    run = resolved.run.value
+    is_over = kept is not None and is_complete(files, run)
+    ending = describe_completion(files, run, resolved.command) if is_over else ""
     with hold_run(files):
         known = with_known_hash(files, resolved) if settings_only else None
         resolved = known or with_corpus(files, resolved, is_only_copy=False)
@@ -80,7 +84,14 @@ def command(
         click.echo(line)
     if "recipe" in resolved.left_open:
         click.echo("a run that is already in the synchronizer's store keeps its own recipe")
-    click.echo(f"run {resolved.run.value.run_id} is prepared in {files.root}")
+    click.echo(f"run {run.run_id} is prepared in {files.root}")
+    if ending:
+        click.echo(
+            f"warning: {ending}. Unless you have restored a snapshot, raise the run's length to "
+            "continue it. For a new run, use new folders: with Compose, set another "
+            "COMPOSE_PROJECT_NAME, or delete this run with `docker compose down --volumes`",
+            err=True,
+        )
 
 
 def _synchronizer_toml(resolved: Resolved) -> str:

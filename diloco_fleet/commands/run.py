@@ -68,7 +68,8 @@ from diloco_fleet.local.supervisor import (
     describe_log_tail,
 )
 from diloco_fleet.local.user_command import describe_command, directory_on_resume
-from diloco_fleet.report.records import Round, last_outcome, last_round, tokens_at_completion
+from diloco_fleet.report.completion import describe_completion, is_complete
+from diloco_fleet.report.records import Round, last_outcome, last_round
 from diloco_fleet.report.text import summary_lines
 from diloco_fleet.report.writing import make_report
 from diloco_fleet.run_files import (
@@ -212,7 +213,7 @@ def command(
             given, source = _source_of_new_run(settings)
         run = given.run.value
         if resume and snapshot is None and has_ended(files, run, needs_model=not given.command):
-            return _nothing_to_resume(files, run)
+            return _nothing_to_resume(files, given)
         check_machine(given, os.environ)
         resolved = with_corpus(files, given)
         if resume:
@@ -456,14 +457,6 @@ def _complete_config(files: RunFiles, resolved: Resolved, screen: Screen) -> Non
         screen.show(f"config.toml lacks {', '.join(sorted(resolved.left_open))}: {error.message}")
 
 
-def is_complete(files: RunFiles, run: RunSettings) -> bool:
-    """Whether a synchronizer has committed the last global step."""
-    if run.total_tokens:
-        return run.total_tokens <= tokens_at_completion(files.metrics)
-    newest = last_round(files.metrics)
-    return newest is not None and 0 < run.total_global_steps <= newest.global_step
-
-
 def has_ended(files: RunFiles, run: RunSettings, *, needs_model: bool = True) -> bool:
     """Whether a run is complete and the evaluator, if it has one, has exported its model."""
     return (
@@ -473,18 +466,13 @@ def has_ended(files: RunFiles, run: RunSettings, *, needs_model: bool = True) ->
     )
 
 
-def _nothing_to_resume(files: RunFiles, run: RunSettings) -> int:
-    if run.total_tokens:
-        end = f"{tokens_at_completion(files.metrics):,} tokens"
-        flag = "--total-tokens"
-    else:
-        newest = last_round(files.metrics)
-        assert newest is not None
-        end = f"global step {newest.global_step}"
-        flag = "--global-steps"
+def _nothing_to_resume(files: RunFiles, given: Resolved) -> int:
+    run = given.run.value
+    flag = "--total-tokens" if run.total_tokens else "--global-steps"
+    click.echo(describe_completion(files, run, given.command))
     click.echo(
-        f"already complete at {end}: {files.root}; a higher "
-        f"{flag} continues it, and --snapshot restores an earlier state"
+        f"a higher {flag} continues it, --snapshot restores an earlier state, and a new --name "
+        "without --resume begins a new run"
     )
     if not files.report.is_file():
         finish(files, open_screen(Console(), click.echo), "complete")

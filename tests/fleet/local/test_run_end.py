@@ -114,6 +114,31 @@ def test_resume_of_a_complete_run_starts_nothing_and_makes_a_missing_report(
     assert not files.store.exists()
 
 
+@pytest.mark.parametrize(
+    ("script", "words"), [("old.py", "if the script has changed"), ("new.py", "`python old.py`")]
+)
+@pytest.mark.parametrize("how", ["run --resume", "prepare"])
+def test_a_script_on_a_complete_run_is_told_that_it_trains_nothing(
+    somewhere: Path, monkeypatch: pytest.MonkeyPatch, how: str, script: str, words: str
+) -> None:
+    files = RunFiles(somewhere / "amber")
+    with monkeypatch.context() as first:
+        first.setenv("DILOCO_COMMAND", "python old.py")
+        first.setenv("DILOCO_TOTAL_GLOBAL_STEPS", "8")
+        assert "already" not in diloco("prepare", "--run-dir=amber").stderr
+    write_metrics(files, "synchronizer", ROUND)
+    write_metrics(files, "fleet", {"kind": "start", "time": 0}, END)
+    files.report.touch()
+    (somewhere / script).touch()
+    typed = ["--", "python", script]
+    if how == "prepare":
+        monkeypatch.setenv("DILOCO_COMMAND", f"python {script}")
+        typed = []
+    result = diloco(*how.split(), "--run-dir=amber", *typed)
+    assert result.exit_code == 0, result.output
+    assert mentions(result.output, "already complete", "nothing is trained", words, "new run")
+
+
 def test_run_that_is_no_longer_complete_resumes(somewhere: Path) -> None:
     """More global steps, a session after it that was killed, or no model."""
     files = complete_run(somewhere)
