@@ -1101,6 +1101,7 @@ class LearnerStatus(_message.Message):
     TOKENS_OVERWRITTEN_FIELD_NUMBER: _builtins.int
     TOKENS_DISCARDED_FIELD_NUMBER: _builtins.int
     MERGED_SHARE_FIELD_NUMBER: _builtins.int
+    STARTING_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
@@ -1153,6 +1154,8 @@ class LearnerStatus(_message.Message):
     """Tokens lost to longer delays, missed rounds and crashes; each counts once per fragment."""
     merged_share: _builtins.float
     """Merged tokens over merged, overwritten and discarded ones; absent before there are any."""
+    starting: _builtins.bool
+    """True if it is live, but its process has not finished a step yet."""
     site: _builtins.str
     """The site that it named when it joined this leader; empty if it named none."""
     release: _builtins.str
@@ -1195,12 +1198,13 @@ class LearnerStatus(_message.Message):
         tokens_overwritten: _builtins.int = ...,
         tokens_discarded: _builtins.int = ...,
         merged_share: _builtins.float | None = ...,
+        starting: _builtins.bool = ...,
         site: _builtins.str = ...,
         release: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "_merged_share", b"_merged_share", "_recent_loss", b"_recent_loss", "incarnation", b"incarnation", "loss", b"loss", "merged_share", b"merged_share", "recent_loss", b"recent_loss"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "_merged_share", b"_merged_share", "_recent_loss", b"_recent_loss", "accepted", b"accepted", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "data_position", b"data_position", "data_stop", b"data_stop", "dropped", b"dropped", "heard_seconds_ago", b"heard_seconds_ago", "incarnation", b"incarnation", "labels", b"labels", "last_reason", b"last_reason", "learner_id", b"learner_id", "local_step", b"local_step", "loss", b"loss", "merged_share", b"merged_share", "protocol_version", b"protocol_version", "quarantine", b"quarantine", "recent_loss", b"recent_loss", "refused", b"refused", "release", b"release", "shard", b"shard", "site", b"site", "stalled_seconds", b"stalled_seconds", "state", b"state", "tokens_discarded", b"tokens_discarded", "tokens_merged", b"tokens_merged", "tokens_overwritten", b"tokens_overwritten", "tokens_per_second", b"tokens_per_second", "tokens_processed", b"tokens_processed", "versions_behind", b"versions_behind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "_merged_share", b"_merged_share", "_recent_loss", b"_recent_loss", "accepted", b"accepted", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "data_position", b"data_position", "data_stop", b"data_stop", "dropped", b"dropped", "heard_seconds_ago", b"heard_seconds_ago", "incarnation", b"incarnation", "labels", b"labels", "last_reason", b"last_reason", "learner_id", b"learner_id", "local_step", b"local_step", "loss", b"loss", "merged_share", b"merged_share", "protocol_version", b"protocol_version", "quarantine", b"quarantine", "recent_loss", b"recent_loss", "refused", b"refused", "release", b"release", "shard", b"shard", "site", b"site", "stalled_seconds", b"stalled_seconds", "starting", b"starting", "state", b"state", "tokens_discarded", b"tokens_discarded", "tokens_merged", b"tokens_merged", "tokens_overwritten", b"tokens_overwritten", "tokens_per_second", b"tokens_per_second", "tokens_processed", b"tokens_processed", "versions_behind", b"versions_behind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__loss: _TypeAlias = _typing.Literal["loss"]  # noqa: Y015
     _WhichOneofArgType__loss: _TypeAlias = _typing.Literal["_loss", b"_loss"]  # noqa: Y015
@@ -1413,21 +1417,25 @@ Global___DrainLearnerRequest: _TypeAlias = DrainLearnerRequest  # noqa: Y015
 
 @_typing.final
 class DrainLearnerResponse(_message.Message):
-    """The learner was asked to leave, or was already drained."""
+    """The learner was asked to leave, was retired, or was already drained."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     ALREADY_DRAINED_FIELD_NUMBER: _builtins.int
+    RETIRED_FIELD_NUMBER: _builtins.int
     already_drained: _builtins.bool
     """True if it is drained already."""
+    retired: _builtins.bool
+    """True if it was not connected, and is therefore drained without having been asked."""
     def __init__(
         self,
         *,
         already_drained: _builtins.bool = ...,
+        retired: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["already_drained", b"already_drained"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["already_drained", b"already_drained", "retired", b"retired"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

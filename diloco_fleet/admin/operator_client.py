@@ -90,8 +90,8 @@ class OperatorClient:
         request = admin_pb2.SetQuorumRequest(request_id=uuid.uuid4().hex, quorum=quorum)
         return int(self._ask(self._stub.SetQuorum, request).quorum)
 
-    def drain(self, learner_id: str, reason: str) -> bool:
-        """Asks a learner to finish its step and leave; returns False if it is already drained.
+    def drain(self, learner_id: str, reason: str) -> admin_pb2.DrainLearnerResponse:
+        """Asks a learner to finish its step and leave, or retires one that is not connected.
 
         Raises:
             DilocoError: the synchronizer's error.
@@ -99,7 +99,7 @@ class OperatorClient:
         request = admin_pb2.DrainLearnerRequest(
             request_id=uuid.uuid4().hex, learner_id=learner_id, reason=reason
         )
-        return not self._ask(self._stub.DrainLearner, request).already_drained
+        return self._ask(self._stub.DrainLearner, request)
 
     def roll_back(
         self, fragment: int, reason: str, *, timeout_s: float | None, show: Callable[[str], None]

@@ -23,7 +23,9 @@ from synchronizer_server.membership.memory_server import MemoryLeaseServer
 
 _Command = Callable[[MemoryLeaseServer], Coroutine[Any, Any, object]]
 
-REPLICATED: Final = frozenset({"read", "acquire", "renew", "set_in_sync", "release", "set_quorum"})
+REPLICATED: Final = frozenset(
+    {"read", "acquire", "renew", "set_in_sync", "release", "set_quorum", "mark_drained"}
+)
 """The calls that wait for a replica."""
 
 _READS: Final = frozenset({"read", "is_seeded", "read_back"})

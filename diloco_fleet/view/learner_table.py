@@ -18,7 +18,7 @@ from diloco_fleet.compat.status import recent_loss
 
 _STATE_STYLES: Final = {
     "live": "green", "expected": "yellow", "disconnected": "yellow", "gone": "red", "left": "dim",
-    "drained": "dim", "quarantine": "red", "stalled": "red",
+    "drained": "dim", "quarantine": "red", "stalled": "red", "starting": "yellow",
 }  # fmt: skip
 _HAS_LEFT: Final = ("left", "drained")
 _NUMBERS: Final = (
@@ -117,7 +117,9 @@ def shown_state(learner: admin_pb2.LearnerStatus) -> str:
     """Returns a learner's state, or what keeps a live learner from contributing."""
     if learner.stalled_seconds:
         return "stalled"
-    return "quarantine" if learner.quarantine and learner.state == "live" else learner.state
+    if learner.quarantine and learner.state == "live":
+        return "quarantine"
+    return "starting" if learner.starting else learner.state
 
 
 def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str | Text]:

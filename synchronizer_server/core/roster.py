@@ -71,6 +71,8 @@ class Learner:
         pace_s: the step time with which it counts for the fleet's pace; see `Stalls.pace_s`.
         last_step_s: the newest interval; 0 after the first report of a stream.
         stepped: True once it has reported a step in this incarnation.
+        is_new_process: False if its process had trained before this incarnation.
+        is_late: True if its process first joined after the run was complete.
         known_global_steps: global step of the version it has applied, by fragment.
         loss: last reported training loss, nats per token.
         recent_losses: the last few of them.
@@ -108,6 +110,8 @@ class Learner:
     pace_s: float | None = None
     last_step_s: float = 0.0
     stepped: bool = False
+    is_new_process: bool = False
+    is_late: bool = False
     known_global_steps: tuple[int, ...] = ()
     loss: float | None = None
     recent_losses: deque[float] = field(default_factory=lambda: deque(maxlen=_RECENT_LOSSES))
@@ -133,6 +137,11 @@ class Learner:
     def live(self) -> bool:
         """True while its report stream is open and its heartbeats arrive in time."""
         return self.state is LearnerState.LIVE
+
+    @property
+    def has_never_stepped(self) -> bool:
+        """True until its process has reported a first step, to this leader or an earlier one."""
+        return self.is_new_process and not self.stepped
 
     @property
     def takes_part(self) -> bool:
@@ -315,9 +324,12 @@ class Roster:
             records_parts=event.records_parts,
             protocol=event.protocol,
             site=event.site,
+            is_new_process=event.previous is None or before is None or not before.local_step,
         )
         if before is not None:
-            if before.state is not LearnerState.DRAINED:
+            # A process that was retired while it was cut off has yet to hear of it.
+            is_same_process = event.previous is not None and event.previous >= before.incarnation
+            if before.state is not LearnerState.DRAINED or is_same_process:
                 learner.drain = before.drain
             learner.local_step = learner.asked_step = before.local_step
             learner.transfer_s = before.transfer_s

@@ -303,6 +303,7 @@ class SynchronizerCore:
         if before is not None and before.incarnation >= event.incarnation:
             return
         learner = self.state.roster.join(event, now)
+        learner.is_late = self.state.finished and event.previous is None
         self.state.account.on_joined(event, self.state.rules)
         if before is not None:
             self._pushes.drop_learner(event.learner_id, Reason.FENCED, "a later incarnation joined")
@@ -361,15 +362,17 @@ class SynchronizerCore:
         self, event: ev.StreamClosed | ev.LearnerLeft, state: LearnerState, reason: str
     ) -> None:
         learner = self.state.roster.current(event.learner_id, event.incarnation)
-        if learner is None or learner.state is state or learner.state.has_left:
+        if learner is None:
             return
         if state is LearnerState.LEFT and learner.drain:
-            state = LearnerState.DRAINED
+            state = LearnerState.DRAINED  # also if it had left before the operator asked
+        if learner.state is state or (learner.state.has_left and state is not LearnerState.DRAINED):
+            return
         if state is LearnerState.DISCONNECTED and learner.state is LearnerState.GONE:
             return
         self.state.roster.move(learner, state)
         if state.has_left:
-            self._data.give_back(learner)
+            self._data.on_left(learner, self.state.now)
         self._drop_out(learner, reason)
 
     def _expire_silent(self, now: float) -> None:

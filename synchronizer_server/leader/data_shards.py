@@ -53,7 +53,7 @@ def steps_on(shard: int, roster: Roster) -> int:
 
 def _all_taken(learner_id: str, holders: list[Learner]) -> DilocoError:
     away = [x for x in holders if not x.live]
-    reuse = f", or join under the id of one that is away ({_names(away)})" if away else ""
+    reuse = f"; that also retires one that is away ({_names(away)})" if away else ""
     return DilocoError(
         Reason.NO_SHARD_LEFT,
         f"{learner_id} cannot join: all {len(holders)} data shards belong to other learner ids. "

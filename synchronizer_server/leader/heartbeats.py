@@ -1,4 +1,4 @@
-"""Sends heartbeats to the membership, which also restores its state after Redis was emptied."""
+"""Keeps the membership up to date. Heartbeats also restore its state after Redis was emptied."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import logging
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.telemetry.logs import ChangeLogger
+from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership.base import Membership
 
@@ -57,3 +58,18 @@ async def beat(engine: Engine, membership: Membership) -> None:
             member.incarnation,
             member.age_s,
         )
+
+
+async def record_departure(engine: Engine, learner: Learner) -> None:
+    """Tells the membership that a learner has left. A failure is only logged.
+
+    The next round records a drain too, but a fleet that lacks learners may commit none.
+    """
+    membership = engine.deps.membership
+    name, incarnation, term = learner.learner_id, learner.incarnation, engine.core.state.term
+    try:
+        await membership.remove(name, incarnation, term)
+        if learner.state is LearnerState.DRAINED:
+            await membership.mark_drained(name, incarnation.number, term)
+    except DilocoError as error:
+        logger.warning("could not remove %s from the membership: %s", name, error)

@@ -50,6 +50,7 @@ from synchronizer_server.leader.fingerprints import Fingerprints, describe_finge
 from synchronizer_server.leader.first_layout import RoomCheck, first_layout
 from synchronizer_server.leader.frozen import FrozenWeights, describe_frozen, shared_specs
 from synchronizer_server.leader.health.monitor import HealthMonitor
+from synchronizer_server.leader.heartbeats import record_departure
 from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.rpc.convert import (
     check_id,
@@ -168,7 +169,7 @@ class JoinHandler:
     async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
         """Removes a learner that leaves the run."""
         incarnation = incarnation_from(request.incarnation)
-        require_current(self._engine, request.learner_id, incarnation)
+        learner = require_current(self._engine, request.learner_id, incarnation)
         for warning in request.warnings:
             reason = reason_of(warning.reason)
             self._engine.health.on_warning(request.learner_id, reason, warning.message)
@@ -194,16 +195,7 @@ class JoinHandler:
                 reason=one_line(request.reason) or "goodbye",
             )
         )
-        try:
-            await self._engine.deps.membership.remove(
-                request.learner_id, incarnation, self._engine.core.state.term
-            )
-        except DilocoError as error:
-            logger.warning(
-                "could not remove %s from the membership, where it will expire: %s",
-                request.learner_id,
-                error,
-            )
+        await record_departure(self._engine, learner)
         return pb.LeaveResponse(
             clock=self._engine.clock_message(), num_unfinished=self._count_unfinished()
         )

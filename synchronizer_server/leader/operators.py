@@ -13,6 +13,7 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.heartbeats import record_departure
 from synchronizer_server.rpc.convert import one_line
 
 logger = logging.getLogger(__name__)
@@ -74,11 +75,10 @@ class OperatorHandler:
         return pb.SetQuorumResponse(quorum=quorum)
 
     async def drain_learner(self, request: pb.DrainLearnerRequest) -> pb.DrainLearnerResponse:
-        """Asks a learner to finish its step and leave. Succeeds if it is already drained.
+        """Asks a learner to finish its step and leave, or retires one that is not connected.
 
         Raises:
-            DilocoError: UNKNOWN_LEARNER for one that never joined, UNAVAILABLE for one that is not
-                connected.
+            DilocoError: UNKNOWN_LEARNER for one that never joined.
         """
         engine = self._engine
         learner_id = request.learner_id
@@ -92,17 +92,18 @@ class OperatorHandler:
             )
         if learner.state is LearnerState.DRAINED:
             return pb.DrainLearnerResponse(already_drained=True)
-        if stream is None or stream.closed:
-            raise DilocoError(
-                Reason.UNAVAILABLE,
-                f"{learner_id} is not connected ({learner.state}), so it cannot be asked to leave; "
-                "try again once it is back",
-            )
+        is_absent = stream is None or stream.closed
         reason = one_line(request.reason) or "an operator asked for it"
         engine.handle(ev.LearnerDrained(learner_id=learner_id, reason=reason))
         logger.info("%s is asked to leave: %s", learner_id, reason)
         engine.deps.journal.write("drain", learner_id=learner_id, reason=reason)
-        return pb.DrainLearnerResponse()
+        if is_absent:
+            why = "retired in its absence"
+            engine.handle(
+                ev.LearnerLeft(learner_id=learner_id, incarnation=learner.incarnation, reason=why)
+            )
+            await record_departure(engine, learner)
+        return pb.DrainLearnerResponse(retired=is_absent)
 
     async def roll_back(self, request: pb.RollBackFragmentRequest) -> pb.RollBackFragmentResponse:
         """Rolls a fragment back, and responds once the result is published.

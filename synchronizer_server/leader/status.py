@@ -284,6 +284,7 @@ def _learner(
         stalled_seconds=stalled_s,
         recent_loss=median_low(learner.recent_losses) if learner.recent_losses else None,
         site=learner.site,
+        starting=learner.live and learner.has_never_stepped,
     )
 
 

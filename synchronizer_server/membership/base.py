@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
@@ -33,15 +33,17 @@ class MembershipState:
         members: all members, oldest heartbeat first.
         quorum: K as an operator last set it; None if it was never set.
         seeded: whether the run was ever marked as seeded.
+        drained: the newest mark of each learner that was ever drained; see `mark_drained`.
     """
 
     members: tuple[Member, ...]
     quorum: int | None
     seeded: bool
+    drained: Mapping[str, Incarnation] = field(default_factory=dict)
 
 
 class Membership(Protocol):
-    """Members, incarnations, quorum and the seeded mark of one group of one run.
+    """Members, incarnations, quorum, drains and the seeded mark of one group of one run.
 
     The synchronizer forwards the learners' heartbeats; learners never connect to this store. Every
     call is one round trip and may raise ``DilocoError``: ``MEMBERSHIP_UNAVAILABLE`` if the store
@@ -92,6 +94,9 @@ class Membership(Protocol):
 
         The incarnation stays recorded, so its number is never granted again.
         """
+
+    async def mark_drained(self, learner_id: str, number: int, term: int) -> None:
+        """Records that this incarnation number was drained in this term, before a round does."""
 
     async def set_quorum(self, quorum: int, term: int) -> None:
         """Sets K.

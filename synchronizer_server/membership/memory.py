@@ -68,6 +68,12 @@ class MemoryMembership:
             return False
         return server.last_seen.pop(learner_id, None) is not None
 
+    async def mark_drained(self, learner_id: str, number: int, term: int) -> None:
+        """See ``Membership.mark_drained``."""
+        self.server.check_term(f"the drain of {learner_id}", term)
+        mark = Incarnation(term, number)
+        self.server.drained[learner_id] = max(mark, self.server.drained.get(learner_id, mark))
+
     async def set_quorum(self, quorum: int, term: int) -> None:
         """See ``Membership.set_quorum``."""
         check_quorum(quorum)
@@ -94,6 +100,7 @@ class MemoryMembership:
             members=tuple(_members(server)),
             quorum=server.quorum,
             seeded=server.seeded_term is not None,
+            drained=dict(server.drained),
         )
 
     async def aclose(self) -> None:

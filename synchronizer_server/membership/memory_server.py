@@ -38,6 +38,7 @@ class MemoryLeaseServer:
         in_sync_revision: revision of that set in this term.
         incarnations: the latest incarnation of every learner.
         last_seen: time of each member's last heartbeat.
+        drained: term and incarnation number of each learner's last drain.
         quorum: K as last set.
         seeded_term: term that seeded the run.
     """
@@ -49,6 +50,7 @@ class MemoryLeaseServer:
     in_sync_revision: int = 0
     incarnations: dict[str, Incarnation] = field(default_factory=dict)
     last_seen: dict[str, float] = field(default_factory=dict)
+    drained: dict[str, Incarnation] = field(default_factory=dict)
     quorum: int | None = None
     seeded_term: int | None = None
 
@@ -58,6 +60,7 @@ class MemoryLeaseServer:
         self.term = self.in_sync_revision = 0
         self.incarnations.clear()
         self.last_seen.clear()
+        self.drained.clear()
 
     def held(self) -> HeldLease | None:
         """Returns the lease unless it has expired."""

@@ -25,7 +25,7 @@ class RedisMembership:
 
     def __init__(self, client: RedisClient) -> None:
         self._client = client
-        names = ("incarnations", "heartbeats", "term", "quorum", "seeded")
+        names = ("incarnations", "heartbeats", "term", "quorum", "seeded", "drained")
         self._keys = [client.key(name) for name in names]
 
     async def grant_incarnation(self, learner_id: str, proposed: Incarnation) -> Incarnation:
@@ -58,6 +58,11 @@ class RedisMembership:
         args = [learner_id, str(incarnation)]
         return bool(await self._fenced(scripts.REMOVE, term, args, f"the removal of {learner_id}"))
 
+    async def mark_drained(self, learner_id: str, number: int, term: int) -> None:
+        """See ``Membership.mark_drained``."""
+        subject = f"the drain of {learner_id}"
+        await self._fenced(scripts.MARK_DRAINED, term, [learner_id, number], subject)
+
     async def set_quorum(self, quorum: int, term: int) -> None:
         """See ``Membership.set_quorum``."""
         check_quorum(quorum)
@@ -74,13 +79,14 @@ class RedisMembership:
     async def read_back(self) -> MembershipState:
         """See ``Membership.read_back``."""
         answer = await self._client.run(scripts.READ_BACK, self._keys)
-        if not isinstance(answer, list) or len(answer) != 3:
+        if not isinstance(answer, list) or len(answer) != 4:
             raise self._client.malformed("heartbeats", answer)
-        quorum, seeded, members = answer
+        quorum, seeded, members, drains = answer
         return MembershipState(
             members=tuple(self._listed(members)),
             quorum=None if quorum is None else self._client.number("quorum", quorum, at_least=1),
             seeded=self._seeded(seeded),
+            drained=self._drained(drains),
         )
 
     async def aclose(self) -> None:
@@ -95,7 +101,7 @@ class RedisMembership:
         Raises:
             DilocoError: ``STALE_TERM``.
         """
-        replicated = script is scripts.SET_QUORUM
+        replicated = script in {scripts.SET_QUORUM, scripts.MARK_DRAINED}
         answer = await self._client.run(script, self._keys, term, *args, replicated=replicated)
         if not isinstance(answer, list) or len(answer) != 2:
             raise self._client.malformed("value", answer)
@@ -105,6 +111,14 @@ class RedisMembership:
 
     def _seeded(self, value: object) -> bool:
         return value is not None and self._client.term("seeded", value) > 0
+
+    def _drained(self, answer: object) -> dict[str, Incarnation]:
+        client = self._client
+        if not isinstance(answer, list) or not all(isinstance(x, bytes) for x in answer):
+            raise client.malformed("drained", answer)
+        parts = (x.partition(b" ") for x in answer)
+        marks = ((client.text("drained", name), client.incarnation(x)) for x, _, name in parts)
+        return dict(sorted(marks))
 
     def _listed(self, answer: object) -> list[Member]:
         client = self._client

@@ -2,7 +2,8 @@
 
 KEYS[1] is a hash from learner id to "term.number". KEYS[2] is a sorted set of learner ids, scored
 by the last heartbeat in microseconds of Redis's clock. KEYS[3] is the term, which the lease scripts
-write. KEYS[4] is the quorum K. KEYS[5] marks the run as seeded.
+write. KEYS[4] is the quorum K. KEYS[5] marks the run as seeded. KEYS[6] is a sorted set of drains,
+as "term.number id". It is no hash, because the ACLs of deployed servers allow no listing of one.
 
 A script that writes takes the writer's term as ARGV[1] and returns {1, result}. If the stored term
 is higher, it writes nothing and returns {0, stored term}. An error that contains ``MALFORMED``
@@ -100,10 +101,11 @@ return {1, 0}
 READ_BACK: Final = (
     _COMMON
     + """
-return {redis.call('GET', KEYS[4]), redis.call('GET', KEYS[5]), members('+inf')}
+local drains = redis.call('ZRANGEBYSCORE', KEYS[6], '-inf', '+inf')
+return {redis.call('GET', KEYS[4]), redis.call('GET', KEYS[5]), members('+inf'), drains}
 """
 )
-"""Returns K, the mark of a seeded run, and the members, oldest heartbeat first.
+"""Returns K, the mark of a seeded run, the members, oldest heartbeat first, and the drains.
 
 Each member is its id, its incarnation and its age in microseconds.
 """
@@ -127,6 +129,14 @@ return {1, redis.call('ZREM', KEYS[2], ARGV[2])}
 """
 )
 """ARGV: term, learner id, incarnation. Result: 1 if a member was removed."""
+
+MARK_DRAINED: Final = (
+    _FENCE
+    + """
+return {1, redis.call('ZADD', KEYS[6], 0, ARGV[1] .. '.' .. ARGV[3] .. ' ' .. ARGV[2])}
+"""
+)
+"""ARGV: term, learner id, number."""
 
 SET_QUORUM: Final = (
     _FENCE

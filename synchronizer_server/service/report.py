@@ -6,12 +6,13 @@ import asyncio
 import math
 from collections.abc import AsyncIterator
 
-from decoupled_diloco.errors import reason_of
+from decoupled_diloco.errors import DilocoError, Reason, reason_of
 from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.compat.peers import ReporterSupport
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.leader.streams import ReportStream
@@ -28,7 +29,9 @@ async def report(
     """
     hello = (await engine.limits.opening("report", requests, "a report stream")).hello
     incarnation = incarnation_from(hello.incarnation)
-    require_current(engine, hello.learner_id, incarnation)
+    if require_current(engine, hello.learner_id, incarnation).state is LearnerState.DRAINED:
+        # The join checks that its data shard is still its own.
+        raise DilocoError(Reason.UNKNOWN_LEARNER, f"{hello.learner_id} was retired; join again")
     with engine.limits.hold("report", hello.learner_id):
         stream = engine.open_stream(hello.learner_id, incarnation, ReporterSupport.of(hello))
         engine.snapshots.on_clock(hello.learner_id, incarnation, hello.clock)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from decoupled_diloco.v1 import admin_pb2
-from decoupled_diloco.values.versions import Version
+from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.data.records import DataRecord
 from synchronizer_server.core.effects import Outcome, RoundSummary
 from synchronizer_server.core.records import DrainRecord, RoundRecord
@@ -158,8 +159,8 @@ def make_record(
 def restored_from(record: RoundRecord, roll: MembershipState | None, quorum: int) -> Restored:
     """Returns the state from which the core resumes.
 
-    The membership has the incarnations and quorum changes that came after the record, so it takes
-    precedence. The record supplies anything that the membership lacks.
+    The membership has the incarnations, drains and quorum changes that came after the record, so it
+    takes precedence. The record supplies anything that the membership lacks.
 
     Args:
         record: the newest complete record.
@@ -189,11 +190,23 @@ def restored_from(record: RoundRecord, roll: MembershipState | None, quorum: int
         has_just_gone_back=(
             record.data.went_back is not None and record.data.went_back.term == record.term
         ),
-        # Drop a completed drain if the learner has since rejoined with a later incarnation.
-        drains=tuple(
-            x
-            for x in record.drains
-            if not x.has_left
-            or incarnations.get(x.learner_id) == record.incarnations.get(x.learner_id)
-        ),
+        drains=_drains(record, incarnations, {} if roll is None else roll.drained),
     )
+
+
+def _drains(
+    record: RoundRecord, incarnations: Mapping[str, Incarnation], marks: Mapping[str, Incarnation]
+) -> tuple[DrainRecord, ...]:
+    """Returns the record's drains and the membership's later ones, unless the learner is back."""
+    drains = {
+        x.learner_id: x
+        for x in record.drains
+        if not x.has_left or incarnations.get(x.learner_id) == record.incarnations.get(x.learner_id)
+    }
+    restored_term = record.data.went_back.term if record.data.went_back else 0
+    for name, mark in marks.items():
+        is_current = name in incarnations and mark.number >= incarnations[name].number
+        if is_current and mark.term >= restored_term:
+            reason = drains[name].reason if name in drains else "an operator asked for it"
+            drains[name] = DrainRecord(learner_id=name, reason=reason, has_left=True)
+    return tuple(drains.values())

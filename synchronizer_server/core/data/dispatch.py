@@ -72,10 +72,7 @@ class DataDispatcher:
         leases.declare(source)
 
     def on_joined(self, event: LearnerJoined, now: float) -> None:
-        """Gives a new incarnation the leases it claims, and reclaims the learner's others.
-
-        The claim period ends early once every possible claimant has rejoined.
-        """
+        """Gives a new incarnation the leases it claims, and reclaims the learner's others."""
         state = self.state
         if state.data is None:
             return
@@ -90,8 +87,19 @@ class DataDispatcher:
             keeps_marks=state.rules.returns_discarded_data,
             sources=event.sources,
         )
+        self._stop_awaiting(event.learner_id, now)
+
+    def on_left(self, learner: Learner, now: float) -> None:
+        """Reclaims the unmerged data of a learner that has left or was retired."""
+        if self.state.data is not None:
+            self.give_back(learner)
+            self._stop_awaiting(learner.learner_id, now)
+
+    def _stop_awaiting(self, learner_id: str, now: float) -> None:
+        """Ends the claim period early once no possible claimant is missing."""
+        state = self.state
         if state.claimants is not None:
-            state.claimants.discard(event.learner_id)
+            state.claimants.discard(learner_id)
             if not state.claimants:
                 state.claims_until = min(state.claims_until, now)
 

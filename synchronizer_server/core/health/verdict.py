@@ -100,7 +100,7 @@ class _Cause(NamedTuple):
 def judge_leader(state: CoreState, seen: Observed) -> Verdict:
     """Returns the leader's verdict on its run."""
     if state.finished:
-        return Verdict(State.IDLE, "complete", "the run is complete")
+        return Verdict(State.IDLE, "complete", _describe_end(state))
     if (cause := _store_cause(state, seen)) is not None:
         return _stalled(state, seen, cause)
     if state.draining or seen.has_ended:
@@ -167,7 +167,7 @@ def _judge_merging_run(state: CoreState, seen: Observed) -> Verdict:
     faults = [
         ("learners", f"{count} {name}")
         for name, count in shown.items()
-        if name not in {"live", "joined", "left", "drained"}
+        if name not in {"live", "left", "drained"}
     ]
     if seen.lacks_standby:
         faults.append(("no_standby", "no standby in sync"))
@@ -183,7 +183,20 @@ def _judge_merging_run(state: CoreState, seen: Observed) -> Verdict:
 def _shown_state(learner: Learner, seen: Observed) -> str:
     if learner.learner_id in seen.stalled:
         return "stalled"
-    return "quarantine" if learner.live and learner.quarantine else str(learner.state)
+    if learner.live and learner.quarantine:
+        return "quarantine"
+    return "starting" if learner.live and learner.has_never_stepped else str(learner.state)
+
+
+def _describe_end(state: CoreState) -> str:
+    """Says so if learners came too late, as after a changed script was put on a finished run."""
+    late = sorted(x.learner_id for x in state.roster if x.is_late)
+    if not late:
+        return "the run is complete"
+    return (
+        f"the run is complete, and {_shortened(', '.join(late))} started too late to train. The "
+        "model is unchanged; a changed script needs a new run"
+    )
 
 
 # -- the cause -------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ const ABOUT_LEARNERS = ["learners", "no_learners", "quorum"];
 export const live = (status) => status.learners.filter((learner) => learner.state === "live");
 
 export const isHealthy = (learner) =>
-  learner.state === "live" && !learner.quarantine && !learner.stalled_seconds;
+  learner.state === "live" && !learner.quarantine && !learner.stalled_seconds && !learner.starting;
 
 // The learners take the verdict's tone if it is about them, or if all is well.
 export function learnersTone({ health }) {

@@ -9,12 +9,13 @@ const MOST_NAMED = 4;
 const HAS_LEFT = ["left", "drained"];
 const TONES = {
   live: "good", joined: "warning", expected: "warning", disconnected: "warning", gone: "bad",
-  quarantine: "bad", stalled: "bad",
+  quarantine: "bad", stalled: "bad", starting: "warning",
 };
 
 function stateOf(learner) {
   if (learner.stalled_seconds) return "stalled";
-  return learner.quarantine && learner.state === "live" ? "quarantine" : learner.state;
+  if (learner.quarantine && learner.state === "live") return "quarantine";
+  return learner.starting ? "starting" : learner.state;
 }
 
 const labels = (learner) =>

@@ -20,7 +20,7 @@ SETTINGS = {
 
 ORDER = (
     *("variables", "images", "fleet", "metrics", "chaos", "end"),
-    *("disks", "tls", "shards", "relay", "nodes", "branch", "own", "ray"),
+    *("disks", "tls", "shards", "relay", "nodes", "branch", "own", "resume", "ray"),
 )
 """Order: images, basic operation, metrics, faults, permanent changes, then replacement fleets."""
 

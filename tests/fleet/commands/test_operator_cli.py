@@ -75,6 +75,8 @@ class Admin(admin_pb2_grpc.AdminServiceServicer):
         self.asked.append(request)
         if request.learner_id == "e":
             return pb.DrainLearnerResponse(already_drained=True)
+        if request.learner_id == "d":
+            return pb.DrainLearnerResponse(retired=True)
         if request.learner_id != "a":
             refuse(context, DilocoError(Reason.UNKNOWN_LEARNER, "no learner 'z'; learners are a"))
         return pb.DrainLearnerResponse()
@@ -193,6 +195,7 @@ def test_a_learner_is_asked_to_leave(admin: tuple[Admin, str]) -> None:
     assert (servicer.asked[0].learner_id, servicer.asked[0].reason) == ("a", "new disk")
     again = diloco("drain", "e", "--address", address)
     assert (again.exit_code, again.output) == (0, "e is drained already\n")
+    assert mentions(diloco("drain", "d", "--address", address).output, "not connected", "retired")
     gone = diloco("drain", "z", "--address", address)
     assert lines_mention(gone.stderr.splitlines(), ("UNKNOWN_LEARNER", "z", "a"))
     assert gone.exit_code == 64, "a name that nobody has stays wrong, however often it is tried"

@@ -173,6 +173,7 @@ MEMBERSHIP_CALLS: dict[str, Callable[[Process], Awaitable[object]]] = {
     "expire": lambda p: p.membership.expire(1.0, 1),
     "remove": lambda p: p.membership.remove("a", ONE, 1),
     "set_quorum": lambda p: p.membership.set_quorum(2, 1),
+    "mark_drained": lambda p: p.membership.mark_drained("a", 1, 1),
     "mark_seeded": lambda p: p.membership.mark_seeded(1),
     "is_seeded": lambda p: p.membership.is_seeded(),
     "read_back": lambda p: p.membership.read_back(),

@@ -51,6 +51,24 @@ def test_a_run_that_merges_is_healthy() -> None:
     assert verdict == (State.HEALTHY, "", "2 of 2 learners live, no open warning")
 
 
+def test_a_learner_that_has_never_stepped_is_not_healthy() -> None:
+    s = merging("a", "b")
+    s.join("b")
+    assert judged(s) == (State.DEGRADED, "learners", "1 of 2 learners live, 1 joined")
+    s.open("b")
+    assert judged(s) == (State.DEGRADED, "learners", "1 of 2 learners live, 1 starting")
+    s.report("b")
+    assert judged(s).state is State.HEALTHY
+
+
+def test_a_complete_run_names_the_learners_that_start_after_its_end() -> None:
+    s = Script(settings(total_global_steps=6), restored=restored_from(merging("a", "b")), term=2)
+    assert judged(s) == (State.IDLE, "complete", "the run is complete")
+    s.up("b")
+    assert judged(s).reason == "complete"
+    assert mentions(judged(s).message, "b started too late", "unchanged", "new run")
+
+
 @pytest.mark.parametrize(
     ("auto", "reason", "named"),
     [

@@ -265,6 +265,14 @@ async def test_quorum_is_what_was_set_last_and_never_below_one(membership: Membe
 
 
 @pytest.mark.asyncio
+async def test_the_newest_drain_of_each_learner_is_read_back(membership: Membership) -> None:
+    for name, number, term in (("a", 9, 2), ("a", 10, 2), ("b", 1, 9), ("b", 1, 10)):
+        await membership.mark_drained(name, number, term)
+    drained = (await membership.read_back()).drained
+    assert drained == {"a": Incarnation(2, 10), "b": Incarnation(10, 1)}
+
+
+@pytest.mark.asyncio
 async def test_only_the_first_seeding_counts(membership: Membership) -> None:
     assert await membership.mark_seeded(1)
     assert not await membership.mark_seeded(1)
@@ -309,14 +317,20 @@ WRITES: dict[str, Callable[[Membership, int], Awaitable[object]]] = {
     "expire": lambda m, term: m.expire(-1.0, term),
     "remove": lambda m, term: m.remove("a", ONE, term),
     "set_quorum": lambda m, term: m.set_quorum(7, term),
+    "mark_drained": lambda m, term: m.mark_drained("a", 1, term),
     "mark_seeded": lambda m, term: m.mark_seeded(term),
 }
 every_write = pytest.mark.parametrize("write", WRITES.values(), ids=WRITES.keys())
 
 
-async def state_of(membership: Membership) -> tuple[dict[str, Incarnation], int | None, bool]:
+async def state_of(membership: Membership) -> tuple[object, ...]:
     roll = await membership.read_back()
-    return {x.learner_id: x.incarnation for x in roll.members}, roll.quorum, roll.seeded
+    return (
+        {x.learner_id: x.incarnation for x in roll.members},
+        roll.quorum,
+        roll.seeded,
+        roll.drained,
+    )
 
 
 @every_write

@@ -73,6 +73,7 @@ async def test_the_user_may_run_all_membership_and_lease_calls(
     assert await membership.grant_incarnation("a", incarnation) == incarnation
     await membership.heartbeat({"a": incarnation, "b": incarnation}, 1)
     await membership.set_quorum(2, 1)
+    await membership.mark_drained("c", 1, 1)
     assert await membership.mark_seeded(1)
     assert await membership.is_seeded()
     assert (await membership.read_back()).quorum == 2

@@ -118,11 +118,80 @@ async def test_a_learner_is_asked_to_leave_on_its_report_stream() -> None:
         error = await refusal(drain(fleet, "b", "d2"))
         assert error.reason is Reason.UNKNOWN_LEARNER
         assert "learners are a" in error.message
-        a.hang_up()
-        await until(lambda: not fleet.engine.streams)
-        error = await refusal(drain(fleet, "a", "d3"))
-        assert error.reason is Reason.UNAVAILABLE, "it may be back: try again"
-        assert "disconnected" in error.message
+
+
+async def lose(fleet: Fleet, learner: FakeLearner, *, says_goodbye: bool = False) -> None:
+    if says_goodbye:
+        goodbye = {"learner_id": learner.learner_id, "incarnation": learner.incarnation}
+        await fleet.stub.Leave(synchronizer_pb2.LeaveRequest(**goodbye), timeout=PATIENCE_S)
+    learner.hang_up()
+    await until(lambda: learner.learner_id not in fleet.engine.streams)
+
+
+@pytest.mark.parametrize("says_goodbye", [False, True])
+async def test_retiring_an_absent_learner_frees_its_shard(says_goodbye: bool) -> None:
+    async with serving(settings=make_settings(num_learners=2)) as fleet:
+        _, b = await fleet.seeded("a", "b")
+        await lose(fleet, b, says_goodbye=says_goodbye)
+        error = await refusal(FakeLearner(fleet, "c").join())
+        assert mentions(error.message, "diloco drain", "retires", "(b)")
+        assert (await drain(fleet, "b")).retired
+        assert (await drain(fleet, "b", "again")).already_drained
+        assert (await fleet.learner("c")).joined.shard == b.joined.shard
+        assert states(await fleet.status()) == {"a": "live", "b": "drained", "c": "live"}
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_a_retired_process_that_was_only_cut_off_does_not_train_on(is_replaced: bool) -> None:
+    async with serving(settings=make_settings(num_learners=2)) as fleet:
+        _, b = await fleet.seeded("a", "b")
+        await lose(fleet, b)
+        await drain(fleet, "b")
+        if is_replaced:
+            await fleet.learner("c")
+        await b.open(read=False)
+        assert (await refusal(b.call.read())).reason is Reason.UNKNOWN_LEARNER, "join again"
+        joining = b.join(previous_incarnation=b.incarnation)
+        if is_replaced:
+            assert (await refusal(joining)).reason is Reason.NO_SHARD_LEFT
+        else:
+            await joining
+            await b.open()
+            assert (await b.expect("drain")).reason == "new disk"
+
+
+async def test_a_retirement_survives_failovers_without_a_round() -> None:
+    same = {
+        "settings": make_settings(num_learners=1),
+        "store": StoreInMemory(),
+        "membership": MemoryMembership(),
+    }
+    async with serving(**same) as fleet:
+        await lose(fleet, await trained(fleet, 1))
+        assert (await drain(fleet, "a")).retired
+    for _ in range(2):
+        async with serving(**same) as later:
+            assert states(await later.status()) == {"a": "drained"}
+    async with serving(**same) as later:
+        a = await later.learner("a")
+        await a.turn()
+        await later.committed_is(2)
+        await lose(later, a, says_goodbye=True)
+    async with serving(**same) as last:
+        assert states(await last.status()) == {"a": "disconnected"}, "started again, it was let in"
+
+
+async def test_a_learner_is_starting_until_its_first_step() -> None:
+    async with serving(settings=make_settings(num_learners=1)) as fleet:
+        (a,) = await fleet.seeded("a")
+        assert [x.starting for x in (await fleet.status()).learners] == [True]
+        await a.turn()
+        assert [x.starting for x in (await fleet.status()).learners] == [False]
+        await a.join(request_id="same-process", previous_incarnation=a.incarnation)
+        await a.open()
+        assert [x.starting for x in (await fleet.status()).learners] == [False]
+        await fleet.learner("a", request_id="new-process")
+        assert [x.starting for x in (await fleet.status()).learners] == [True]
 
 
 async def test_drained_state_survives_a_restart() -> None:
