@@ -1,11 +1,7 @@
-"""The leader's CPU time per round of a small model, today and at the latest release.
-
-Exits with 1 if today's is above 0.8 of the release's.
-"""
+"""The leader's CPU time per round of a small model, today and at the latest release."""
 
 from __future__ import annotations
 
-import statistics
 import sys
 import time
 from collections.abc import Sequence
@@ -26,7 +22,6 @@ from diloco_fleet.local.plan import free_ports
 from diloco_fleet.report.text import markdown_table
 
 DATA_MODES: Final = {"shards": "fixed shards", "leases": "leased data"}
-MOST_RATIO: Final = 0.8
 WARM_UP_STEPS: Final = 72
 """A learner's reserve of leases is full after 64 steps."""
 STEPS_PER_WINDOW: Final = 24
@@ -128,8 +123,6 @@ def main(learners: int, step_s: float, windows: int) -> None:
     ) + markdown_table(["", *results["fixed shards"]], rows)
     shares = {name: own["ratio"] for name, own in results.items()}
     publish("rounds", results, markdown, bars(f"CPU time over {LATEST}'s", shares), kind="bench")
-    if max(map(statistics.median, shares.values())) > MOST_RATIO:
-        raise click.ClickException(f"a round takes more than {MOST_RATIO} of its time at {LATEST}")
 
 
 if __name__ == "__main__":

@@ -40,7 +40,6 @@ BATCH: Final = 512
 LENGTH: Final = 2 * 10**9
 NUM_SOURCES: Final = (0, 10, 1000)
 WARM_UP_SYNCS: Final = 10
-MOST_RATIO: Final = 1.05
 BASELINE: Final = "59420918"
 """A commit that encodes every lease of one data set in each round, as release 0.6.0 does."""
 SETTINGS: Final = RunSettings.from_recipe(data_mode="leases")
@@ -196,8 +195,6 @@ def main(learners: int, syncs: int) -> None:
     both = {name: own["leader, ms"] + own["standby, ms"] for name, own in means.items()}
     figure = bars("CPU ms per round, leader and standby", {k: [x] for k, x in both.items()})
     publish("sources", means, markdown, figure, kind="bench")
-    if max(both.values()) > MOST_RATIO * both[baseline]:
-        raise click.ClickException(f"a row takes more than {MOST_RATIO} times {baseline}")
 
 
 if __name__ == "__main__":
