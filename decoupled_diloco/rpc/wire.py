@@ -24,9 +24,9 @@ _ROLES: Final = {
 }
 
 
-def malformed(what: str) -> DilocoError:
+def malformed(what: str, remedy: str = "check the versions of both ends") -> DilocoError:
     """Returns the error for an invalid message."""
-    return DilocoError(Reason.MALFORMED, f"{what}; check the versions of both ends")
+    return DilocoError(Reason.MALFORMED, f"{what}; {remedy}")
 
 
 def check_count(number: int, what: str) -> int:

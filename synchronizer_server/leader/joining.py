@@ -132,7 +132,9 @@ class JoinHandler:
         check_id(request.request_id, "request_id")
         self._check_claim(claim_from(request.claim))
         if len(request.labels) > _MAX_LABELS:
-            raise malformed(f"{len(request.labels)} labels, at most {_MAX_LABELS}")
+            raise malformed(
+                f"{len(request.labels)} labels, at most {_MAX_LABELS}", "leave some out"
+            )
         check_fingerprints(stated_by(request))
         check_count(request.data_length, "data_length")
         if request.site:

@@ -43,7 +43,7 @@ def check_id(text: str, what: str) -> str:
     """
     if not text or len(text) > MAX_ID_CHARS or not text.isprintable() or " " in text:
         raise malformed(
-            f"{what} is {text[:40]!r}: give 1 to {MAX_ID_CHARS} printable characters, no spaces"
+            f"{what} is {text[:40]!r}", f"give 1 to {MAX_ID_CHARS} printable characters, no spaces"
         )
     return text
 
@@ -64,7 +64,8 @@ def check_tensors(messages: Sequence[types_pb2.TensorSpec]) -> None:
         if len(message.shape) > MAX_DIMENSIONS:
             raise malformed(
                 f"tensor {message.name[:40]!r} has {len(message.shape)} dimensions; the limit is "
-                f"{MAX_DIMENSIONS}"
+                f"{MAX_DIMENSIONS}",
+                "store it with fewer, and reshape it where the model uses it",
             )
 
 

@@ -45,6 +45,8 @@ WIDEST = "\N{ROCKET}"
 
 TESTED = {
     "Parameter tensors of a model, including frozen ones": ["128,000"],
+    "Dimensions of a tensor": ["8"],
+    "A learner's id and labels": ["128", "32"],
     "Curves of evaluations": ["512", "64", "256", "16,384"],
     "Fingerprints of a script": ["16", "256"],
     "Named data sources": ["1,024", "64"],
@@ -107,6 +109,28 @@ async def test_the_curves_hold_512_names_and_16_384_points(num_names, num_points
         assert sum(counts.values()) <= 16_384
         too_long = await refusal(record(fleet, 0, **{"x" * 65: 1.0}))
         assert too_long.reason is Reason.CONFIG_INVALID
+
+
+async def test_a_tensor_may_have_8_dimensions():
+    def model(num_dimensions):
+        shape = (2,) * num_dimensions
+        return tensors_to([TensorSpec(name=x, shape=shape, dtype="float32") for x in "abcdefgh"])
+
+    async with serving() as fleet:
+        error = await refusal(FakeLearner(fleet, "a").join(tensors=model(9)))
+        assert "the limit is 8" in error.message
+        request = FakeLearner(fleet, "a").join_request(tensors=model(8))
+        assert (await fleet.stub.Join(request, timeout=PATIENCE_S)).incarnation
+
+
+async def test_a_learner_may_have_an_id_of_128_characters_and_32_labels():
+    labels = {str(x): "value" for x in range(32)}
+    async with serving() as fleet:
+        assert (await FakeLearner(fleet, "x" * 128).join(labels=labels, request_id="r")).incarnation
+        error = await refusal(FakeLearner(fleet, "x" * 129).join(request_id="s"))
+        assert error.message.endswith("give 1 to 128 printable characters, no spaces")
+        error = await refusal(FakeLearner(fleet, "b").join(labels=labels | {"further": "value"}))
+        assert error.message.endswith("at most 32; leave some out")
 
 
 async def test_a_script_may_state_16_fingerprints_of_256_characters():
