@@ -190,8 +190,8 @@ class ServerSettings(SecuritySettings):
     )
     threads: int = setting(
         0,
-        "threads for merging, on which no result depends; 0 takes the available cores under the "
-        "recipe fast, and otherwise one",
+        "threads for merging; with too few, rounds skip the flattening; 0 takes the available "
+        "cores under the recipe fast, and otherwise one",
         Group.MERGING,
         bounds=(0, inf),
     )
