@@ -290,6 +290,11 @@ class Reason(StrEnum):
 
     Remedy: Give the loader a `FleetBatchSampler`.
     """
+    ISLAND_SHRUNK = "ISLAND_SHRUNK"
+    """An island with `min_nodes` trains without some of its nodes.
+
+    Remedy: Start the missing nodes, and it takes them back.
+    """
     RATES_DIFFER = "RATES_DIFFER"
     """The learners' learning rates differ widely at one global step.
 
@@ -540,6 +545,7 @@ CATALOGUE: Final[dict[Reason, Handling]] = {
     Reason.SOURCE_REPEATS: _DROPPED,
     Reason.SOURCES_UNNAMED: _DROPPED,
     Reason.LEASES_UNUSED: _DROPPED,
+    Reason.ISLAND_SHRUNK: _DROPPED,
     Reason.RATES_DIFFER: _DROPPED,
     Reason.WORK_DISCARDED: _DROPPED,
     Reason.SCHEDULE_NOT_FITTED: _DROPPED,

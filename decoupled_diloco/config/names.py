@@ -48,9 +48,9 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
         "connections", "data_cache_mb", "device", "drained_exit_code", "fail_if_ended_early",
         "fingerprints", "http_insecure", "insecure", "integration", "join_timeout_s", "journal",
         "learner_id", "learner_id_file", "learner_id_pool", "log_format", "merged_buffers",
-        "metrics_address", "pace", "recover", "resume_from", "run_dir", "run_id", "site", "slow",
-        "snapshots", "step_timeout_s", "stop_timeout_s", "threads", "tls_ca", "tls_cert", "tls_key",
-        "tls_pool", "token_file", "tracker",
+        "metrics_address", "min_nodes", "pace", "recover", "resume_from", "run_dir", "run_id",
+        "site", "slow", "snapshots", "step_timeout_s", "stop_timeout_s", "threads", "tls_ca",
+        "tls_cert", "tls_key", "tls_pool", "token_file", "tracker",
     ),
     "evaluator": (
         "address", "device", "evaluate_command", "every", "insecure", "log_format", "max_tokens",

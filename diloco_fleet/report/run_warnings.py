@@ -17,6 +17,7 @@ _MAX_NAMED_FAULTS: Final = 3
 _PASSING: Final = (
     Reason.STALLED,
     Reason.NOT_STEPPING,
+    Reason.ISLAND_SHRUNK,
     Reason.RELAY_LOST,
     Reason.RELAY_UNUSED,
     Reason.WORK_DISCARDED,

@@ -7,6 +7,9 @@ from typing import Final
 LAUNCHER_VARIABLE: Final = "_DILOCO_LAUNCHER"
 """Holds the name of the launcher's abstract Unix socket, a colon, and the token that it expects."""
 
+MAX_NODES_VARIABLE: Final = "_DILOCO_MAX_NODES"
+"""Holds the island's full number of nodes, if it may train on fewer."""
+
 HELLO: Final = b"h"
 """Follows the token in a rank's first message. The rank stays connected until its process ends."""
 TO_ROOT: Final = b"r"

@@ -190,6 +190,12 @@ class LearnerSettings(ClientSettings, LauncherSettings):
     command: str = setting(
         "", "your own command to run instead of the shipped trainer, quoted as for a shell"
     )
+    min_nodes: int = setting(
+        0,
+        "fewest nodes on which the command's torchrun island trains on while others are lost, in "
+        "a run with data leases; 0 needs all of them",
+        bounds=(0, 1_000_000),
+    )
     learner_id_file: Path | None = setting(
         None,
         "file that stores the id if learner_id is empty, created with a new id if missing; "
@@ -227,6 +233,11 @@ class LearnerSettings(ClientSettings, LauncherSettings):
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 'integration needs a command, as in: --command "python train.py"',
+            )
+        if self.min_nodes and not self.command.strip():
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                'min_nodes needs an island, as in: --command "torchrun train.py"',
             )
 
 

@@ -35,7 +35,7 @@ from learner_client.data.record import EncodedPosition
 from learner_client.island.connections import search_of
 from learner_client.island.data import IslandData
 from learner_client.island.data_parallel import combine_steps, find_batch_groups
-from learner_client.island.launchers import link_launchers
+from learner_client.island.launchers import announce_size, link_launchers
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.registry import IslandRegistry
 from learner_client.island.replicas import ReplicaCheck
@@ -179,7 +179,7 @@ class Island(Participant):
         self.rank = ranks.rank
         self.world_size = ranks.world_size
         link_launchers(ranks)
-        labels = {"ranks": str(ranks.world_size), **(labels or {})}
+        labels = {**announce_size(ranks), **(labels or {})}
         options |= {"learner_id": learner_id, "frozen_weights": frozen_weights}
         resolved = ranks.on_each(
             lambda: LearnerOptions(

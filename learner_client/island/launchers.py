@@ -11,15 +11,18 @@ import contextlib
 import os
 import socket
 
+from decoupled_diloco.values.nodes import NODES_LABEL
 from learner_client.config.launcher_link import (
     FROM_ROOT,
     HELLO,
     LAUNCHER_VARIABLE,
     LINKED_KEY,
+    MAX_NODES_VARIABLE,
     TO_ROOT,
 )
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.rpc.star import ROOT_RANK
+from learner_client.monitoring.progress import log_line
 
 
 def link_launchers(ranks: Ranks) -> None:
@@ -45,6 +48,18 @@ def link_launchers(ranks: Ranks) -> None:
             socket.send_fds(launcher, [token.encode() + TO_ROOT], [star.descriptor(ROOT_RANK)])
     if launcher:
         launcher.detach()  # It stays open, so the launcher sees this process end.
+
+
+def announce_size(ranks: Ranks) -> dict[str, str]:
+    """Returns the labels that state the island's size, and logs it if it may change."""
+    labels = {"ranks": str(ranks.world_size)}
+    max_nodes = os.environ.get(MAX_NODES_VARIABLE)
+    num_nodes = os.environ.get("GROUP_WORLD_SIZE")
+    if max_nodes and num_nodes:
+        labels[NODES_LABEL] = f"{num_nodes}/{max_nodes}"
+        if ranks.is_root:
+            log_line(f"diloco: the island trains on {num_nodes} of {max_nodes} nodes")
+    return labels
 
 
 def _connect(name: str, token: str) -> socket.socket | None:

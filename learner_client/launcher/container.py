@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Mapping
 from contextlib import closing, suppress
 from io import BufferedReader
+from pathlib import Path
 from typing import Final, cast
 
 from decoupled_diloco.config.fields import settings_of
@@ -31,20 +32,22 @@ from decoupled_diloco.processes import adopt_orphans, end_descendants
 from learner_client.config.command_line import split_command
 from learner_client.config.settings import LearnerSettings
 from learner_client.launcher.attempt import Attempt
+from learner_client.launcher.elastic import ElasticNode
 from learner_client.launcher.environment import EXIT_S, command_variables, setting_variables
 from learner_client.launcher.machines import Machines
 from learner_client.launcher.old_island import wait_for_old_island
-from learner_client.launcher.output import failure_in, spans_machines
+from learner_client.launcher.output import failure_in, has_lost_rendezvous, spans_machines
 from learner_client.launcher.stop_signals import StopSignals
 from learner_client.launcher.verdict import judge
 
 logger = logging.getLogger(__name__)
 
-_CONSUMED: Final = ("command", "learner_id_file", "learner_id_pool", "tls_pool")
+_CONSUMED: Final = ("command", "learner_id_file", "learner_id_pool", "min_nodes", "tls_pool")
 """Settings that this process has acted on, and that the command must not act on again."""
 _KEPT_LINES: Final = 4000
 _MAX_LINE_BYTES: Final = 4096
 _FLUSH_S: Final = 2.0
+_RESTART_S: Final = 0.5
 
 
 def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
@@ -56,35 +59,54 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
 
     Raises:
         UsageError: CONFIG_INVALID if the command cannot be started, CONFIG_CONFLICT if it ends
-            without using the library that ``settings.integration`` names.
+            without using the library that ``settings.integration`` names, or as `ElasticNode`.
         DilocoError: a permanent error that ended the command, or ENDED_EARLY with
             ``fail_if_ended_early``.
     """
-    wait_for_old_island(os.environ)
     stopped = threading.Event()
-    with closing(Machines(stopped)) as machines:
-        result = machines.agree(_run_here(settings, given, machines, stopped))
+    variables = _variables(settings, given)
+    if settings.min_nodes:
+        result = _run_elastic(settings, variables, stopped)
+    else:
+        wait_for_old_island(os.environ)
+        with closing(Machines(stopped)) as machines:
+            result = machines.agree(_run_here(settings, variables, machines, stopped))
     return settings.drained_exit_code if result == EXIT_TOLD_TO_LEAVE else result
 
 
+def _run_elastic(
+    settings: LearnerSettings, variables: dict[str, str], stopped: threading.Event
+) -> int:
+    """Runs the command again whenever another node interrupts it, and returns its last verdict."""
+    node = ElasticNode(settings, os.environ)
+    node.check_run()
+    while True:
+        attempt = Attempt(None, _journal_of(settings))
+        with closing(Machines(stopped)) as machines:
+            own = _run_here(settings, variables | node.variables, machines, stopped)
+            result = machines.agree(own)
+        # Only the first node has a journal. If it gives up, the others are never linked again.
+        has_trained = attempt.progress().num_steps > 0 if node.is_first else machines.is_linked
+        if stopped.is_set() or not node.should_restart(result, has_trained=has_trained):
+            return result
+        time.sleep(_RESTART_S)
+
+
 def _run_here(
-    settings: LearnerSettings, given: frozenset[str], machines: Machines, stopped: threading.Event
+    settings: LearnerSettings,
+    variables: dict[str, str],
+    machines: Machines,
+    stopped: threading.Event,
 ) -> int:
     """Runs the command, and returns the verdict on this machine alone."""
-    journal = settings.journal or settings.run_dir / "metrics" / f"{settings.learner_id}.jsonl"
-    attempt = Attempt(None, journal)
-    variables = _variables(settings, given) | command_variables(
-        os.environ,
-        journal=journal,
-        integration=settings.integration,
-        stop_timeout_s=settings.stop_timeout_s,
-    )
+    attempt = Attempt(None, _journal_of(settings))
     command = split_command(settings.command)
     process = _start(command, variables | machines.variables)
     code, output = _supervise(process, settings.stop_timeout_s, machines, stopped)
     has_remote_ranks = spans_machines(command, variables)
     progress = attempt.progress()
-    failure = failure_in(output, has_remote_ranks=has_remote_ranks, was_ended=code is None)
+    was_ended = code is None or (settings.min_nodes > 0 and has_lost_rendezvous(output))
+    failure = failure_in(output, has_remote_ranks=has_remote_ranks, was_ended=was_ended)
     verdict = judge(1 if code is None else code, failure, progress, is_stopped=stopped.is_set())
     if verdict.error is not None:
         raise verdict.error
@@ -116,6 +138,8 @@ def _supervise(
     The code is None if the process was ended because another machine of its island had failed.
     """
     signals = StopSignals(process, stopped)
+    if stopped.is_set():  # The signal came between two runs of the command.
+        process.terminate()
     lines: deque[bytes] = deque(maxlen=_KEPT_LINES)
     copier = threading.Thread(target=_copy, args=(process.stderr, lines), daemon=True)
     copier.start()
@@ -142,6 +166,10 @@ def _supervise(
     return code, b"".join(lines.copy()).decode(errors="replace")
 
 
+def _journal_of(settings: LearnerSettings) -> Path:
+    return settings.journal or settings.run_dir / "metrics" / f"{settings.learner_id}.jsonl"
+
+
 def _variables(settings: LearnerSettings, given: frozenset[str]) -> dict[str, str]:
     # A script has no default address, and another default for `recover`.
     passed = {
@@ -156,7 +184,12 @@ def _variables(settings: LearnerSettings, given: frozenset[str]) -> dict[str, st
         variables.setdefault(f"{ENV_PREFIX}CHECKPOINTS", str(folder))
     for name in _CONSUMED:
         variables.pop(ENV_PREFIX + name.upper(), None)
-    return variables
+    return variables | command_variables(
+        os.environ,
+        journal=_journal_of(settings),
+        integration=settings.integration,
+        stop_timeout_s=settings.stop_timeout_s,
+    )
 
 
 def _start(command: tuple[str, ...], variables: Mapping[str, str]) -> subprocess.Popen[bytes]:

@@ -12,6 +12,8 @@ from decoupled_diloco.config.loading import ENV_PREFIX
 
 EXIT_S: Final = 2
 """Time for a script to exit once its stop timeout is over."""
+TORCHRUN_PORT: Final = "29500"
+"""The default of ``PET_MASTER_PORT``."""
 
 _TORCHRUN_TIMEOUT: Final = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
 

@@ -86,6 +86,11 @@ class Machines:
             self._selector.register(server, selectors.EVENT_READ, self._on_caller)
             self.variables[LAUNCHER_VARIABLE] = f"{name}:{self._token}"
 
+    @property
+    def is_linked(self) -> bool:
+        """Whether the command's ranks have formed an island with those of another machine."""
+        return bool(self._links)
+
     def poll(self, timeout_s: float = _POLL_S) -> None:
         """Handles all that has arrived, after waiting at most ``timeout_s`` for the first."""
         while events := self._selector.select(timeout_s):

@@ -18,8 +18,8 @@ from typing import Final
 import click
 
 from learner_client.config.launcher_link import LINKED_KEY
+from learner_client.launcher.environment import TORCHRUN_PORT
 
-_DEFAULT_PORT: Final = "29500"
 _TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 1.0
 
@@ -27,7 +27,7 @@ _POLL_S: Final = 1.0
 def wait_for_old_island(environ: Mapping[str, str]) -> None:
     """Returns once the rendezvous in torchrun's variables is not that of a running island."""
     host = environ.get("PET_MASTER_ADDR")
-    port = environ.get("PET_MASTER_PORT", _DEFAULT_PORT)
+    port = environ.get("PET_MASTER_PORT", TORCHRUN_PORT)
     if not host or environ.get("PET_NODE_RANK", "0") == "0":
         return
     with contextlib.suppress(OSError, ValueError):  # Usually nothing listens yet.

@@ -32,6 +32,12 @@ _RANK_ERROR: Final = re.compile(
 _SOCKET_ERROR: Final = re.compile(r"(?:Connection\w*|BrokenPipe|Timeout|OS)Error(: .+)")
 _RANK_EXIT: Final = re.compile(r"rank +: (\d+) \(local_rank.*\n +exitcode +: (-?\d+) \(pid: (\d+)")
 _ENDED_BY_TORCHRUN: Final = re.compile(r"Sending process (\d+) closing signal")
+_LOST_RENDEZVOUS: Final = re.compile(
+    r"^(torch\.distributed\.[\w.]*(Rendezvous(Closed|Connection|Timeout)|Dist(Network|Store))Error"
+    # torchrun's own fault, if the rendezvous closes while this node waits for a free place.
+    r"|AttributeError: 'NoneType' object has no attribute 'is_failed')",
+    re.MULTILINE,
+)
 _NUM_MACHINES: Final = re.compile(r"--(?:nnodes|num[-_]machines|num[-_]nodes)[= ](\S+)")
 
 
@@ -60,13 +66,18 @@ def spans_machines(command: Sequence[str], environ: Mapping[str, str]) -> bool:
     return (flag[1] if flag else environ.get("PET_NNODES") or "1") not in {"1", "1:1"}
 
 
+def has_lost_rendezvous(output: str) -> bool:
+    """Whether torchrun has ended because another machine closed its rendezvous, or never came."""
+    return _LOST_RENDEZVOUS.search(output) is not None
+
+
 def failure_in(output: str, *, has_remote_ranks: bool, was_ended: bool = False) -> Failure:
     """Returns the first cause of a command's failure.
 
     Args:
         output: the end of its standard error.
         has_remote_ranks: see `spans_machines`.
-        was_ended: whether its launcher ended it, because another machine had failed.
+        was_ended: whether its launcher or torchrun ended it, because another machine had failed.
     """
     errors = _rank_errors_in(output)
     last = last_error_in(output)

@@ -41,7 +41,7 @@ class ProgressLines:
         self._since = now
         self._num_tokens = num_tokens
         self._due_at = now + _EVERY_S
-        self._spool.submit(partial(_log, line))
+        self._spool.submit(partial(log_line, line))
 
 
 def _describe(exchange: Exchange, tokens_per_second: float) -> str:
@@ -57,7 +57,8 @@ def _describe(exchange: Exchange, tokens_per_second: float) -> str:
     return " | ".join(parts)
 
 
-def _log(line: str) -> None:
+def log_line(line: str) -> None:
+    """Logs a line at level INFO, or writes it to standard error if logging is not configured."""
     level = _LOG.level or logging.getLogger("learner_client").level
     is_silenced = level > logging.INFO or logging.root.manager.disable >= logging.INFO
     if _LOG.hasHandlers():

@@ -31,6 +31,7 @@ from decoupled_diloco.v1.types_pb2 import RunOrigin
 from decoupled_diloco.values.data_sources import UNNAMED
 from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.fingerprints import check_fingerprints
+from decoupled_diloco.values.nodes import describe_shrinkage
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.compat.learners import release_of, schedule_warning
 from synchronizer_server.core import events as ev
@@ -162,6 +163,8 @@ class JoinHandler:
                 warning = self._fingerprints.warning(request)
                 self._engine.deps.warnings.set(Reason.DATA_MISMATCH, learner_id, warning)
                 self._fingerprints.add(request)
+                shrinkage = describe_shrinkage(request.labels)
+                self._engine.deps.warnings.set(Reason.ISLAND_SHRUNK, learner_id, shrinkage)
                 self._check_follows_tokens(request)
                 self._check_division()
             response = self._response(learner_id, known, protocol)

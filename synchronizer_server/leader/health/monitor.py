@@ -124,6 +124,7 @@ class HealthMonitor:
         if state is LearnerState.DRAINED:
             self._losses.forget(name)  # the operator's way to accept a site's new data
             self.peers.on_drained(name)
+            self._warnings.resolve(Reason.ISLAND_SHRUNK, name)
         if state.has_left:
             self._warnings.resolve(Reason.STALLED, name)
             self._warnings.resolve(Reason.NOT_STEPPING, name)

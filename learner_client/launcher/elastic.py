@@ -1,0 +1,140 @@
+"""Lets an island train on without a lost node, as the setting ``min_nodes`` asks.
+
+torchrun's elastic rendezvous decides which nodes take part, and restarts the ranks when a further
+one arrives. It does not restart them after a failure, because it cannot tell a lost node from a
+broken script, and never notices a silent one. The island ends as one instead, as any other does,
+and each launcher that is not at fault starts torchrun again.
+
+The first node hosts the rendezvous and has rank 0, so the others wait for it.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Mapping
+from time import monotonic
+from typing import Final
+
+from decoupled_diloco.errors import EXIT_RETRY, EXIT_TERMINATED, Reason, UsageError
+from decoupled_diloco.rpc.channel import Address, parse_address
+from learner_client.config.command_line import split_command
+from learner_client.config.launcher_link import MAX_NODES_VARIABLE
+from learner_client.config.settings import LearnerSettings
+from learner_client.launcher.environment import TORCHRUN_PORT
+from learner_client.transport.run_info import wait_for_settings
+
+logger = logging.getLogger(__name__)
+
+_OUR_FLAGS: Final = re.compile(
+    r"--(nnodes|standalone|max[-_]restarts|local[-_]addr|rdzv[-_]\w+)(?![-\w])"
+)
+
+
+class ElasticNode:
+    """One node of an island whose size may change.
+
+    Args:
+        settings: with ``min_nodes`` and a command.
+        environ: has torchrun's variables for the island's full size.
+
+    Attributes:
+        is_first: whether this node hosts the rendezvous.
+        variables: replace those variables for the command.
+
+    Raises:
+        UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the variables or the command do not fit.
+    """
+
+    def __init__(self, settings: LearnerSettings, environ: Mapping[str, str]) -> None:
+        self._settings = settings
+        self._trained_at = monotonic()
+        count, index, address = _read_nodes(environ)
+        if settings.min_nodes > count:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"min_nodes is {settings.min_nodes}, but PET_NNODES is only {count}; lower it",
+            )
+        if flag := _OUR_FLAGS.search(" ".join(split_command(settings.command))):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"with min_nodes, the launcher configures torchrun's rendezvous; leave {flag[0]} "
+                "out of the command",
+            )
+        self.is_first = index == 0
+        options = (environ.get("PET_RDZV_CONF"), f"is_host={int(self.is_first)}")
+        self.variables = {
+            MAX_NODES_VARIABLE: str(count),
+            "PET_NNODES": f"{settings.min_nodes}:{count}",
+            "PET_STANDALONE": "0",
+            "PET_MAX_RESTARTS": "0",
+            "PET_RDZV_BACKEND": "c10d",
+            "PET_RDZV_ENDPOINT": str(address),
+            "PET_RDZV_CONF": ",".join(filter(None, options)),
+            # torchrun numbers the nodes in the order of these names, and dials only the first.
+            "PET_LOCAL_ADDR": address.host + ("" if self.is_first else f"+{index:06}"),
+            # In a store that outlives them, new ranks would find the addresses of the old ones.
+            "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
+        }
+
+    def check_run(self) -> None:
+        """Waits for the synchronizer, and checks that the run suits an island that changes.
+
+        Raises:
+            UsageError: CONFIG_CONFLICT if the run does not lease its data.
+            DilocoError: as `wait_for_settings`.
+        """
+        settings = self._settings
+        run = wait_for_settings(
+            settings.address, timeout_s=settings.join_timeout_s, security=settings.security()
+        )
+        if run.data_mode != "leases":
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"min_nodes needs a run that leases its data, but run {run.run_id} has fixed data "
+                "shards, of which an island would repeat and skip samples when its size changes; "
+                "start the run with --data-mode leases, or leave min_nodes out",
+            )
+        if settings.checkpoints is None:
+            logger.warning(
+                "checkpoints is not set, so the island may lose its optimizer state when its size "
+                "changes; set DILOCO_CHECKPOINTS to a folder or URL that all its nodes share"
+            )
+
+    def should_restart(self, code: int, *, has_trained: bool) -> bool:
+        """Whether to run the command again, although this node was not asked to stop.
+
+        Args:
+            code: the exit code on which the island's launchers have agreed.
+            has_trained: whether the command was part of an island that worked.
+        """
+        if code not in {EXIT_RETRY, EXIT_TERMINATED}:
+            return False
+        if has_trained:
+            self._trained_at = monotonic()
+        if (idle_s := monotonic() - self._trained_at) > self._settings.join_timeout_s:
+            logger.error(
+                "this node has not trained for %.0f s, and gives up; its island needs the first "
+                "node, and %d in all",
+                idle_s,
+                self._settings.min_nodes,
+            )
+            return False
+        logger.warning("the island was interrupted, and starts again on the nodes that are there")
+        return True
+
+
+def _read_nodes(environ: Mapping[str, str]) -> tuple[int, int, Address]:
+    """Returns the island's full number of nodes, this node's index, and the first one's address."""
+    count = environ.get("PET_NNODES", "")
+    index = environ.get("PET_NODE_RANK", "")
+    host = environ.get("PET_MASTER_ADDR", "").strip("[]")
+    port = environ.get("PET_MASTER_PORT") or TORCHRUN_PORT
+    if not (host and all(x.isdecimal() for x in (count, index, port)) and int(index) < int(count)):
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"min_nodes needs the island's nodes, but this is node {index!r} of {count!r}, which "
+            f"meet at {host!r} on port {port!r}; set PET_NNODES to their full number, "
+            "PET_NODE_RANK to 0, 1 and so on, and PET_MASTER_ADDR to the name of node 0",
+        )
+    return int(count), int(index), parse_address(str(Address(host, int(port))))
