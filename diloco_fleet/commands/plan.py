@@ -266,6 +266,17 @@ def _connections(plan: _Plan) -> int:
     return hub_connections(plan.sized.num_learners, num_ranks)
 
 
+def _elastic_texts(plan: _Plan) -> Iterator[str]:
+    """Yields a paragraph if the goodput depends on islands that shrink."""
+    model = plan.model
+    if model.elastic and model.num_slices(model.chips / plan.sized.num_learners) > 1:
+        yield (
+            "The goodput assumes that a learner trains on without a failed slice, after "
+            f"--downscale {model.downscale:g} s. That needs data leases, and min_nodes or the "
+            "chart's learner.minPods. Otherwise pass --no-elastic."
+        )
+
+
 def _open_files_texts(plan: _Plan) -> Iterator[str]:
     """Yields a paragraph if the hub needs more open files than the usual limit allows."""
     count = _connections(plan)
@@ -331,7 +342,7 @@ def _print(plan: _Plan, recipe: str, *, show_all: bool) -> None:
     click.echo(f"\n{_shards_text(sizing, run)}\n")
     Console(width=160).print(_sizing_table(sizing))
     click.echo(f"\n{_rank_text(sized.rank, hosts)}\n")
-    for text in (*_unused_texts(plan), *_open_files_texts(plan)):
+    for text in (*_elastic_texts(plan), *_unused_texts(plan), *_open_files_texts(plan)):
         click.echo(f"{textwrap.fill(text, 100, break_on_hyphens=False)}\n")
     if site is not None:
         click.echo(f"{_site_text(site)}\n")

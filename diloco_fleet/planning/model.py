@@ -137,6 +137,10 @@ class FleetModel:
         num_slowdowns = bool(self.stragglers) + (self.slowdown_every < inf)
         return self.step * (1.0 + self.speed_spread) * self.slowdown**num_slowdowns
 
+    def num_slices(self, chips: float) -> int:
+        """The number of equal slices into which a learner's chips are divided."""
+        return max(1, round(chips / self.slice_chips))
+
     def fragment_bits(self, codec: str, num_fragments: int) -> float:
         """Size on the wire of one of ``num_fragments`` equal fragments.
 

@@ -84,7 +84,7 @@ class _Learner:
         self._model = model
         self._rng = rng
         self.now = 0.0
-        self._num_up = self._num_slices = max(1, round(chips / model.slice_chips))
+        self._num_up = self._num_slices = model.num_slices(chips)
         self._slice_mtbi_s = model.mtbi * self._num_slices / chips
         self._returns: list[float] = []
         self._fails_at = math.inf

@@ -219,6 +219,13 @@ def test_the_plan_says_why_it_recommends_an_option(diloco, command, reason) -> N
     assert reason in " ".join(diloco(command).split())
 
 
+@pytest.mark.parametrize(
+    ("flags", "shrinks"), [("", True), ("--no-elastic", False), ("--chips 8192", False)]
+)
+def test_the_plan_says_when_it_counts_on_islands_that_shrink(diloco, flags, shrinks) -> None:
+    assert ("min_nodes" in diloco(f"plan --duration 10m -M 2 -K 1 {flags}")) is shrinks
+
+
 def test_the_printed_assumptions_are_flags_that_give_the_same_plan(diloco) -> None:
     text = diloco("plan --duration 1h -M 2 --params 7e9 --recipe fast")
     flags = text.splitlines()[0].removeprefix("Assuming ")
