@@ -177,7 +177,8 @@ def leader_changes(metrics: RunMetrics) -> tuple[LeaderChange, ...]:
     terms = leaderships(metrics)
     changes = []
     for index, entry in enumerate(terms):
-        before = [x.time for x in blocks if x.term < entry.term]
+        # A frozen leader journals its last round when it wakes, after its successor has begun.
+        before = [x.time for x in blocks if x.term < entry.term and x.time <= entry.time]
         after = [x.first_time for x in blocks if x.term == entry.term]
         # The newest lines of a journal may have a term's rounds without its beginning.
         previous = terms[index - 1].time if index else max(before, default=None)

@@ -99,6 +99,14 @@ def test_the_figures_of_several_synchronizers_are_those_of_the_fleet() -> None:
     assert "| leader changes | 1 (at most 4.5 s without merging) |" in page
 
 
+def test_a_round_that_a_frozen_leader_journals_late_does_not_hide_the_pause() -> None:
+    files = undisturbed()
+    files["synchronizer-0"] = files.pop("synchronizer") + text(committed(130.0, 5, "01", "01"))
+    files["synchronizer-1"] = text(term(113.0, 2, 5), committed(114.5, 6, "01", "01", term=2))
+    [change] = report_of(files).leader_changes
+    assert change.without_merging_s == pytest.approx(4.5)
+
+
 def test_the_pause_before_a_resumed_session_is_not_time_without_merging() -> None:
     """Its synchronizer dies before it has merged anything."""
     files = undisturbed()
