@@ -253,7 +253,11 @@ class Fault:
         elif self.fault in _OF_STORES and not (
             targets_synchronizers(self.who) or targets_shards(self.who)
         ):
-            raise _wrong(where, f"who is {self.who!r}, but it has no store")
+            raise _wrong(
+                where,
+                f"who is {self.who!r}, but it has no store; name a synchronizer or a shard, such "
+                "as the leader, the follower or a shard of the leader",
+            )
         elif self.fault is FaultKind.CLOCK_SKEW and self.who == REDIS:
             raise _wrong(where, "the clock of Redis cannot be skewed")
         is_recovery = self.who == DONOR and self.on == str(FaultPoint.MID_RECOVERY)
