@@ -256,6 +256,10 @@ def test_links_without_net_admin(fleet: ComposeFleet) -> None:
     assert "NET_ADMIN is missing" in said
 
 
+def test_a_hung_disk_needs_another_injector(fleet: ComposeFleet) -> None:
+    assert mentions(refused(fleet, "hung-disk"), "FAULT_IMPOSSIBLE", "use injector process")
+
+
 ONE_FAULT = """
 about = "One fault."
 duration_s = 5
