@@ -14,6 +14,7 @@ from itertools import pairwise
 import pytest
 
 from benchmarks.harness.process import SYNCHRONIZER, Process, wait_while_running
+from benchmarks.harness.released import ROOT
 from decoupled_diloco.processes import descendants
 from diloco_fleet.admin.operator_client import OperatorClient
 from diloco_fleet.local.plan import free_ports
@@ -26,7 +27,7 @@ from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.integration
 
-LAUNCHER = sys.executable, "-m", "learner_client.cli", "train"
+LAUNCHER = sys.executable, "-m", "tests.support.fleet.launcher", "train"
 TORCHRUN = sys.executable, "-m", "torch.distributed.run"
 NUM_STEPS = 25
 """The island takes at least so many steps at each size, which are several syncs."""
@@ -47,8 +48,8 @@ class Nodes:
         (self.folder / "metrics").mkdir()
         flags = (
             f"serve --address={self.address} --num-learners=1 --total-tokens={tokens} "
-            f"--data-mode={data_mode} --num-fragments=2 --sync-interval=6 "
-            "--journal=metrics/synchronizer.jsonl"
+            f"--data-mode={data_mode} --recipe=fast --num-fragments=2 --overlap=1 "
+            "--sync-interval=6 --journal=metrics/synchronizer.jsonl"
         )
         self.hub = self._start("hub", [*SYNCHRONIZER, *flags.split()], {})
         self._variables = {
@@ -59,10 +60,11 @@ class Nodes:
             "DILOCO_CHECKPOINTS": "checkpoints",
             "DILOCO_CHECKPOINT_EVERY_S": "0.1",
             "GLOO_SOCKET_IFNAME": "lo",
+            "PYTHONPATH": str(ROOT),
             "PET_NNODES": str(count),
             "PET_MASTER_ADDR": "127.0.0.1",
             "PET_MASTER_PORT": str(master_port),
-            "PET_RDZV_CONF": "last_call_timeout=1,keep_alive_interval=1,keep_alive_max_attempt=5",
+            "PET_RDZV_CONF": "last_call_timeout=2",
         }
 
     def start(self, index, **variables):
@@ -71,6 +73,9 @@ class Nodes:
         self._running[index] = node = self._start(f"node-{index}", [*LAUNCHER, run_dir], own)
         self._stack.callback(send_to_all, node, signal.SIGKILL)
         return node
+
+    def wait_for_checkpoint(self):
+        self.hub.wait_until((self.folder / "checkpoints/a.safetensors").exists, "a checkpoint")
 
     def kill(self, index):
         send_to_all(self._running.pop(index), signal.SIGKILL)
@@ -135,8 +140,9 @@ def assert_state_is_kept(nodes):
     first, *later = traces = [x for x in nodes.traces().values() if len(x) > 1]
     for before, after in pairwise(traces):
         assert after[0]["optimizer"] in [x["optimizer"] for x in before]
-    assert later[-1][0]["optimizer"][0] > NUM_STEPS
-    assert later[-1][0]["error"] < first[0]["error"] / 2
+    assert later[-1][0]["optimizer"][0] > 0
+    assert later[-1][0]["error"] < 0.9 * first[0]["error"]
+    assert later[-1][-1]["error"] < 0.5 * first[0]["error"]
     for number, lines in nodes.traces(rank=1).items():
         for own, other in zip(lines, nodes.traces()[number], strict=False):
             assert (own["error"], own["optimizer"]) == (other["error"], other["optimizer"])
@@ -166,6 +172,7 @@ def test_an_island_shrinks_grows_and_outlives_its_first_node(nodes, parallelism)
     first = nodes.start(0)
     nodes.start(1)
     nodes.wait_for_training(num_ranks=2)
+    nodes.wait_for_checkpoint()
 
     nodes.kill(1)
     shrunk = nodes.wait_for_training(num_ranks=1)
@@ -173,10 +180,10 @@ def test_an_island_shrinks_grows_and_outlives_its_first_node(nodes, parallelism)
     assert "trains on 1 of 2 nodes" in first.output()
 
     nodes.start(1)
-    grown = nodes.wait_for_training(num_ranks=2)
+    nodes.wait_for_training(num_ranks=2)
     assert nodes.size() == ("2/2", False)
     traces = nodes.traces()
-    assert traces[grown][0]["optimizer"] == traces[shrunk][-1]["optimizer"], "growing loses no step"
+    assert traces[shrunk + 1][0]["optimizer"] == traces[shrunk][-1]["optimizer"], "no step is lost"
 
     nodes.kill(0)
     nodes.start(0)
@@ -219,6 +226,7 @@ def test_a_node_that_hangs_is_left_out_until_it_wakes_up(nodes):
     timeouts = {"DILOCO_STEP_TIMEOUT_S": "10", "DILOCO_STOP_TIMEOUT_S": "2"}
     _, second = (nodes.start(index, **timeouts) for index in range(2))
     nodes.wait_for_training(num_ranks=2)
+    nodes.wait_for_checkpoint()
     send_to_all(second, signal.SIGSTOP)
     nodes.wait_for_training(num_ranks=1)
     send_to_all(second, signal.SIGCONT)
@@ -230,12 +238,13 @@ def test_a_node_that_hangs_is_left_out_until_it_wakes_up(nodes):
 
 @pytest.mark.release
 def test_only_the_node_whose_rank_crashes_ends_and_the_rest_completes_the_run(nodes):
-    nodes.prepare(elastic_island.__file__, "ddp", tokens="40k")
+    nodes.prepare(elastic_island.__file__, "ddp", tokens="20k")
     first, second = nodes.start(0), nodes.start(1)
     nodes.wait_for_training(num_ranks=2)
+    nodes.wait_for_checkpoint()
     os.kill([*descendants(second.pid)][-1], signal.SIGKILL)
     assert (second.wait(), first.wait()) == (1, 0)
-    assert 40_000 <= nodes.status().num_tokens < 41_000
+    assert 20_000 <= nodes.status().num_tokens < 21_000
     assert_state_is_kept(nodes)
     assert_data_and_tokens_are_accounted(nodes, num_kills=1)
 

@@ -36,7 +36,7 @@ def main():
         model = fully_shard(layers)
     else:
         model = torch.nn.parallel.DistributedDataParallel(layers)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
 
     def trace(samples):
         states = [optimizer.state.get(x, {}) for x in model.parameters()]

@@ -13,7 +13,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[3]
 
 COMMANDS = ("diloco_fleet.cli", "learner_client.cli", "synchronizer_server.cli")
-LAUNCHERS = ("diloco_fleet.cli", "torch.distributed.run")
+LAUNCHERS = ("diloco_fleet.cli", "torch.distributed.run", "tests.support.fleet.launcher")
 """Modules whose own children are forked too."""
 
 _TRAINERS = (
