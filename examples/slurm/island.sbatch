@@ -62,13 +62,16 @@ run_node() {
 
 # Once a node has ended, the others get time to save. Their launchers then end them, but only if the
 # script has created its Island. --wait covers an earlier failure, such as a missing module.
-if srun --export=ALL --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=0 \
+if srun --export=ALL --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=0 ${DILOCO_MIN_NODES:+--no-kill} \
     --wait=$((DILOCO_STOP_TIMEOUT_S + 15)) bash -c "$(declare -f run_node); run_node"; then
     exit 0 # The run is complete, or the island is drained.
 fi
 
 # After scancel, scontrol requeue or a node's failure, Slurm has ended this script before it gets here.
 codes=$(find "$CODES_DIR" -type f -exec sort -u {} +)
+if [[ ${DILOCO_MIN_NODES:-} && $codes == 0 && -f $CODES_DIR/${nodes[0]} ]]; then
+    exit 0 # srun has failed only because the island lost a node on its way.
+fi
 if permanent=$(grep -m1 -x -e 64 -e 65 <<<"$codes"); then
     say "error: giving up, because a restart cannot help"
     exit "$permanent"

@@ -84,6 +84,27 @@ def test_a_slow_save_finishes_after_sigterm_which_requeues_and_scancel_which_doe
     assert len([*folder.glob("saved-*")]) == 4
 
 
+def test_with_min_nodes_a_job_outlives_a_failed_node_and_completes(folder):
+    launcher = """
+        echo $DILOCO_MIN_NODES > started-$PET_NODE_RANK
+        if ((PET_NODE_RANK)); then sleep 600; fi
+        until [[ -f failed ]]; do sleep 0.1; done
+        sleep 20 # Longer than srun's --wait.
+    """
+    variables = {"DILOCO_MIN_NODES": "1", "DILOCO_STOP_TIMEOUT_S": "0"}
+    job = Job(submit(folder, launcher, "--no-kill", JOB_SCRIPT, "train.py", **variables))
+    wait_for(lambda: len([*folder.glob("started-*")]) == 2, "both nodes run")
+    run("ip", "link", "set", "node1", "down")
+    try:
+        run("scontrol", "update", "NodeName=node1", "State=DOWN", "Reason=test")
+        (folder / "failed").touch()
+        assert job.end() == ("COMPLETED", 0, 0)
+    finally:
+        run("ip", "link", "set", "node1", "up")
+        run("scontrol", "update", "NodeName=node1", "State=RESUME")
+    assert (folder / "started-0").read_text() == "1\n"
+
+
 @pytest.mark.parametrize(
     ("arguments", "variables", "remedy"),
     [
