@@ -154,6 +154,7 @@ class Server:
             snapshots=snapshots,
             num_retained=self._run.retained_updates,
             checkpoint_every=settings.checkpoint_every,
+            num_shards=len(settings.shards) or 1,
         )
         store_runner = self._store_runner
         scrubber = Scrubber(

@@ -5,7 +5,7 @@ Leaders, standbys and exports all compute the step.
 
 from decoupled_diloco.outer.optimizer import Moments, OuterOptimizer, OuterSettings, Push
 from decoupled_diloco.outer.optimizers.cgad import GatedAdam
-from decoupled_diloco.outer.state import FragmentState, ShardedState
+from decoupled_diloco.outer.state import FragmentState
 from decoupled_diloco.outer.step import OuterStep
 
 __all__ = [
@@ -16,5 +16,4 @@ __all__ = [
     "OuterSettings",
     "OuterStep",
     "Push",
-    "ShardedState",
 ]

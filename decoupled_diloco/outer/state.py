@@ -164,27 +164,3 @@ class FragmentState:
     def is_version(self, version: Version) -> bool:
         """Whether the published copy has the digest of a version; may take as long as `digest`."""
         return self.digest(DigestKind.of(version.digest)) == version.digest
-
-
-@dataclass(frozen=True, kw_only=True, eq=False)
-class ShardedState(FragmentState):
-    """Stands for a state that shards hold. Its vectors are empty, and only its digests are known.
-
-    Attributes:
-        num_shards: the number of shards, S.
-    """
-
-    num_shards: int
-
-    @classmethod
-    def of(cls, version: Version, num_shards: int) -> Self:
-        """Returns the stand-in for a version."""
-        none = np.empty(0, np.float32)
-        digests = {DigestKind.XXH3: version.digest}
-        return cls(
-            published=none, residual=none, momentum=none, digests=digests, num_shards=num_shards
-        )
-
-    def digest(self, kind: DigestKind = DigestKind.XXH3) -> bytes:
-        """Returns a digest that is known already."""
-        return self.digests[kind]

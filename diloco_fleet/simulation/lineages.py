@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from decoupled_diloco.outer import FragmentState, ShardedState
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 
@@ -96,7 +96,7 @@ class Lineages:
         for fragment, state in states.items():
             version = versions[fragment]
             expected = self.states[fragment, version]
-            if isinstance(state, ShardedState):  # it has only the digest
+            if not len(state.published):  # see `without_values`
                 is_equal = state.digest() == expected.digest()
             else:
                 is_equal = bits_of(state) == bits_of(expected)

@@ -14,7 +14,7 @@ from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, Sum, backend
 from decoupled_diloco.layout import Layout, Role, ranges_of
-from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep, ShardedState
+from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep
 from decoupled_diloco.outer.matrices import MatrixWork, lookup_tables, matrices_in, of_vocabulary
 from decoupled_diloco.outer.measuring import locally
 from decoupled_diloco.outer.optimizers.cgad import gate_at
@@ -249,7 +249,8 @@ class Oracle:
         """Checks that a store returns its newest record, with the right tensors."""
         key = (record.term, record.global_step)
         assert key == self.lineages.tips.get(store_id), f"{key} is not the newest in {store_id}"
-        assert len(states) == len(record.versions), f"{key} is loaded in part"
+        num_held = 0 if self.shards.has_shards(store_id) else len(record.versions)
+        assert len(states) == num_held, f"{key} is loaded in part"
         self.lineages.check_states(record.versions, states)
         self._counts["restores"] += 1
 
@@ -322,23 +323,26 @@ class Oracle:
             )
             assert is_told, f"{key} merges a push of {push.learner_id} that is not answered so"
         parent = lineages.tips.get(store_id)
-        for fragment, state in states.items():
+        for fragment in (
+            range(len(record.versions)) if record.fragment is None else [record.fragment]
+        ):
             version = record.versions[fragment]
             if parent is None:
-                copy = FragmentState.seeded(self._seed_of(version, state))
+                copy = FragmentState.seeded(self._seed_of(version, states.get(fragment)))
             elif record.rolled_back:
                 copy = FragmentState.seeded(self._copies[fragment, version.digest])
             else:
                 base = lineages.nodes[parent].record.versions[fragment]
                 copy = self._check_step(cut, fragment, base, accepted)
             lineages.states[fragment, version] = copy
-            lineages.check_states(record.versions, {fragment: state})
+            assert copy.is_version(version), f"fragment {fragment} is not {version}"
             self._copies[fragment, version.digest] = copy.published
+        lineages.check_states(record.versions, states)
         lineages.add(store_id, record, tuple(x.stretch for x in accepted if x.stretch is not None))
         self.shards.check_record(store_id)
 
-    def _seed_of(self, version: Version, state: FragmentState) -> Floats:
-        if not isinstance(state, ShardedState):
+    def _seed_of(self, version: Version, state: FragmentState | None) -> Floats:
+        if state is not None:
             return state.published.copy()
         for encoding in self._seeds_sent.values():
             sent = self._decode(encoding)

@@ -83,6 +83,10 @@ class ShardOracle:
         self._shards = {k: x for k, x in self._shards.items() if not x or x[0] is not shards[0]}
         self._shards[store_id] = shards
 
+    def has_shards(self, store_id: str) -> bool:
+        """Whether shards hold the fragments of a store."""
+        return bool(self._shards[store_id])
+
     def check_logged(
         self, store_id: str, fragment: int, version: Version, state: FragmentState
     ) -> None:

@@ -86,9 +86,10 @@ class SimulatedStore(DiskStore):
     Args:
         disk: its disk.
         process_id: identifies the run.
+        num_shards: see `DiskStore`.
     """
 
-    def __init__(self, disk: StoreDisk, process_id: str) -> None:
+    def __init__(self, disk: StoreDisk, process_id: str, num_shards: int) -> None:
         self._disk = disk
         self._machine = disk.machine
         self._oracle = disk.machine.environment.oracle
@@ -111,6 +112,7 @@ class SimulatedStore(DiskStore):
             num_retained=settings.retained_updates,
             checkpoint_every=rng.choice(CHECKPOINT_EVERY),
             background=self._begin_checkpoint,
+            num_shards=num_shards,
         )
         disk.on_record = self._on_record
 
@@ -164,7 +166,7 @@ class SimulatedStore(DiskStore):
     ) -> None:
         """See `DiskStore`."""
         commit = partial(super().commit, record, fragments, entries, force=force)
-        if not fragments:  # the first record of a term, written by `begin_term`
+        if self._begins_term(record):
             self._store(commit, fragments)
         else:
             name = "commit" if record.global_step else "commit_seed"
@@ -186,6 +188,10 @@ class SimulatedStore(DiskStore):
         if self._durability == "standby":
             self._disk.check(partial(self._check_kept, is_flushed=True))
 
+    def _begins_term(self, record: RoundRecord) -> bool:
+        """Whether `begin_term` writes this record, which is neither a round nor the seed."""
+        return record.fragment is None and self._tip is not None
+
     def _store(self, write: Callable[[], None], fragments: Mapping[int, FragmentState]) -> None:
         self._incoming = fragments
         write()
@@ -199,7 +205,7 @@ class SimulatedStore(DiskStore):
         cut = Cut(record, stored.logs, self._files, stored.num_shards)
         if self._term is None:
             oracle.on_installed(store_id, record, self._incoming)
-        elif self._incoming:
+        elif not self._begins_term(record):
             oracle.on_committed(store_id, cut, self._incoming)
         else:
             oracle.on_term_begun(store_id, self._process_id, record.term, record)

@@ -134,7 +134,7 @@ class SimulatedSynchronizer(Machine):
         self.disk.mount()
 
     def _open_store(self) -> None:
-        self.store = SimulatedStore(self.disk, self.process_id)
+        self.store = SimulatedStore(self.disk, self.process_id, len(self.shards) or 1)
         self.identity = SimulatedIdentity(self.disk)
 
     def restore_snapshot(self, skip_data: str | None = None) -> RestoreResult:

@@ -29,7 +29,7 @@ class Persisted:
 
     Attributes:
         cut: the record and its files.
-        fragments: state of the fragments that the record changes.
+        fragments: state of the fragments that the record changes; empty with shards.
         entries: the steps that led to those states, where they were logged.
     """
 
@@ -119,6 +119,8 @@ class Committer:
         entries: Entries = NO_ENTRIES,
         first: Callable[[], object] | None = None,
     ) -> Persisted:
+        states = states if self.store.holds_fragments else {}
+
         def commit() -> Cut:
             if first is not None:
                 first()

@@ -6,6 +6,8 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
+import numpy as np
+
 from decoupled_diloco.codecs import Payload, get_codec, payload_digest
 from decoupled_diloco.kernels import Coded, Floats, bytes_of
 from decoupled_diloco.outer import FragmentState
@@ -62,6 +64,13 @@ class Update:
     def vector(self) -> Coded:
         """Returns the contents of the payload."""
         return get_codec(self.codec).view(self.payload, self.num_elements)
+
+
+def without_values(version: Version) -> FragmentState:
+    """Returns the state that an `UpdateHistory` gets for a version whose values are elsewhere."""
+    state = FragmentState.seeded(np.empty(0, np.float32))
+    state.digests[DigestKind.XXH3] = version.digest
+    return state
 
 
 @dataclass(slots=True)

@@ -14,7 +14,6 @@ from functools import partial
 from decoupled_diloco.codecs import Payload, cut_payload, get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Range
-from decoupled_diloco.outer import ShardedState
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.raw_chunks import raw_messages
 from decoupled_diloco.rpc.wire import incarnation_to, malformed
@@ -26,6 +25,7 @@ from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.staging import seed_deadline
+from synchronizer_server.fragments.updates import without_values
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.group import Group, Prepared
@@ -130,16 +130,14 @@ class ShardPushes:
             if self._deps.core.seed_refusal(key.learner_id, key.incarnation, key.fragment) is None:
                 stored = group.prepare_seed(push)
                 # Even if this call ends first, the leader must know what the shards wrote last.
-                stored.add_done_callback(partial(self._stage_seed, key.fragment, len(group.links)))
+                stored.add_done_callback(partial(self._stage_seed, key.fragment))
                 if await asyncio.shield(stored) is None:
                     raise DilocoError(Reason.UNAVAILABLE, group.lost.result().message)
 
-    def _stage_seed(
-        self, fragment: int, num_shards: int, stored: asyncio.Future[Prepared | None]
-    ) -> None:
+    def _stage_seed(self, fragment: int, stored: asyncio.Future[Prepared | None]) -> None:
         if not stored.cancelled() and (prepared := stored.result()) is not None:
             version = Version(self._deps.claim.term, 0, prepared.digest)
-            self._deps.committer.stage_seed(fragment, ShardedState.of(version, num_shards))
+            self._deps.committer.stage_seed(fragment, without_values(version))
 
 
 def take_measures(transfer: PendingPush, push: RangedPush, merger: Merger) -> float:

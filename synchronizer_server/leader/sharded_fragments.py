@@ -19,7 +19,6 @@ from decoupled_diloco.codecs import codec_in_force
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.outer import ShardedState
 from decoupled_diloco.rpc.wire import malformed, version_to
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.logs import ChangeLogger
@@ -43,7 +42,7 @@ from synchronizer_server.fragments.kept import FragmentVersion
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.rebasing import update_from
-from synchronizer_server.fragments.updates import FULL_CODEC, Update
+from synchronizer_server.fragments.updates import FULL_CODEC, Update, without_values
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Handle, Spawn
 from synchronizer_server.leader.laggards import warn_of_laggards
@@ -411,7 +410,7 @@ class ShardedFragments:
             return None  # the group has ended, which paused the rounds
         self._update_bytes[fragment] = prepared.update_bytes
         version = Version(self._deps.claim.term, order.global_step, prepared.digest)
-        state = ShardedState.of(version, len(self._shards))
+        state = without_values(version)
         if prepared.is_whole or order.HasField("roll_back_to"):
             update = Update.full(fragment, version, state.published)
         else:

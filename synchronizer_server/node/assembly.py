@@ -30,7 +30,7 @@ from synchronizer_server.core.state import Restored, after_failover
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.fragments.commits import Committer, Persisted, RecordMaker
 from synchronizer_server.fragments.merger import Merger
-from synchronizer_server.fragments.updates import UpdateHistory
+from synchronizer_server.fragments.updates import UpdateHistory, without_values
 from synchronizer_server.leader.clock import AwakeClock
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.engine import Engine
@@ -51,7 +51,7 @@ from synchronizer_server.tape.recording import TapeOptions, TapeSession
 logger = logging.getLogger(__name__)
 
 Loaded = tuple[RoundRecord, dict[int, FragmentState]]
-"""The newest record of a store, with the state of every fragment."""
+"""The newest record of a store, with the state of every fragment unless shards hold them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -352,7 +352,8 @@ def _start(engine: Engine, store: DiskStore, loaded: Loaded | None) -> None:
         return
     record, states = loaded
     deps.committer.begin(Merger(engine.layout, deps.settings, deps.claim.term))
-    deps.committer.updates.start(record.versions, [states[i] for i in sorted(states)])
+    held = [without_values(x) if deps.shards else states[p] for p, x in enumerate(record.versions)]
+    deps.committer.updates.start(record.versions, held)
     deps.committer.cut = cut = store.cut()
     description = store.read_run()
     assert description is not None, "a record belongs to a run"

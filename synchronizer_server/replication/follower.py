@@ -54,6 +54,7 @@ from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from decoupled_diloco.values.curves import MAX_NAMES, Curves
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.compat.peers import LeaderSupport
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.authentication import Handshake, new_nonce
@@ -182,7 +183,7 @@ class Follower:
         if self._states is None:
             states = WarmStates(self._store.state_at)
             self.record, loaded = self._store.load() or (None, {})
-            for fragment, version in enumerate(self.record.versions if self.record else ()):
+            for fragment, version in enumerate(self._own_versions()):
                 states.put(fragment, version, loaded[fragment])
             self.description = self._store.read_run()
             if self.record is not None and self._fragments.num_shards:
@@ -198,7 +199,11 @@ class Follower:
         self._states = None
         if self.record is None:
             return None
-        return self.record, self._fragments.hand_over(self.record, states)
+        return self.record, states.take_all(self._own_versions())
+
+    def _own_versions(self) -> tuple[Version, ...]:
+        """Returns the versions whose states this process holds. With shards, there are none."""
+        return self.record.versions if self.record and self._store.holds_fragments else ()
 
     async def serve(self, follow: Callable[[], Awaitable[None]]) -> None:
         """Runs a loop around `follow` while it can store records; see `StandbyFragments.serve`."""
@@ -534,11 +539,11 @@ class Follower:
         return buffers
 
     async def _persist(self, call: Call, transfer: Transfer) -> None:
-        transfer = await self._fragments.fetch(transfer, self._progress.fetched)
+        record = transfer.record
+        await self._fragments.fetch(record, self._progress.fetched)
         reach(FaultPoint.MID_REPLICATE)
         await self._runner.submit(lambda: self._install(transfer))
         reach(FaultPoint.BEFORE_ACKNOWLEDGE)
-        record = transfer.record
         await self._fragments.commit(record)
         self.has_caught_up = True
         self._progress.acknowledged()

@@ -118,7 +118,7 @@ class ReplicationLeader:
         assert self._description is not None, "describe comes before the first record"
         known = self._newest.fragments if self._newest is not None else {}
         newest = Persisted(cut=persisted.cut, fragments={**known, **persisted.fragments})
-        assert len(newest.fragments) == len(newest.record.versions), "all fragments are known"
+        assert len(newest.fragments) == len(newest.cut.logs), "all fragments are known"
         self._newest = newest
         self._trail.add(persisted, self.acked_by_all)
         for outbox in self._outboxes.values():

@@ -106,8 +106,7 @@ class Outbox:
         if len(self._waiting) < MAX_RECORDS:
             entries = persisted.entries if self.applies_log else {}
             states = {p: x for p, x in persisted.fragments.items() if p not in entries}
-            # The standby's shards fetch what the leader's shards hold.
-            fragments = () if persisted.cut.num_shards > 1 else tuple(sorted(persisted.fragments))
+            fragments = tuple(sorted(persisted.fragments))
             self._waiting.append(
                 Shipment(cut=persisted.cut, fragments=fragments, entries=entries, states=states)
             )
@@ -125,6 +124,7 @@ class Outbox:
             if self._catch_up in self._unacked:
                 return None  # each may be the whole model, which the standby holds until it acks
             self._catch_up = (newest.record.term, newest.record.global_step)
+            # The standby's shards fetch what the leader's shards hold.
             versions = enumerate(() if newest.num_shards > 1 else newest.record.versions)
             lacks = tuple(p for p, x in versions if not x.may_equal(self._held.get(p)))
             shipment = Shipment(cut=newest, fragments=lacks, held=self._held)

@@ -9,13 +9,10 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.outer import FragmentState, ShardedState
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.replication.fragments import StandbyFragments, Stored
-from synchronizer_server.replication.staging import Transfer
-from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
 from synchronizer_server.shards.lateness import shard_warnings
 from synchronizer_server.store.base import RunDescription
@@ -103,13 +100,12 @@ class ShardedStandbyFragments(StandbyFragments):
         self._group.describe(description, layout, settings, term=0)
         self._sources = sources
 
-    async def fetch(self, transfer: Transfer, on_progress: Callable[[int], None]) -> Transfer:
+    async def fetch(self, record: RoundRecord, on_progress: Callable[[int], None]) -> None:
         """Has the shards copy a record's versions from the leader's shards.
 
         While one of those is unreachable, it keeps trying instead of ending the replication stream.
         The standby then stays in sync, and can take over when the leader notices the loss too.
         """
-        record = transfer.record
         self._group.on_copied = on_progress
         while True:
             try:
@@ -121,17 +117,10 @@ class ShardedStandbyFragments(StandbyFragments):
                 await asyncio.sleep(RETRY_S)
             else:
                 self._changes.forget("the leader's shards")
-                return Transfer(record=record, fragments=self._states_of(record))
+                return
 
     async def commit(self, record: RoundRecord) -> None:
         """See `StandbyFragments`."""
         await self._group.commit(record.versions)
         self._group.lateness.on_round(0.0)
         self._on_problem("")
-
-    def hand_over(self, record: RoundRecord, warm: WarmStates) -> dict[int, FragmentState]:
-        """See `StandbyFragments`."""
-        return self._states_of(record)
-
-    def _states_of(self, record: RoundRecord) -> dict[int, FragmentState]:
-        return {p: ShardedState.of(x, self.num_shards) for p, x in enumerate(record.versions)}

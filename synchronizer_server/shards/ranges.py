@@ -18,7 +18,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.kernels import Coded, Vector
 from decoupled_diloco.layout import Layout, Range, Share
-from decoupled_diloco.outer import FragmentState, ShardedState
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.range_files import Position, RangeFile, Rebuilt, encode_checkpoint
 from decoupled_diloco.v1.synchronizer_pb2 import RangeRequest
 from decoupled_diloco.values.versions import Version
@@ -26,7 +26,7 @@ from synchronizer_server.fragments.fetches import updates_for
 from synchronizer_server.fragments.kept import KeptCopies
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.rebasing import shift_to
-from synchronizer_server.fragments.updates import Update, UpdateHistory
+from synchronizer_server.fragments.updates import Update, UpdateHistory, without_values
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.store import RangeStore
 from synchronizer_server.shards.transfer import Incoming, Outgoing
@@ -110,7 +110,7 @@ class Ranges:
         self._writing = threading.Lock()  # A repair may write the checkpoint that is in flight.
         self._history = UpdateHistory(num_retained)
         self.kept = KeptCopies(self._history, workers.scratch, workers.long_reads)
-        nothing = ShardedState.of(_NOT_LOADED, share.num_shards)
+        nothing = without_values(_NOT_LOADED)
         self._history.start([_NOT_LOADED] * layout.num_fragments, [nothing] * layout.num_fragments)
 
     def num_elements(self, fragment: int) -> int:

@@ -74,6 +74,7 @@ def check_commit(
     *,
     term: int | None,
     tip: RoundRecord | None,
+    holds_fragments: bool,
 ) -> None:
     """Checks the arguments of ``commit`` against the current term and the newest record.
 
@@ -89,19 +90,20 @@ def check_commit(
         )
     if tip is None:
         assert record.fragment is None, "the seed is no round"
-        assert set(fragments) == set(range(len(record.versions))), "the seed has all fragments"
+        changed = set(range(len(record.versions)))
     else:
         assert (record.run_id, record.group) == (tip.run_id, tip.group), "a record of another run"
         assert (record.term, record.global_step) > (tip.term, tip.global_step), "t goes up"
-        assert set(fragments) == ({record.fragment} - {None}), "a round has its own fragment"
-        kept = [p for p in range(len(tip.versions)) if p not in fragments]
+        changed = set() if record.fragment is None else {record.fragment}
+        kept = [p for p in range(len(tip.versions)) if p not in changed]
         assert len(record.versions) == len(tip.versions), "the number of fragments is fixed"
         assert all(record.versions[p] == tip.versions[p] for p in kept), "other versions stay"
-    for fragment, tensors in fragments.items():
-        version = record.versions[fragment]
-        assert tensors.problem() is None, f"fragment {fragment}: {tensors.problem()}"
+    assert set(fragments) == (changed if holds_fragments else set()), "it has what it changes"
+    for version in (record.versions[p] for p in changed):
         assert (version.term, version.global_step) == (record.term, record.global_step)
-        assert tensors.is_version(version), f"fragment {fragment}: digest is not its own"
+    for fragment, tensors in fragments.items():
+        assert tensors.problem() is None, f"fragment {fragment}: {tensors.problem()}"
+        assert tensors.is_version(record.versions[fragment]), f"fragment {fragment}: another digest"
 
 
 def check_install(
@@ -110,6 +112,7 @@ def check_install(
     *,
     tip: RoundRecord | None,
     highest_term: int,
+    holds_fragments: bool,
 ) -> dict[int, FragmentState] | None:
     """Checks the arguments of ``install`` against the newest record ``tip``.
 
@@ -135,7 +138,7 @@ def check_install(
             return None
         held = dict(enumerate(tip.versions))
     changed = {}
-    for fragment, version in enumerate(record.versions):
+    for fragment, version in enumerate(record.versions if holds_fragments else ()):
         if version.may_equal(held.get(fragment)):
             continue
         if fragment not in fragments:

@@ -122,8 +122,7 @@ class DiskStore:
     ``commit`` has returned. A standby calls ``install`` instead of the last two, until a failover
     begins a term on its newest record.
 
-    If the first record comes with `ShardedState`s, the store keeps only records, and returns such
-    stand-ins for the fragments.
+    If shards hold the fragments, the store keeps only records. It then takes and returns no states.
 
     Args:
         path: directory of the store, on any `Volume`. It is created when missing.
@@ -138,6 +137,8 @@ class DiskStore:
         snapshots: directory of the snapshots, which synchronizers of a run may share; within the
             store by default.
         origin: see `DiskSnapshots`.
+        num_shards: the number of shards that a first record names; 1 for none. Later records keep
+            the number of the record before.
 
     Attributes:
         originals: the small files that `checks` covers. Others add theirs, in the store's runner.
@@ -161,6 +162,7 @@ class DiskStore:
         background: Background | None = None,
         snapshots: Path | None = None,
         origin: Url | None = None,
+        num_shards: int = 1,
     ) -> None:
         assert durability in get_args(Durability), f"durability {durability!r} is not known"
         assert keep_rounds >= 1, "keep_rounds is at least 1"
@@ -170,6 +172,7 @@ class DiskStore:
         self._durability: Durability = durability
         self._keep_rounds = keep_rounds
         self._keep_terms = keep_terms
+        self._first_num_shards = num_shards
         self._paths = StorePaths(self._root, 0, snapshots)
         self._snapshots = DiskSnapshots(self._paths, origin)
         self._num_retained = num_retained
@@ -283,7 +286,7 @@ class DiskStore:
         self._unsynced = set()
         if (tip := self._tip) is None:
             return None
-        self._logs.start(tip.record, tip.logs, tip.num_shards)
+        self._logs.start(tip)
         self._states.update(fragments if in_memory else {})
         self._term_began_at = tip.record.global_step
         self._end_first_install()
@@ -313,6 +316,15 @@ class DiskStore:
     def _tip(self) -> Envelope | None:
         return self._kept[-1] if self._kept else None
 
+    @property
+    def _num_shards(self) -> int:
+        return self._first_num_shards if self._tip is None else self._tip.num_shards
+
+    @property
+    def holds_fragments(self) -> bool:
+        """Whether the fragments are in this store, and not in shards. Call `load` first."""
+        return self._num_shards == 1
+
     # -- writing ----------------------------------------------------------------------------------
 
     def begin_term(self, term: int, record: RoundRecord | None = None) -> None:
@@ -335,7 +347,7 @@ class DiskStore:
         if record is None:
             return
         try:
-            if self._gone_back and tip is not None and tip.num_shards > 1:
+            if self._gone_back and tip is not None and not self.holds_fragments:
                 self._point_to_snapshot(term, tip)
             self.commit(record, {})
         except DilocoError:
@@ -379,8 +391,10 @@ class DiskStore:
         """
         assert self._loaded, "load comes before commit"
         self._check_there()
-        tip = self._tip
-        check_commit(record, fragments, term=self._term, tip=tip.record if tip else None)
+        tip = self._tip.record if self._tip else None
+        check_commit(
+            record, fragments, term=self._term, tip=tip, holds_fragments=self.holds_fragments
+        )
         if tip is None:
             assert self.read_run() is not None, "open_run comes before the first record"
         self._write(record, fragments, entries, force=force or record.fragment is None)
@@ -414,7 +428,13 @@ class DiskStore:
         tip = self._tip.record if self._tip else None
         if tip is None:
             assert self.read_run() is not None, "open_run comes before the first record"
-        changed = check_install(record, fragments, tip=tip, highest_term=self.highest_term())
+        changed = check_install(
+            record,
+            fragments,
+            tip=tip,
+            highest_term=self.highest_term(),
+            holds_fragments=self.holds_fragments,
+        )
         if (record.run_id, record.group) != (self._run_id, 0):
             raise DilocoError(
                 Reason.RUN_MISMATCH,
@@ -444,7 +464,6 @@ class DiskStore:
         force: bool,
     ) -> None:
         """Writes fragments, then the record on top of the tip; removes them if that fails."""
-        num_shards = self._logs.num_shards(fragments)
         path = self._record_path(record)
         sync = force or self._durability == "disk"
         before = set(self._logs.created)
@@ -452,12 +471,12 @@ class DiskStore:
             with self._files.priority.hold():
                 self._discard([path])
                 logs = self._logs.write(record, fragments, entries, sync=sync)
-                envelope = self._envelope(record, logs, num_shards, forced=sync)
+                envelope = self._envelope(record, logs, self._num_shards, forced=sync)
                 if sync and self._unsynced:  # the older files that it names must be durable too
                     self._sync_files(self._fragment_paths(envelope))
                 with replacing(path, encode_record(envelope), sync=sync):
                     self._files.wait_for_entries()
-                    if entries or (num_shards > 1 and record.fragment is not None):
+                    if entries or (record.fragment is not None and not self.holds_fragments):
                         reach(FaultPoint.AFTER_LOG)
                 if sync:
                     sync_path(path.parent)
@@ -471,7 +490,7 @@ class DiskStore:
             self._term_began_at = record.global_step
         self._kept.append(envelope)
         self._files.discard_drafts(record)
-        self._logs.committed(record, logs, fragments)
+        self._logs.committed(envelope, fragments)
         self._states.update(fragments)
         self._watch(record, logs)
         try:
@@ -533,7 +552,7 @@ class DiskStore:
         write_durably(path, encode_record(envelope))
         self._kept = [envelope]
         self._unsynced = set()
-        self._logs.start(envelope.record, envelope.logs, envelope.num_shards)
+        self._logs.start(envelope)
         self._sweep({path, *self._fragment_paths(envelope)}, keeps_terms=True)
         self._discard([directory / RESTORING_FILE for _, directory in self._paths.terms()])
 
@@ -565,7 +584,7 @@ class DiskStore:
     def fallback_records(self) -> list[RoundRecord]:
         """Returns the records that a power cut may have set the shards back to, newest first."""
         tip = self._tip
-        if tip is None or tip.num_shards == 1 or tip.durability == "disk":
+        if tip is None or self.holds_fragments or tip.durability == "disk":
             return []
         # The first record of a term repeats the versions of the one before.
         distinct = {x.record.versions: x.record for x in self._kept}
@@ -749,7 +768,7 @@ class DiskStore:
         self._read_run()  # An empty store has taken the snapshot's.
         self._kept = [kept for kept in self._kept if kept.record != envelope.record]
         self._kept.append(envelope)
-        self._logs.start(envelope.record, envelope.logs, envelope.num_shards)
+        self._logs.start(envelope)
         self._loaded = self._gone_back = True
         self._restored_buffers = buffers
         return envelope.record, fragments
@@ -807,8 +826,7 @@ class DiskStore:
         envelope = dataclasses.replace(self._kept[-1], logs=tuple(logs))
         write_durably(self._record_path(envelope.record), encode_record(envelope))
         self._kept[-1] = envelope
-        if logs:
-            self._logs.replace(logs)
+        self._logs.replace(envelope)
         self._watch(envelope.record, logs)
 
     def _check_original(self, path: Path) -> Damage | None:
@@ -881,7 +899,7 @@ class DiskStore:
         counted = sum(envelope.record.term == tip.term for envelope in self._kept)
         num_rounds = self._keep_rounds
         if self._durability != "disk":
-            if self._kept[-1].num_shards > 1:
+            if not self.holds_fragments:
                 num_rounds = max(num_rounds, _FALLBACK_RECORDS)
             if counted < 2 * num_rounds:
                 return

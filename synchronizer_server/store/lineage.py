@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.outer import FragmentState, ShardedState
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.fragment_log import FileId
 from decoupled_diloco.storage.records import DAMAGE, corrupt, newest_complete, readable
@@ -43,8 +43,6 @@ def load_lineage(
 
     def load(envelope: Envelope) -> Mapping[int, FragmentState]:
         stored = StoredFragments(envelope, paths.file)
-        if envelope.num_shards > 1:  # The shards read the files, and count them.
-            return dict(stored) if in_memory else stored
         states = {}
         for fragment in stored:
             states[fragment] = stored[fragment]
@@ -105,7 +103,8 @@ def _decode(run_id: str, data: bytes) -> Envelope:
 class StoredFragments(Mapping[int, FragmentState]):
     """The fragments of a cut, rebuilt and checked at each access, so they need not fit into memory.
 
-    An access raises ``STORE_CORRUPT``, ``STORE_LOST`` or ``STORAGE_FAILED``.
+    It is empty if shards hold them. An access raises ``STORE_CORRUPT``, ``STORE_LOST`` or
+    ``STORAGE_FAILED``.
 
     Args:
         envelope: the cut.
@@ -117,7 +116,7 @@ class StoredFragments(Mapping[int, FragmentState]):
         self._path_of = path_of
 
     def __len__(self) -> int:
-        return len(self._envelope.record.versions)
+        return len(self._envelope.logs)
 
     def __iter__(self) -> Iterator[int]:
         return iter(range(len(self)))
@@ -125,9 +124,6 @@ class StoredFragments(Mapping[int, FragmentState]):
     def __getitem__(self, fragment: int) -> FragmentState:
         envelope = self._envelope
         path_of = self._path_of
-        version = envelope.record.versions[fragment]
-        if envelope.num_shards > 1:
-            return ShardedState.of(version, envelope.num_shards)
         with storage_errors(path_of(envelope.logs[fragment].checkpoint).parent):
             return envelope.replay(fragment, path_of)
 

@@ -18,7 +18,7 @@ from typing import Final
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
-from decoupled_diloco.outer import FragmentState, ShardedState
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.fragment_files import (
     LogEntry,
     checksum_of,
@@ -30,6 +30,7 @@ from decoupled_diloco.storage.fragment_log import FileId, FragmentLog, UnusableF
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.disk_files import DiskFiles
+from synchronizer_server.store.envelope import Envelope
 from synchronizer_server.store.files import storage_errors
 from synchronizer_server.store.log_policy import is_checkpoint_due
 
@@ -59,20 +60,18 @@ class Cut:
     """A committed record, whose files stay in the store while this object lives. Thread-safe.
 
     Its methods read files. They raise ``STORE_LOST``, ``STORE_CORRUPT`` or ``STORAGE_FAILED``.
-    If ``num_shards`` is above 1, the files are in the stores of the shards, and ``logs`` is empty.
-    ``added`` has the log entries that were committed with the record.
+    ``logs`` is empty if shards hold the fragments. ``added`` has the log entries that were
+    committed with the record.
     """
 
     record: RoundRecord
     logs: tuple[FragmentLog, ...]
     files: DiskFiles
-    num_shards: int = 1
+    num_shards: int
     added: tuple[KeptEntry, ...] = ()
 
     def state(self, fragment: int) -> FragmentState:
         """Rebuilds the state of a fragment."""
-        if self.num_shards > 1:
-            return ShardedState.of(self.record.versions[fragment], self.num_shards)
         return _replay(self.files, self.logs[fragment], self.record.versions[fragment])
 
     def entries_since(
@@ -99,6 +98,8 @@ class Cut:
 class Logs:
     """The logs of a store's newest record. Only `state_at` may be called from several threads.
 
+    A store whose fragments are in shards has no logs.
+
     Args:
         files: where checkpoints and entries are kept.
         background: writes checkpoints.
@@ -124,20 +125,11 @@ class Logs:
         self._written: FragmentLog | None = None
         self.created: set[FileId] = set()
 
-    def start(
-        self, record: RoundRecord | None, logs: Sequence[FragmentLog] = (), num_shards: int = 1
-    ) -> None:
+    def start(self, stored: Envelope | None) -> None:
         """Starts from a loaded record, or from nothing."""
-        self._tip = None if record is None else self.hold(record, logs, num_shards)
-        versions = () if record is None or num_shards > 1 else record.versions
-        self._recent = [(pair,) for pair in zip(versions, logs, strict=True)]
-
-    def num_shards(self, fragments: Mapping[int, FragmentState]) -> int:
-        """Returns the number of shards of a record that changes these fragments."""
-        if self._tip is not None:
-            return self._tip.num_shards
-        first = next(iter(fragments.values()))
-        return first.num_shards if isinstance(first, ShardedState) else 1
+        self._tip = None if stored is None else self._hold(stored)
+        pairs = zip(stored.record.versions, stored.logs, strict=False) if stored else ()
+        self._recent = [(pair,) for pair in pairs]
 
     def cut(self) -> Cut:
         """Returns the newest record with its files."""
@@ -197,10 +189,8 @@ class Logs:
         Raises:
             DilocoError: as `DiskFiles.write`; ``STORE_CORRUPT`` if a file in use would be replaced.
         """
-        if self.num_shards(fragments) > 1:
-            return ()
         logs = {} if self._tip is None else dict(enumerate(self._tip.logs))
-        if (written := self._written) is not None and self._tip is not None:
+        if (written := self._written) is not None and logs:
             fragment = written.checkpoint.fragment
             logs[fragment] = _shortened(logs[fragment], written)
         for fragment, state in fragments.items():
@@ -217,20 +207,17 @@ class Logs:
                 logs[fragment] = dataclasses.replace(logs[fragment], entries=appended)
             else:
                 logs[fragment] = self._checkpoint(file, state, record, sync=sync)
-        return tuple(logs[fragment] for fragment in range(len(record.versions)))
+        return tuple(logs[fragment] for fragment in range(len(logs)))
 
-    def committed(
-        self,
-        record: RoundRecord,
-        logs: Sequence[FragmentLog],
-        fragments: Mapping[int, FragmentState],
-    ) -> None:
-        """Notes that a record with these logs is durable, and starts a checkpoint if one is due."""
-        if (num_shards := self.num_shards(fragments)) > 1 or self._tip is None:
-            self.start(record, logs, num_shards)
+    def committed(self, stored: Envelope, fragments: Mapping[int, FragmentState]) -> None:
+        """Notes that a record is durable, and starts a checkpoint if one is due."""
+        if self._tip is None or not stored.logs:
+            self.start(stored)
             return
+        record = stored.record
+        logs = stored.logs
         added = [KeptEntry(logs[p].entries[-1]) for p in fragments if logs[p].entries]
-        self._tip = self.hold(record, logs, added=added)
+        self._tip = self._hold(stored, added)
         for fragment in fragments:
             newest = (record.versions[fragment], logs[fragment])
             older = self._recent[fragment] if logs[fragment].entries else ()
@@ -254,21 +241,15 @@ class Logs:
         log = self._checkpoint(file, state, tip.record, sync=True)
         return (*tip.logs[:fragment], log, *tip.logs[fragment + 1 :])
 
-    def replace(self, logs: Sequence[FragmentLog]) -> None:
-        """Notes that the newest record has been stored again, with these logs."""
-        self._tip = self.hold(record := self.cut().record, logs)
-        for fragment, newest in enumerate(zip(record.versions, logs, strict=True)):
+    def replace(self, stored: Envelope) -> None:
+        """Notes that the newest record has been stored again, perhaps with other logs."""
+        self._tip = self._hold(stored)
+        for fragment, newest in enumerate(zip(stored.record.versions, stored.logs, strict=False)):
             self._recent[fragment] = (*self._recent[fragment][:-1], newest)
 
-    def hold(
-        self,
-        record: RoundRecord,
-        logs: Sequence[FragmentLog],
-        num_shards: int = 1,
-        added: Sequence[KeptEntry] = (),
-    ) -> Cut:
+    def _hold(self, stored: Envelope, added: Sequence[KeptEntry] = ()) -> Cut:
         """Returns a cut whose files are `needed` while it lives."""
-        cut = Cut(record, tuple(logs), self._files, num_shards, tuple(added))
+        cut = Cut(stored.record, stored.logs, self._files, stored.num_shards, tuple(added))
         self._cuts.add(cut)
         self._kept.update(added)
         return cut
