@@ -11,13 +11,13 @@ from typing import Final
 from decoupled_diloco.codecs import MAX_PARTS, Stager, codec_in_force, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
-from decoupled_diloco.layout import Layout, Range
+from decoupled_diloco.layout import Range
 from decoupled_diloco.rpc.wire import incarnation_from, malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import SLAB
 from synchronizer_server.core.events import PushKey, SeedProgressed
-from synchronizer_server.fragments.pending_pushes import PendingPush, PendingPushes
+from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_PER_PEER, StreamLimits
 from synchronizer_server.tasks import interrupted_by
@@ -74,25 +74,6 @@ def resumption(transfer: PendingPush, clock: types_pb2.Clock | None = None) -> p
         staged_bytes=transfer.stager.num_bytes if transfer.stager else 0,
         clock=clock,
     )
-
-
-def admit(
-    pending_pushes: PendingPushes,
-    layout: Layout,
-    key: PushKey,
-    encoding: types_pb2.Encoding,
-    codec_name: str,
-) -> None:
-    """Validates an announced encoding, and checks that there is room for its payload.
-
-    Raises:
-        DilocoError: the encoding is invalid, or there is no room. Nothing was allocated.
-    """
-    check_encoding(encoding, codec_name, key.fragment, layout.fragments[key.fragment].num_elements)
-    if not pending_pushes.has_room(key.learner_id, encoding.payload_bytes):
-        raise DilocoError(
-            Reason.OUT_OF_MEMORY_BUDGET, "too many bytes are in flight; push again later"
-        )
 
 
 def stager_for(encoding: types_pb2.Encoding) -> Stager:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Coroutine, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -13,7 +13,6 @@ from synchronizer_server.capacity.flattening import Hub
 from synchronizer_server.compat.watch import RangeFetch
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.fragments.arrivals import Arrivals
 from synchronizer_server.fragments.kept import FragmentVersion
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
@@ -22,6 +21,8 @@ from synchronizer_server.leader.shard_pushes import ShardPushes
 from synchronizer_server.rpc.stripes import WatchStripes
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.logs import Cut
+
+NO_SHARDS: Final = "a range was sent to a synchronizer without shards"
 
 Handle = Callable[[ev.Event], object]
 """Feeds an event to the core."""
@@ -77,12 +78,8 @@ class Fragments(Protocol):
         """Whether the fragments can be read and merged now."""
 
     @property
-    def ranges(self) -> ShardPushes:
-        """Takes pushes that come in ranges. Raises DilocoError MALFORMED without `addresses`."""
-
-    @property
-    def arrivals(self) -> Arrivals:
-        """Takes pushes that come apart from their header. Raises MALFORMED with `addresses`."""
+    def shard_pushes(self) -> ShardPushes | None:
+        """Gets the ranges of pushes to the shards; None if the leader receives them itself."""
 
     # -- the term ---------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import Final, NoReturn, TypeVar
+from typing import Final, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats
@@ -29,8 +29,8 @@ from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.rebasing import shift_to, update_from
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.fragments import Spawn
-from synchronizer_server.rpc.stripes import StripedPushes, WatchStripes
+from synchronizer_server.leader.fragments import NO_SHARDS, Spawn
+from synchronizer_server.rpc.stripes import WatchStripes
 from synchronizer_server.runner import completed
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.logs import Cut
@@ -38,8 +38,6 @@ from synchronizer_server.store.logs import Cut
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-_NO_SHARDS: Final = "a range was sent to a synchronizer without shards"
 
 _MIN_AHEAD_BYTES: Final = 1 << 20
 """A smaller gradient is written in less time than the extra sync of a write ahead takes."""
@@ -54,8 +52,9 @@ class LocalFragments:
     serves_relays: Final = True
     keeps_cuts: Final = True
     is_serving: Final = True
+    shard_pushes: Final = None
 
-    def __init__(self, deps: Dependencies, spawn: Spawn, stripes: StripedPushes) -> None:
+    def __init__(self, deps: Dependencies, spawn: Spawn, arrivals: Arrivals) -> None:
         self._deps = deps
         self._spawn = spawn
         self._committer = deps.committer
@@ -65,17 +64,12 @@ class LocalFragments:
         self.must_step_down = asyncio.Event()
         self.num_sums_lost = 0
         self.max_parts = deps.max_parts
-        self.arrivals = Arrivals(stripes)
+        self._arrivals = arrivals
 
     @cached_property
     def hub(self) -> Hub:
         """See `Fragments`."""
         return Hub.of_this_process()
-
-    @property
-    def ranges(self) -> NoReturn:
-        """See `Fragments`."""
-        raise malformed(_NO_SHARDS)
 
     # -- the term ---------------------------------------------------------------------------------
 
@@ -110,8 +104,8 @@ class LocalFragments:
     ) -> pb.PushResponse:
         """See `Fragments`."""
         if header.shard:
-            raise malformed(_NO_SHARDS)
-        return await self.arrivals.push(key, header, requests, self._deps.settings.push_timeout_s)
+            raise malformed(NO_SHARDS)
+        return await self._arrivals.push(key, header, requests, self._deps.settings.push_timeout_s)
 
     async def stage(self, transfer: PendingPush, payload: memoryview) -> None:
         """See `Fragments`."""
@@ -285,7 +279,7 @@ class LocalFragments:
         wanted = fetch.wanted
         runner = self._committer.digest_runner
         if wanted.shard:
-            raise malformed(_NO_SHARDS)
+            raise malformed(NO_SHARDS)
         if wanted.fragment >= self._updates.num_fragments:
             raise DilocoError(Reason.UNKNOWN_FRAGMENT, f"there is no fragment {wanted.fragment}")
         whole = Range(0, 0, self._committer.merger.num_elements(wanted.fragment))

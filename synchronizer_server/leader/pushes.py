@@ -14,9 +14,6 @@ from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.pushes import SUM_LOST
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.staging import (
-    admit,
-    check_encoding,
-    check_ranges,
     chunk_of,
     read_within,
     receive,
@@ -27,11 +24,11 @@ from synchronizer_server.fragments.staging import (
 )
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.fragments import NO_SHARDS
 from synchronizer_server.leader.sites.relayed_pushes import push_through_relays
 from synchronizer_server.leader.staging import (
+    announced_ranges,
     failed,
-    ranges_at_hub,
-    stage_arrival,
     stage_ranges,
     validating,
     wait_for_room,
@@ -144,18 +141,10 @@ async def _stage(
     def progressed(num_bytes: int) -> None:
         engine.handle(ev.PushProgressed(key=transfer.key, staged_bytes=num_bytes))
 
-    if header.ranges:
-        engine.fragments.check_serving()
-        check_ranges(header, ranges_at_hub(engine, header.fragment), engine.deps.settings.codec_up)
-        await stage_ranges(engine, transfer, header.ranges)
-        return True
-    if header.encoding.parts:
-        _check_encoding(engine, transfer)
-        await wait_for_room(engine, transfer)
-        stage_arrival(engine, transfer, transfer.encoding)
+    if ranges := announced_ranges(engine, header, engine.deps.settings.codec_up):
+        await stage_ranges(engine, transfer, ranges)
         return True
     if transfer.stager is None:
-        _check_encoding(engine, transfer)
         await wait_for_room(engine, transfer)
         if transfer.answer.done():
             return True
@@ -181,24 +170,6 @@ async def _stage(
     with validating(engine, transfer):
         await engine.fragments.stage(transfer, payload)
     return True
-
-
-def _check_encoding(engine: Engine, transfer: PendingPush) -> None:
-    assert engine.layout is not None, "the core checked the fragment"
-    fragment = transfer.key.fragment
-    codec_name = engine.deps.settings.codec_up
-    size = engine.layout.fragments[fragment].num_elements
-    check_encoding(transfer.encoding, codec_name, fragment, size)
-
-
-def _admit_seed(engine: Engine, key: PushKey, encoding: types_pb2.Encoding) -> None:
-    assert engine.layout is not None, "the core checked the fragment"
-    try:
-        admit(engine.pending_pushes, engine.layout, key, encoding, FULL_CODEC)
-    except DilocoError as error:
-        if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
-            engine.deps.refusals.refused("Push", error, key.learner_id)
-        raise
 
 
 async def _push_seed(
@@ -230,16 +201,22 @@ async def _receive_seed(
     Raises:
         DilocoError: the payload is invalid or stalls.
     """
-    if header.ranges:
-        shards = engine.fragments.ranges
-        engine.fragments.check_serving()
-        check_ranges(header, ranges_at_hub(engine, key.fragment), FULL_CODEC)
-        await shards.store_seed(key, header.ranges)
+    shards = engine.fragments.shard_pushes
+    if header.ranges and shards is None:
+        raise malformed(NO_SHARDS)
+    ranges = announced_ranges(engine, header, FULL_CODEC)
+    if ranges and shards is not None:
+        await shards.store_seed(key, ranges)
         return
-    _admit_seed(engine, key, header.encoding)
-    with engine.pending_pushes.set_aside(key.learner_id, header.encoding.payload_bytes):
-        if header.encoding.parts:
-            payload = await _seed_parts(engine, key, header.encoding)
+    num_bytes = header.encoding.payload_bytes
+    if not engine.pending_pushes.has_room(key.learner_id, num_bytes):
+        why = "too many bytes are in flight; push again later"
+        error = DilocoError(Reason.OUT_OF_MEMORY_BUDGET, why)
+        engine.deps.refusals.refused("Push", error, key.learner_id)
+        raise error
+    with engine.pending_pushes.set_aside(key.learner_id, num_bytes):
+        if ranges:
+            payload = await _seed_parts(engine, key, ranges[0])
         else:
             payload = await _seed_payload(engine, key, header, requests)
         await engine.fragments.stage_seed(key, payload)
@@ -260,13 +237,12 @@ async def _seed_payload(
 
 
 async def _seed_parts(engine: Engine, key: PushKey, encoding: types_pb2.Encoding) -> memoryview:
-    arrivals = engine.fragments.arrivals
     async with seed_deadline(key, engine.deps.settings.push_timeout_s, engine.handle) as progressed:
-        arrival = arrivals.expect(key, encoding, progressed)
+        arrival = engine.arrivals.expect(key, encoding, progressed)
         try:
             await asyncio.shield(arrival.ended)
         finally:
-            arrivals.forget(arrival)
+            engine.arrivals.forget(arrival)
     return memoryview(await arrival.take(engine.deps.tensors_runner))
 
 

@@ -13,13 +13,13 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, NoReturn
+from typing import Final
 
 from decoupled_diloco.codecs import codec_in_force
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.rpc.wire import malformed, version_to
+from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import shard_pb2 as pb
@@ -90,7 +90,7 @@ class ShardedFragments:
         self._handle = handle
         self._spawn = spawn
         self.group: Group | None = None
-        self.ranges = ShardPushes(deps, self.connected, handle)
+        self.shard_pushes = ShardPushes(deps, self.connected, handle)
         self.must_step_down = asyncio.Event()
         self.num_sums_lost = 0
         self._update_bytes: dict[int, int] = {}
@@ -144,11 +144,6 @@ class ShardedFragments:
     def max_parts(self) -> int:
         """See `Fragments`."""
         return self._shards.max_parts
-
-    @property
-    def arrivals(self) -> NoReturn:
-        """See `Fragments`."""
-        raise malformed("a push has parts but no ranges, and this synchronizer has shards")
 
     @property
     def is_serving(self) -> bool:
@@ -293,7 +288,8 @@ class ShardedFragments:
 
     async def stage_seed(self, key: ev.PushKey, payload: memoryview) -> None:
         """See `Fragments`."""
-        await self.ranges.store_seed(key, *await self.ranges.cut(key.fragment, FULL_CODEC, payload))
+        parts = await self.shard_pushes.cut(key.fragment, FULL_CODEC, payload)
+        await self.shard_pushes.store_seed(key, *parts)
 
     def on_pull(self, global_step: int) -> None:
         """See `Fragments`."""
@@ -304,7 +300,7 @@ class ShardedFragments:
         self, key: ev.PushKey, header: PushHeader, requests: AsyncIterator[PushRequest]
     ) -> PushResponse:
         """Passes it on to its shard; see `Fragments`."""
-        link = self.ranges.link_to(header.shard)
+        link = self.shard_pushes.link_to(header.shard)
         if not header.transfer_id:
             return await relay_range(link, header, requests)
         # The shard takes the chunks of a striped range in any order, and knows when it has all.
@@ -318,12 +314,12 @@ class ShardedFragments:
         """See `Fragments`."""
         fragment = transfer.key.fragment
         codec = transfer.encoding.codec
-        encodings, payloads = await self.ranges.cut(fragment, codec, payload)
-        self._spawn(self.ranges.validate(transfer, encodings, lambda _: None, payloads))
+        encodings, payloads = await self.shard_pushes.cut(fragment, codec, payload)
+        self._spawn(self.shard_pushes.validate(transfer, encodings, lambda _: None, payloads))
 
     def forget(self, transfer: PendingPush) -> None:
         """See `Fragments`."""
-        if (push := self.ranges.expected.pop(transfer, None)) is not None:
+        if (push := self.shard_pushes.expected.pop(transfer, None)) is not None:
             push.forget()
 
     def add(
@@ -346,7 +342,7 @@ class ShardedFragments:
         if transfer.summands is not None:
             order.summed_weights.extend(transfer.summands.weights)
             order.summed_norms = transfer.summands.norms.tobytes()
-        self.connected().add(self.ranges.expected.pop(transfer), order)
+        self.connected().add(self.shard_pushes.expected.pop(transfer), order)
         transfer.settle(answer)
 
     def is_kept(self, global_step: int) -> asyncio.Future[bool]:
@@ -471,7 +467,7 @@ class ShardedFragments:
         self, fetch: RangeFetch, stripes: WatchStripes
     ) -> AsyncGenerator[WatchResponse, None]:
         """Passes it on to its shard; see `Fragments`."""
-        link = self.ranges.link_to(fetch.wanted.shard)
+        link = self.shard_pushes.link_to(fetch.wanted.shard)
         return stripes.spread(WatchResponse, relay_fetch(link, fetch.for_shard()))
 
     async def keep_only(self, versions: Collection[FragmentVersion]) -> None:

@@ -9,16 +9,43 @@ from typing import Any
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.layout import Range, ranges_of
+from decoupled_diloco.rpc.wire import malformed
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core import events as ev
 from synchronizer_server.fragments.pending_pushes import PendingPush
+from synchronizer_server.fragments.staging import check_encoding, check_ranges
 from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.shard_pushes import ShardPushes
 
 
 def ranges_at_hub(engine: Engine, fragment: int) -> Sequence[Range]:
     """Returns the ranges of a fragment at the shards, or its one range without shards."""
     assert engine.layout is not None, "the core checked the fragment"
     return ranges_of(engine.layout, fragment, len(engine.fragments.addresses) or 1)
+
+
+def announced_ranges(
+    engine: Engine, header: pb.PushHeader, codec: str
+) -> Sequence[types_pb2.Encoding]:
+    """Checks the encodings in the header of an outer gradient or of a seed.
+
+    Returns:
+        The encoding of each range that will arrive on other streams, with its parts. An island's
+        push to a leader without shards is one such range. Empty if the payload follows the header.
+
+    Raises:
+        DilocoError: as `check_encoding`; UNAVAILABLE while the shards do not serve.
+    """
+    if header.ranges:
+        engine.fragments.check_serving()
+        check_ranges(header, ranges_at_hub(engine, header.fragment), codec)
+        return header.ranges
+    size = engine.merger.num_elements(header.fragment)
+    check_encoding(header.encoding, codec, header.fragment, size)
+    if header.encoding.parts and engine.fragments.addresses:
+        raise malformed("a push has parts but no ranges, and this synchronizer has shards")
+    return [header.encoding] if header.encoding.parts else []
 
 
 async def stage_ranges(
@@ -28,15 +55,14 @@ async def stage_ranges(
     if transfer.room is None:
         transfer.num_holders = len(encodings)
     await wait_for_room(engine, transfer)
-    if engine.fragments.addresses:
-        engine.spawn(_stage_at_shards(engine, transfer, encodings))
+    if (shards := engine.fragments.shard_pushes) is not None:
+        engine.spawn(_stage_at_shards(engine, shards, transfer, encodings))
     else:
-        stage_arrival(engine, transfer, encodings[0])
+        _stage_at_leader(engine, transfer, encodings[0])
 
 
-def stage_arrival(engine: Engine, transfer: PendingPush, encoding: types_pb2.Encoding) -> None:
+def _stage_at_leader(engine: Engine, transfer: PendingPush, encoding: types_pb2.Encoding) -> None:
     """Expects the payload of a push that has its room at a leader without shards."""
-    arrivals = engine.fragments.arrivals
     key = transfer.key
     transfer.streams += 1
     if transfer.answer.done() or transfer.streams > 1:
@@ -46,8 +72,8 @@ def stage_arrival(engine: Engine, transfer: PendingPush, encoding: types_pb2.Enc
     def progressed(num_bytes: int) -> None:
         transfer.report(ev.PushProgressed(key=key, staged_bytes=num_bytes))
 
-    arrival = arrivals.expect(key, encoding, progressed)
-    transfer.answer.add_done_callback(lambda _: arrivals.forget(arrival))
+    arrival = engine.arrivals.expect(key, encoding, progressed)
+    transfer.answer.add_done_callback(lambda _: engine.arrivals.forget(arrival))
 
     async def stage() -> None:
         await arrival.ended
@@ -65,7 +91,10 @@ def stage_arrival(engine: Engine, transfer: PendingPush, encoding: types_pb2.Enc
 
 
 async def _stage_at_shards(
-    engine: Engine, transfer: PendingPush, encodings: Sequence[types_pb2.Encoding]
+    engine: Engine,
+    shards: ShardPushes,
+    transfer: PendingPush,
+    encodings: Sequence[types_pb2.Encoding],
 ) -> None:
     began = engine.deps.clock()
     key = transfer.key
@@ -79,7 +108,7 @@ async def _stage_at_shards(
             transfer.is_whole = True
             hold(engine, transfer, ev.WAIT_FOR_VALIDATION)
 
-    if await engine.fragments.ranges.validate(transfer, encodings, progressed):
+    if await shards.validate(transfer, encodings, progressed):
         engine.rounds.codecs.observe(key.learner_id, num_bytes, engine.deps.clock() - began)
 
 
