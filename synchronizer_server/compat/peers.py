@@ -6,7 +6,8 @@ resulting value, and need not know which wire field or release implies an abilit
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from collections.abc import Collection
+from dataclasses import asdict, dataclass, fields
 from typing import Self
 
 from decoupled_diloco.codecs import agreed_chunk_bytes
@@ -121,6 +122,12 @@ class ShardSupport:
             serves_relays=info.serves_relays,
             keeps_cuts=info.keeps_cuts,
         )
+
+    @classmethod
+    def common_to(cls, shards: Collection[Self]) -> Self:
+        """Returns the abilities that all these shards have. Without shards, none is lacking."""
+        names = (field.name for field in fields(cls))
+        return cls(**{name: all(getattr(shard, name) for shard in shards) for name in names})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

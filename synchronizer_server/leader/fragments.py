@@ -10,6 +10,7 @@ from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.capacity.flattening import Hub
+from synchronizer_server.compat.peers import ShardSupport
 from synchronizer_server.compat.watch import RangeFetch
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
@@ -54,20 +55,8 @@ class Fragments(Protocol):
         """What the holders of the fragments have for flattening."""
 
     @property
-    def can_damp(self) -> bool:
-        """Whether `merge` applies its ``damping``."""
-
-    @property
-    def can_freeze(self) -> bool:
-        """Whether `merge` leaves its ``frozen`` pieces as they are."""
-
-    @property
-    def serves_relays(self) -> bool:
-        """Whether relays may send their sums and fetch updates."""
-
-    @property
-    def keeps_cuts(self) -> bool:
-        """Whether `keep_only` may be called."""
+    def support(self) -> ShardSupport:
+        """What all holders of the fragments can do. A shard of an earlier release lacks some."""
 
     @property
     def max_parts(self) -> int:

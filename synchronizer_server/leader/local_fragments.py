@@ -18,6 +18,7 @@ from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.capacity.flattening import Hub
+from synchronizer_server.compat.peers import ShardSupport
 from synchronizer_server.compat.watch import RangeFetch
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
@@ -47,10 +48,7 @@ class LocalFragments:
     """The `Fragments` of a synchronizer without shards. Their files are in its own store."""
 
     addresses: Final = ()
-    can_damp: Final = True
-    can_freeze: Final = True
-    serves_relays: Final = True
-    keeps_cuts: Final = True
+    support: Final = ShardSupport.common_to(())
     is_serving: Final = True
     shard_pushes: Final = None
 

@@ -157,7 +157,7 @@ class RoundWork:
         """Returns the pieces that a round leaves as they are."""
         round_ = self._deps.core.state.round(global_step)
         frozen = [] if round_ is None else self.frozen.of(round_, self._deps.core.state.roster)
-        if not frozen or self._fragments.can_freeze:
+        if not frozen or self._fragments.support.can_freeze:
             return frozen
         if not self._has_warned:
             logger.warning(
@@ -171,7 +171,7 @@ class RoundWork:
         round_ = self._deps.core.state.round(global_step)
         if round_ is None or round_.damping == 1:
             return 1.0
-        if self._fragments.can_damp:
+        if self._fragments.support.can_damp:
             self._deps.journal.write("damped", global_step=global_step, factor=round_.damping)
             action = f"its outer gradient is scaled by {round_.damping:.2f}"
         else:

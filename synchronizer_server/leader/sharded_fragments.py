@@ -32,7 +32,7 @@ from decoupled_diloco.v1.synchronizer_pb2 import (
 )
 from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.capacity.flattening import NO_KERNELS, Hub
-from synchronizer_server.compat.peers import knows_flattening
+from synchronizer_server.compat.peers import ShardSupport, knows_flattening
 from synchronizer_server.compat.watch import RangeFetch
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
@@ -121,24 +121,9 @@ class ShardedFragments:
         return Hub(min(x.cores for x in infos), memory, obstacle)
 
     @property
-    def can_damp(self) -> bool:
+    def support(self) -> ShardSupport:
         """See `Fragments`."""
-        return self._shards.can_damp
-
-    @property
-    def can_freeze(self) -> bool:
-        """See `Fragments`."""
-        return all(view.support.can_freeze for view in self._shards.views)
-
-    @property
-    def serves_relays(self) -> bool:
-        """See `Fragments`."""
-        return all(view.support.serves_relays for view in self._shards.views)
-
-    @property
-    def keeps_cuts(self) -> bool:
-        """See `Fragments`."""
-        return all(view.support.keeps_cuts for view in self._shards.views)
+        return ShardSupport.common_to([view.support for view in self._shards.views])
 
     @property
     def max_parts(self) -> int:
@@ -472,7 +457,7 @@ class ShardedFragments:
 
     async def keep_only(self, versions: Collection[FragmentVersion]) -> None:
         """See `Fragments`."""
-        if self.keeps_cuts:  # A shard may have returned with an earlier release.
+        if self.support.keeps_cuts:  # A shard may have returned with an earlier release.
             await self.connected().keep_only(versions)
 
     def update_bytes(self, newest: Update) -> int:

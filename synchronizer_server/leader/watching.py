@@ -43,7 +43,7 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
     check_id(request.watcher_id, "watcher_id")
     learner_id = _learner(engine, request)
     is_seeded = engine.core.state.seeded
-    lends_cuts = is_seeded and engine.fragments.keeps_cuts and not engine.closed
+    lends_cuts = is_seeded and engine.fragments.support.keeps_cuts and not engine.closed
     operation = decode_watch(request, lends_cuts=lends_cuts)
     _check_run(engine, request)
     match operation:

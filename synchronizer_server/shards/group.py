@@ -123,11 +123,6 @@ class Shards:
         return [view.info.advertise or view.address for view in self.views]
 
     @property
-    def can_damp(self) -> bool:
-        """Whether all shards can damp a round."""
-        return all(view.support.can_damp for view in self.views)
-
-    @property
     def max_parts(self) -> int:
         """The most parts of a range that every shard takes; 0 if one takes only whole ranges."""
         return min(view.info.max_parts for view in self.views)

@@ -198,7 +198,8 @@ class Sites:
     def brief(self, site: Site, layout: Layout | None, origin: RunOrigin) -> None:
         """Divides the ranges among a site's relays, and tells each what it does not know yet."""
         fragments = self._fragments
-        if layout is None or not (site.relays and fragments.is_serving and fragments.serves_relays):
+        has_holders = fragments.is_serving and fragments.support.serves_relays
+        if layout is None or not (site.relays and has_holders):
             site.carriers = ()
             return
         links = [site.relays[address] for address in sorted(site.relays)]
