@@ -89,9 +89,9 @@ class SnapshotCoordinator:
         store = self._deps.committer.store
         submit = deps.committer.snapshot_runner.submit
         try:
-            await submit(partial(store.clean_snapshots, deps.claim.term))
+            await submit(partial(store.snapshots.clean, deps.claim.term))
             if deps.uploads is None:
-                complete = await submit(store.snapshots)
+                complete = await submit(store.snapshots.complete)
             else:
                 complete = await deps.uploads.complete(deps.settings.run_id)
         except DilocoError as error:
@@ -261,7 +261,7 @@ class SnapshotCoordinator:
                 )
             if self._deps.uploads is None:
                 await committer.snapshot_runner.submit(
-                    lambda: committer.store.keep_snapshot(manifest, keep)
+                    lambda: committer.store.snapshots.keep(manifest, keep)
                 )
             else:
                 await self._deps.uploads.upload(manifest, keep, self._count_copy)
@@ -326,7 +326,7 @@ class SnapshotCoordinator:
         """Removes a snapshot from the store, and with ``uploads`` from object storage too."""
         committer = self._deps.committer
         try:
-            await committer.snapshot_runner.submit(lambda: committer.store.drop_snapshot(name))
+            await committer.snapshot_runner.submit(lambda: committer.store.snapshots.drop(name))
             if uploads is not None:
                 await uploads.drop(name)
         except DilocoError as error:

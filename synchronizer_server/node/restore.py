@@ -195,7 +195,7 @@ def restore_snapshot(
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the data cannot be skipped as asked.
         DilocoError: an error of ``choose`` or of the store. Nothing has changed in that case.
     """
-    manifest, term = _plan(store.snapshots(), choice, max(term - 1, store.highest_term()))
+    manifest, term = _plan(store.snapshots.complete(), choice, max(term - 1, store.highest_term()))
     return _restore(store, manifest, term, skip_data, _newest_in(store, manifest))
 
 

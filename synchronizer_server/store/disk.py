@@ -99,7 +99,6 @@ from synchronizer_server.store.logs import (
     checkpoint_id,
     checkpoint_of,
 )
-from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import StorePaths, listing
 from synchronizer_server.store.positions import Positions
 from synchronizer_server.store.run_file import read_run
@@ -141,6 +140,8 @@ class DiskStore:
             the number of the record before.
 
     Attributes:
+        snapshots: its snapshots, whose methods may run beside commits. Their folder may hang, so
+            no commit uses it.
         originals: the small files that `checks` covers. Others add theirs, in the store's runner.
         num_loaded: fragments that it has loaded or moved in. Any thread may read it.
 
@@ -174,7 +175,7 @@ class DiskStore:
         self._keep_terms = keep_terms
         self._first_num_shards = num_shards
         self._paths = StorePaths(self._root, 0, snapshots)
-        self._snapshots = DiskSnapshots(self._paths, origin)
+        self.snapshots = DiskSnapshots(self._paths, origin)
         self._num_retained = num_retained
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="checkpoints")
         self._background = background or self._thread.submit
@@ -576,7 +577,7 @@ class DiskStore:
 
     def _point_to_snapshot(self, term: int, restored: Envelope) -> None:
         name = SnapshotName(restored.record.term, restored.record.global_step)
-        pointer = self._snapshots.ranges(name, restored.num_shards).encode()
+        pointer = self.snapshots.ranges(name, restored.num_shards).encode()
         write_durably(self._paths.term(term) / RESTORING_FILE, pointer)
 
     # -- rounds that shards have not synced -------------------------------------------------------
@@ -645,7 +646,7 @@ class DiskStore:
         Raises:
             DilocoError: ``STORE_CORRUPT``, ``STORE_TOO_NEW``, ``STORAGE_FAILED``.
         """
-        path = self._snapshots.positions_path(snapshot) if snapshot else self._paths.positions
+        path = self.snapshots.positions_path(snapshot) if snapshot else self._paths.positions
         with storage_errors(path):
             return read_file(path, Positions.decode) if presence.exists(path) else None
 
@@ -657,7 +658,7 @@ class DiskStore:
         """
         data = positions.encode()
         if snapshot is not None:
-            write_durably(self._snapshots.positions_path(snapshot), data)
+            write_durably(self.snapshots.positions_path(snapshot), data)
             return
         self._check_there()
         write_durably(self._paths.positions, data)
@@ -671,7 +672,7 @@ class DiskStore:
         Raises:
             DilocoError: ``STORE_CORRUPT``, ``STORE_TOO_NEW``, ``STORAGE_FAILED``.
         """
-        path = self._snapshots.curves_path(snapshot) if snapshot else self._paths.curves
+        path = self.snapshots.curves_path(snapshot) if snapshot else self._paths.curves
         # A standby that takes over may still be writing the last curves that it received.
         with self._curves_lock, storage_errors(path):
             return read_file(path, decode_curves) if presence.exists(path) else None
@@ -683,7 +684,7 @@ class DiskStore:
             DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``; the old ones stay.
         """
         if snapshot is not None:
-            write_durably(self._snapshots.curves_path(snapshot), encode_curves(curves))
+            write_durably(self.snapshots.curves_path(snapshot), encode_curves(curves))
             return
         with self._curves_lock:
             write_durably(self._paths.curves, encode_curves(curves))
@@ -693,9 +694,8 @@ class DiskStore:
     def pin(self, cut: Cut) -> None:
         """Keeps a cut as the store's part of the snapshot that is named after it.
 
-        The snapshot is incomplete until ``keep_snapshot``. This may copy the whole model, so it may
-        run beside commits, as may the other methods for snapshots. No other method uses the folder
-        of the snapshots, which may hang.
+        The snapshot is incomplete until `DiskSnapshots.keep`. This may copy the whole model, so it
+        may run beside commits.
 
         Raises:
             DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``; nothing of it counts then.
@@ -703,45 +703,7 @@ class DiskStore:
         record = cut.record
         read_run(self._paths, self._run_id)  # Damage would look like another run's snapshots.
         envelope = self._envelope(record, cut.logs, cut.num_shards, forced=True)
-        self._snapshots.pin(SnapshotName(record.term, record.global_step), envelope)
-
-    def keep_snapshot(self, manifest: Manifest, keep: int) -> None:
-        """Verifies a pinned snapshot, makes it complete, and removes those that it outdates.
-
-        Args:
-            manifest: names the snapshot and its learners.
-            keep: number of complete snapshots to keep, at least 1. Older and incomplete ones
-                are removed.
-
-        Raises:
-            DilocoError: as ``pin``; ``STORE_CORRUPT`` or ``STORE_LOST`` if a file of it is damaged.
-                The earlier snapshots are then unchanged.
-        """
-        self._snapshots.keep(manifest, keep)
-
-    def drop_snapshot(self, name: SnapshotName) -> None:
-        """Removes a snapshot that is not to be completed; a missing one is fine.
-
-        Raises:
-            DilocoError: ``STORAGE_FAILED``.
-        """
-        self._snapshots.drop(name)
-
-    def clean_snapshots(self, term: int) -> None:
-        """Removes the snapshots that the terms before ``term`` have left incomplete.
-
-        Raises:
-            DilocoError: ``STORAGE_FAILED``.
-        """
-        self._snapshots.clean(term)
-
-    def snapshots(self) -> list[Manifest]:
-        """The complete snapshots, oldest first. May be called at any time.
-
-        Raises:
-            DilocoError: ``STORAGE_FAILED``.
-        """
-        return self._snapshots.complete()
+        self.snapshots.pin(SnapshotName(record.term, record.global_step), envelope)
 
     def restore_snapshot(
         self, name: SnapshotName
@@ -756,15 +718,15 @@ class DiskStore:
                 ``STORE_CORRUPT`` or ``STORE_LOST`` where it is damaged.
         """
         self.read_run()
-        envelope, fragments = self._snapshots.read(name, self._run_id)
-        buffers = _read_buffers(self._snapshots.buffers_path(name))
+        envelope, fragments = self.snapshots.read(name, self._run_id)
+        buffers = _read_buffers(self.snapshots.buffers_path(name))
         try:
             self.check()
         except DilocoError as error:
             if error.reason not in {Reason.STORE_CORRUPT, Reason.STORE_LOST}:
                 raise
             logger.warning("the rounds after snapshot %s are damaged: %s", name, error.message)
-        self._snapshots.put_back(name, envelope)
+        self.snapshots.put_back(name, envelope)
         self._read_run()  # An empty store has taken the snapshot's.
         self._kept = [kept for kept in self._kept if kept.record != envelope.record]
         self._kept.append(envelope)

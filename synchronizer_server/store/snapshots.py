@@ -128,8 +128,13 @@ class DiskSnapshots:
     def keep(self, manifest: Manifest, keep: int) -> None:
         """Verifies a snapshot, writes its manifest, and tries to remove those no longer kept.
 
+        Args:
+            manifest: names a pinned snapshot and its learners.
+            keep: number of complete snapshots to keep, at least 1. Older and incomplete ones
+                are removed.
+
         Raises:
-            DilocoError: as `pin` and `check_written`.
+            DilocoError: as `pin` and `check_written`. The earlier snapshots are then unchanged.
         """
         self.check_owner()
         directory = self._directory(manifest.name)
@@ -140,7 +145,7 @@ class DiskSnapshots:
         self._remove_all(x for x in self._own_names() if x not in kept and x < manifest.name)
 
     def drop(self, name: SnapshotName) -> None:
-        """Removes a snapshot, its manifest first. Another run's complete snapshot stays.
+        """Removes a snapshot if it exists, its manifest first. Another run's complete one stays.
 
         Raises:
             DilocoError: ``STORAGE_FAILED``.

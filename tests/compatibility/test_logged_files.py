@@ -28,7 +28,7 @@ def test_store_and_snapshot_replay_to_the_same_states(tmp_path):
     checkpoints = path.glob("*/*/fragment-*.safetensors")
     assert {len(load_file(file)) for file in checkpoints} == {1, 3}, "fresh and full checkpoints"
     with contextlib.closing(DiskStore(path, RUN)) as store:
-        (manifest,) = store.snapshots()
+        (manifest,) = store.snapshots.complete()
         loaded = {"store": store.load(), "snapshot": store.restore_snapshot(manifest.name)}
     for name, (record, states) in loaded.items():
         assert record.global_step == READINGS[name]["global_step"]

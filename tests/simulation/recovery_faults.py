@@ -121,7 +121,9 @@ class RecoveryFaults(Faults):
         if draw < 0.4:
             await self._disturb_recovery()
         elif (
-            draw < 0.7 and not fleet.oracle.has_standby and fleet.synchronizers[0].store.snapshots()
+            draw < 0.7
+            and not fleet.oracle.has_standby
+            and fleet.synchronizers[0].store.snapshots.complete()
         ):
             self._restore_snapshot()
         else:
@@ -156,7 +158,7 @@ class RecoveryFaults(Faults):
 
 def check_snapshots(fleet: Fleet, snapshots: SnapshotDirectory) -> None:
     """Checks that each participant of a complete snapshot holds nothing above its cut."""
-    for manifest in (x for y in fleet.synchronizers for x in y.store.snapshots()):
+    for manifest in (x for y in fleet.synchronizers for x in y.store.snapshots.complete()):
         name = manifest.name
         up_to_cut = fleet.oracle.lineages.versions_up_to((name.term, name.global_step))
         for learner_id in manifest.participants:

@@ -86,7 +86,7 @@ class Played:
                     if isinstance(action, Kill | Leave):
                         self._keep(fleet, action.learner)
                     if isinstance(action, GoBack):
-                        cut = fleet.store.snapshots()[-1].name.global_step
+                        cut = fleet.store.snapshots.complete()[-1].name.global_step
                         self._undo(fleet, cut)
                     await fleet.apply(action)
                 for index in fleet.learners:

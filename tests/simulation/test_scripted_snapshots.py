@@ -158,7 +158,7 @@ class Watched:
 
     def complete(self) -> dict[str, dict[str, str]]:
         """The learners left out of each complete snapshot, with the reasons."""
-        return {str(m.name): dict(m.left_out) for m in self._fleet.store.snapshots()}
+        return {str(m.name): dict(m.left_out) for m in self._fleet.store.snapshots.complete()}
 
 
 def with_fleet(fleet_spec: FleetSpec, body) -> None:
@@ -305,7 +305,7 @@ def test_a_complete_snapshot_holds_nothing_above_its_cut_and_resumes_under_any_f
             if isinstance(action, TakeSnapshot) and w._fleet.synchronizer is None:
                 continue
             await w.play(action)
-        for manifest in w._fleet.store.snapshots():
+        for manifest in w._fleet.store.snapshots.complete():
             indices = [int(x.removeprefix("learner-")) for x in manifest.participants]
             found.append((manifest.name, indices))
         alive = list(w._fleet.learners)

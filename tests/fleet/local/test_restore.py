@@ -61,7 +61,7 @@ def taken(files: RunFiles) -> RoundRecord:
     store.pin(store.cut())
     (files.snapshots / str(name_of(cut)) / part_name("a")).write_bytes(b"the part of a")
     participants = {"a": Incarnation(1, 1), "b": Incarnation(1, 1)}
-    store.keep_snapshot(
+    store.snapshots.keep(
         Manifest(
             name=name_of(cut), run_id=RUN, group=0, versions=(), participants=participants,
             left_out={"c": "left"},

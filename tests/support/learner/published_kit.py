@@ -131,7 +131,7 @@ class StoredRun:
         manifest = Manifest(
             name=name, run_id=self.record.run_id, group=0, versions=(), participants={}, left_out={}
         )
-        self.store.keep_snapshot(manifest, 2)
+        self.store.snapshots.keep(manifest, 2)
         return name
 
     def _draw(self, fragment) -> FragmentState:

@@ -219,7 +219,7 @@ class ScriptedFleet:
         assert self.spec.snapshots is not None, "there is a directory for snapshots"
         parts, newest = (
             SnapshotDirectory(self.spec.snapshots),
-            choose(self.store.snapshots(), LATEST),
+            choose(self.store.snapshots.complete(), LATEST),
         )
         return parts.part(newest.name, f"learner-{index}")
 

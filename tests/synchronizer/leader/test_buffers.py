@@ -176,7 +176,7 @@ def test_restoring_a_snapshot_restores_its_buffers(tmp_path, kind, at_snapshot):
         manifest = Manifest(
             name=name, run_id=record.run_id, group=0, versions=(), participants={}, left_out={}
         )
-        store.keep_snapshot(manifest, 1)
+        store.snapshots.keep(manifest, 1)
         store_scenario.rounds(store, record, 3)
         store.keep_buffers(buffers(2.0, 6))
         store.restore_snapshot(name)  # abandoned before a term began on it

@@ -156,8 +156,8 @@ async def test_a_damaged_snapshot_prunes_nothing_and_is_repeated(
 async def test_a_range_that_is_damaged_in_the_snapshot_keeps_it_incomplete(tmp_path):
     async with scripted(tmp_path, 2, RUN) as fleet:
         store = fleet.engine.deps.committer.store
-        keep = store.keep_snapshot
-        store.keep_snapshot = lambda *args: (flip(tmp_path, "snapshots/*/shard-1-*"), keep(*args))
+        keep = store.snapshots.keep
+        store.snapshots.keep = lambda *args: (flip(tmp_path, "snapshots/*/shard-1-*"), keep(*args))
         assert "is damaged" in (await fleet.snapshot()).failure
     assert complete_snapshots(tmp_path / "snapshots") == []
 

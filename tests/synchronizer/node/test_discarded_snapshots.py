@@ -49,7 +49,7 @@ class Run:
             if is_url:
                 RemoteSnapshots(self.snapshots).upload(manifest, pinned, keep, threading.Event())
             else:
-                store.keep_snapshot(manifest, keep)
+                store.snapshots.keep(manifest, keep)
 
     def list_marks(self):
         return {line.split()[0]: "discarded" in line for line in list_snapshots(self.snapshots)}

@@ -94,7 +94,7 @@ def test_a_length_that_was_reached_before_a_restore_is_lifted(store):
     run = remember(store, total_global_steps=newest_record(StorePaths(store, group=0)).global_step)
     shutil.copytree(RELEASED / "a54f390/finished/snapshots", store / "snapshots")
     with contextlib.closing(DiskStore(store, run.run_id)) as opened:
-        restored = restore_snapshot(opened, str(opened.snapshots()[0].name))
+        restored = restore_snapshot(opened, str(opened.snapshots.complete()[0].name))
     assert restored.num_given_up
     assert not choose(store).run.has_end
 

@@ -18,6 +18,7 @@ from synchronizer_server.core.snapshots import NO_DIRECTORY
 from synchronizer_server.leader import snapshotting
 from synchronizer_server.node.restore import choose, restore_snapshot
 from synchronizer_server.store import DiskStore, Manifest
+from synchronizer_server.store.snapshots import DiskSnapshots
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
     FakeLearner,
@@ -132,7 +133,7 @@ async def test_snapshot_completes_without_a_learner_that_left() -> None:
         status = await over(fleet)
         assert status.complete == name
         assert dict(status.left_out) == {"b": "left"}
-        [manifest] = fleet.store.snapshots()  # type: ignore[attr-defined]
+        [manifest] = fleet.store.snapshots.complete()  # type: ignore[attr-defined]
         assert list(manifest.participants) == ["a"]
 
 
@@ -184,15 +185,19 @@ class FullStore(StoreInMemory):
 
     full = ""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.snapshots.keep = self._keep
+
     def pin(self, name: SnapshotName) -> None:
         if self.full == "pin":
             raise DilocoError(Reason.DISK_FULL, "no room for the pin")
         super().pin(name)
 
-    def keep_snapshot(self, manifest: Manifest, keep: int) -> None:
+    def _keep(self, manifest: Manifest, keep: int) -> None:
         if self.full == "manifest":
             raise DilocoError(Reason.DISK_FULL, "no room for the manifest")
-        super().keep_snapshot(manifest, keep)
+        DiskSnapshots.keep(self.snapshots, manifest, keep)
 
 
 @pytest.mark.parametrize("full", ["pin", "manifest"])
@@ -216,7 +221,7 @@ async def test_failed_snapshot_leaves_the_previous_one(full: str) -> None:
         status = await over(fleet)
         assert (status.last, status.complete) == (str(bad), good)
         assert "no room" in status.failure
-        await until(lambda: [str(m.name) for m in store.snapshots()] == [good])
+        await until(lambda: [str(m.name) for m in store.snapshots.complete()] == [good])
         assert fleet.engine.failure is None
 
 

@@ -112,7 +112,7 @@ class Life:
         name = SnapshotName(cut.record.term, cut.record.global_step)
         store.pin(cut)
         fields = {"versions": (), "participants": {}, "left_out": {}}
-        store.keep_snapshot(Manifest(name=name, run_id=RUN, group=0, **fields), keep=1)
+        store.snapshots.keep(Manifest(name=name, run_id=RUN, group=0, **fields), keep=1)
         self.snapshot = name
 
 
@@ -145,7 +145,7 @@ def test_a_power_cut_before_any_sync_takes_no_more_than_the_durability_allows(
         with contextlib.closing(life.open()) as store:
             may_lose = 0 if durability == "disk" else 2 * KEEP_ROUNDS
             assert number_loaded(life, store) >= promised - may_lose, f"at sync {nth}"
-            names = [manifest.name for manifest in store.snapshots()]
+            names = [manifest.name for manifest in store.snapshots.complete()]
             assert life.snapshot is None or max(names) >= life.snapshot
             assert_holds(store, rounds(store, begin(store), 5))
             for name in names:

@@ -54,12 +54,12 @@ def manifest_of(record: RoundRecord) -> Manifest:
 def snapshot(store: DiskStore, record: RoundRecord, keep: int = 2) -> SnapshotName:
     assert store.cut().record == record
     store.pin(store.cut())
-    store.keep_snapshot(manifest_of(record), keep)
+    store.snapshots.keep(manifest_of(record), keep)
     return name_of(record)
 
 
 def names(store: DiskStore) -> list[SnapshotName]:
-    return [manifest.name for manifest in store.snapshots()]
+    return [manifest.name for manifest in store.snapshots.complete()]
 
 
 def restore_snapshot(store: DiskStore, name: SnapshotName) -> RoundRecord:
@@ -80,7 +80,7 @@ def test_a_snapshot_brings_its_round_back_long_after_the_store_has_removed_it(
     newest = rounds(store, cut, 30)
     store = reopen()
     assert_holds(store, newest)
-    assert store.snapshots() == [manifest_of(cut)]
+    assert store.snapshots.complete() == [manifest_of(cut)]
     record = restore_snapshot(store, name)
     assert record == takeover(cut, 2)
     assert_holds(reopen(), record)
@@ -145,9 +145,9 @@ def test_a_dropped_one_is_gone_and_dropping_it_again_is_fine(reopen: Reopen) -> 
     store = reopen()
     record = rounds(store, begin(store), 3)
     store.pin(store.cut())
-    store.drop_snapshot(name_of(record))
-    store.drop_snapshot(name_of(record))
-    assert store.snapshots() == []
+    store.snapshots.drop(name_of(record))
+    store.snapshots.drop(name_of(record))
+    assert store.snapshots.complete() == []
     assert_holds(store, record)
 
 
@@ -226,7 +226,7 @@ def test_cut_is_pinned_long_after_its_round(reopen: Reopen) -> None:
     cut = store.cut()
     rounds(store, record, 60)
     store.pin(cut)
-    store.keep_snapshot(manifest_of(record), 1)
+    store.snapshots.keep(manifest_of(record), 1)
     assert restore_snapshot(reopen(), name_of(record)) == takeover(record, 2)
 
 
@@ -316,7 +316,7 @@ def test_a_crash_at_any_file_operation_leaves_the_complete_ones_before_or_after(
             [name_of(second)],
         )
         record = begin(store)
-        store.clean_snapshots(record.term)
+        store.snapshots.clean(record.term)
         left = {p.name for p in (path / "snapshots").iterdir()}
         assert left == {str(name) for name in there}, "leftovers are cleaned at the start"
         for name in there:
@@ -350,7 +350,7 @@ def test_a_full_disk_fails_the_snapshot_and_nothing_else(
             store.close()
             break
         if name_of(second) not in names(store):
-            store.drop_snapshot(name_of(second))
+            store.snapshots.drop(name_of(second))
             assert names(store) == [name_of(first)]
         assert_holds(store, second)
         begin(store)
