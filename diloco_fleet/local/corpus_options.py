@@ -5,15 +5,16 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from decoupled_diloco.config.fields import toml_value
 from decoupled_diloco.config.loading import CommandT, click_options, read_section
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.local.settings import SECTIONS, FleetSettings, Resolved, stored_fleet
-from learner_client.train.corpus import CorpusInfo
 from learner_client.train.settings import TrainSettings
-from learner_client.train.sources.streams import without_credentials
+
+if TYPE_CHECKING:
+    from learner_client.train.corpus import CorpusInfo
 
 _OF_TRAINER: Final = ("model", "init_from", "tokenizer")
 READING: Final = (
@@ -55,6 +56,8 @@ def as_prepared(resolved: Resolved, stored: Path, info: CorpusInfo) -> Resolved:
     Raises:
         UsageError: CONFIG_CONFLICT for a flag that differs.
     """
+    from learner_client.train.sources.streams import without_credentials
+
     used: dict[tuple[str, str], object] = {}
     sources = tuple(map(without_credentials, resolved.fleet.value.data))
     if stored.is_file():

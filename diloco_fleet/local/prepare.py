@@ -16,10 +16,6 @@ from diloco_fleet.local.corpus_options import READING, as_prepared
 from diloco_fleet.local.progress import reading_progress
 from diloco_fleet.local.settings import Resolved, begun_in
 from diloco_fleet.run_files import RunFiles
-from learner_client.train.corpus import INDEXED, describe_sources, open_corpus
-from learner_client.train.image_corpus import write_corpus_for
-from learner_client.train.model_config import model_for
-from learner_client.train.prepared import prepared_info
 
 
 @contextmanager
@@ -77,6 +73,11 @@ def with_corpus(files: RunFiles, resolved: Resolved, *, is_only_copy: bool = Tru
     """
     if resolved.command:
         return resolved
+    # Imported late, because a user's command needs none of the trainer's data readers.
+    from learner_client.train.corpus import INDEXED, describe_sources, open_corpus
+    from learner_client.train.image_corpus import write_corpus_for
+    from learner_client.train.model_config import model_for
+
     trainer = resolved.trainer.value
     fleet = resolved.fleet.value
     notes = []
@@ -118,6 +119,8 @@ def with_known_hash(files: RunFiles, resolved: Resolved) -> Resolved | None:
     )
     if is_given and trainer.corpus_hash and (run.data_mode != "leases" or run.data_length):
         return resolved
+    from learner_client.train.prepared import prepared_info
+
     if info := prepared_info(resolved.fleet.value.data):
         return resolved.with_corpus(info.hash, info.num_samples(trainer.sequence_length))
     return None

@@ -55,8 +55,7 @@ from learner_client.config.automatic import select
 from learner_client.config.command_line import split_command
 from learner_client.config.settings import ClientSettings, LauncherSettings
 from learner_client.train.presets import preset_named
-from learner_client.train.settings import TrainSettings
-from learner_client.train.sources.summary import MAX_BAD_FRACTION
+from learner_client.train.settings import MAX_BAD_FRACTION, TrainSettings
 from synchronizer_server.settings import ServerSettings
 
 COMMAND_ONLY: Final = ("integration", "gpus_per_learner", "directory", "evaluate_command")

@@ -15,6 +15,9 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.presets import PRESETS, preset_named
 from learner_client.train.tokenizer import BYTES
 
+MAX_BAD_FRACTION: Final = 0.01
+"""The share of a source's records that may be unreadable, by default."""
+
 _SINCE_PROTOCOL_2: Final = ("inner_optimizer", "load_balancing_weight")
 """Trainers of protocol 1 reject these names, so they are served only if not at their defaults."""
 

@@ -37,6 +37,15 @@ def test_layout_and_core_are_usable_without_torch_and_grpc():
     assert done.returncode == 0, done.stderr
 
 
+def test_the_run_command_loads_the_trainers_data_readers_only_for_the_trainer():
+    code = (
+        "import sys; sys.modules['learner_client.train.sources.streams'] = None; "
+        "import diloco_fleet.commands.run"
+    )
+    done = subprocess.run([sys.executable, "-c", code], check=False, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
 def diloco_without_torch(folder, *arguments):
     command = [sys.executable, "-c", AS_IN_THE_IMAGE, *arguments]
     return subprocess.run(command, check=False, cwd=folder, capture_output=True, text=True)

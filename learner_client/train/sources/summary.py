@@ -17,7 +17,6 @@ from learner_client.train.sources.names import series_of
 SUMMARY_FILE: Final = "sources.json"
 """Apart from ``corpus.json``, in which older learners refuse unknown keys."""
 
-MAX_BAD_FRACTION: Final = 0.01
 _ALWAYS_TOLERATED: Final = 10
 _REASONS_SHOWN: Final = 8
 

@@ -27,7 +27,6 @@ from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from diloco_fleet import cli
 from diloco_fleet.admin.status import Layout, Seen, StatusClient, StatusPoller, newest
 from diloco_fleet.commands import run as run_module
-from diloco_fleet.local import prepare
 from diloco_fleet.report import writing as reporting
 from diloco_fleet.run_files import FleetFile, ProcessInfo, RunFiles, hold_run
 from tests.support.cli_surface import SURFACE
@@ -157,7 +156,7 @@ def test_missing_device_or_port_is_reported_before_the_corpus_is_written(
     device: str, reason: str, somewhere: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Writing a corpus takes seconds."""
-    monkeypatch.setattr(prepare, "write_corpus_for", None)
+    monkeypatch.setattr("learner_client.train.image_corpus.write_corpus_for", None)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = str(server.getsockname()[1])
         result = diloco("run", "--device", device, "--port", port)
