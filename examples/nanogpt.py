@@ -2,7 +2,9 @@
 
     diloco run --name nano --learners 2 --global-steps 300 -- python nanogpt.py LICENSE
 
-docs/getting-started.md explains the lines that differ from a loop without a fleet.
+With a constant seed and its own step count, all learners would train on the same batches, and a
+restarted one would repeat its warm-up. So it seeds with `learner.seed`, which differs by learner
+and by position in the run, and computes the learning rate from `learner.progress`.
 """
 
 import math

@@ -54,12 +54,12 @@ def assert_complete(clone: Path, name: str = "*") -> None:
 @pytest.mark.parametrize(
     "name",
     [
-        *("getting-started", "launching", "models", "outer-optimizers", "sites", "tapes"),
+        *("launching", "models", "outer-optimizers", "sites", "tapes"),
         pytest.param("redis", marks=pytest.mark.redis),
     ],
 )
 def test_the_first_fleet_of_a_page_completes(clone, name):
-    run_shell(opening(name).replace("--global-steps 400", "--global-steps 24"), clone)
+    run_shell(opening(name), clone)
     assert_complete(clone)
 
 
@@ -88,11 +88,9 @@ def test_the_pages_on_faults_begin_with_the_experiment_of_the_readme():
 
 
 def test_the_tutorials_script_saves_the_same_model_on_both_learners(clone):
-    text = page("getting-started")
-    (clone / "own.py").write_text(blocks(text)[0])
-    [commands] = [x for x in blocks(text, "sh") if "own.py" in x]
-    run_shell(commands, clone)
-    first, second = (x.read_bytes() for x in clone.glob("learner-*.safetensors"))
+    run_shell("".join(blocks(page("getting-started"), "sh")[:2]), clone)
+    assert_complete(clone / "tour")
+    first, second = (x.read_bytes() for x in clone.glob("tour/learner-*.safetensors"))
     assert first == second
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -20,7 +19,7 @@ from tests.support.learner.served_synchronizer import served
 
 README, LOOP, TUTORIAL = (
     (ROOT / name).read_text(encoding="utf-8")
-    for name in ("README.md", "docs/training-loop.md", "docs/getting-started.md")
+    for name in ("README.md", "docs/training-loop.md", "examples/train.py")
 )
 
 
@@ -95,10 +94,9 @@ def test_the_snapshot_example_constructs_a_learner(monkeypatch):
 
 def test_the_script_of_the_tutorial_trains_to_the_end_of_its_schedule(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "argv", ["own.py", str(ROOT / "LICENSE")])
     torch.manual_seed(0)
     names = {}
-    exec(blocks(TUTORIAL)[0], names)
+    exec(TUTORIAL, names)
     assert names["loss"] < 4.5
     assert names["optimizer"].param_groups[0]["lr"] == pytest.approx(0)
     assert (tmp_path / "own.safetensors").is_file()

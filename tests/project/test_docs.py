@@ -53,6 +53,15 @@ def test_the_readme_lists_every_page():
     assert set((ROOT / "docs").rglob("*.md")) <= listed
 
 
+def test_the_readme_deploys_with_the_commands_of_the_tutorial():
+    section = (ROOT / "README.md").read_text("utf-8").partition("diloco init")[2]
+    shown = "".join(blocks("```sh\ndiloco init" + section.partition("\n## ")[0], "sh"))
+    # The tutorial names the file in a variable.
+    shown = re.sub(r" +#.*| --env-file compose\.env", "", shown)
+    for command in re.split(r"\n| && ", shown.strip()):
+        assert command in page("getting-started")
+
+
 def test_the_example_scenario_is_valid():
     [text] = blocks(page("chaos"), "toml")
     assert parse_scenario(text, "example", where="chaos.md").faults
