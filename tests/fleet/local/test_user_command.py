@@ -316,7 +316,7 @@ def test_chaos_links_replace_the_address_and_leave_the_command_alone(tmp_path):
     with Proxies() as proxies:
         wiring = Wiring(proxies, plan)
         spec = wiring.wired(plan.learners[0])
-        [link] = wiring.between("learner-0", "synchronizer")
+        [(link, _)] = wiring.routes("learner-0", "synchronizer")
         assert spec.environment["DILOCO_ADDRESS"] == link.address != plan.address
     assert spec.command == (PYTHON, "--address")
 
