@@ -21,7 +21,13 @@ from learner_client.model.devices import LateCopy
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.subclasses import is_encoded
 from learner_client.model.tensors import local_tensor, sample_of
-from learner_client.model.weight_copies import fits, has_unknown_keys, is_more_precise, state_of
+from learner_client.model.weight_copies import (
+    fits,
+    has_unknown_keys,
+    is_more_precise,
+    is_origin,
+    state_of,
+)
 
 _NUM_COMPARED: Final = 8
 _MAX_DISTANCE: Final = 0.25
@@ -115,6 +121,7 @@ def _sample_state(optimizer: Optimizer) -> dict[str, list[tuple[Tensor, Tensor]]
     for parameter in parameters:
         for key, value in state[parameter].items():
             is_wanted = len(candidates.get(key, ())) < _NUM_COMPARED
+            is_wanted = is_wanted and not is_origin(optimizer, key)
             # Quantized state cannot be sampled, and is too coarse to hold the weights.
             if is_wanted and fits(value, parameter) and not is_encoded(value):
                 weights = local_tensor(parameter)

@@ -31,7 +31,7 @@ _EVALUATION_KEYS: Final = frozenset(
     {"ax", "slow_param", "slow_params", "slow_buffer", "lookahead_slow_buff", "cached_params"}
 )
 _SCHEDULE_FREE_KEYS: Final = frozenset({"x", "y", "z"})
-# MADGRAD, D-Adaptation and Prodigy measure their progress from these.
+# MADGRAD and D-Adaptation compute the weights from these; but see `is_origin`.
 KNOWN_KEYS: Final = _EVALUATION_KEYS | {"x0", "p0"}
 _FULL_PRECISION: Final = (torch.float32, torch.float64)
 
@@ -192,7 +192,7 @@ class WeightCopies:
                     "master" in str(key) and getattr(value, "dtype", None) in _FULL_PRECISION
                 )
                 is_known = is_master or key in KNOWN_KEYS or _gives_evaluation_weights(layer, key)
-                if is_known and fits(value, parameter):
+                if is_known and fits(value, parameter) and not is_origin(layer, key):
                     yield value, is_master
 
 
@@ -207,6 +207,15 @@ def adapted_copies(adapter: WeightCopiesAdapter | None, parameter: Tensor) -> Se
 def _gives_evaluation_weights(optimizer: Optimizer, key: str) -> bool:
     is_schedule_free = "ScheduleFree" in type(optimizer).__name__
     return key in (_SCHEDULE_FREE_KEYS if is_schedule_free else _EVALUATION_KEYS)
+
+
+def is_origin(optimizer: Optimizer, key: str) -> bool:
+    """Whether state holds the first weights, from which Prodigy measures the distance covered.
+
+    It must stay in place. Shifted, it would also count the steps that updates have taken back, and
+    the step size would grow until the model diverges.
+    """
+    return key == "p0" and any("Prodigy" in x.__name__ for x in type(optimizer).__mro__)
 
 
 def has_unknown_keys(optimizer: Optimizer) -> bool:

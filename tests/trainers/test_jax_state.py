@@ -50,6 +50,11 @@ OPTIMIZERS = {
     "partitioned": optax.partition(
         {"a": ADAM, "b": optax.rmsprop(1e-3)}, dict.fromkeys("uvw", "a") | {"x": "b"}
     ),
+    "masked": optax.chain(
+        optax.masked(optax.scale_by_adam(), dict.fromkeys("uvw", True) | {"x": False}),
+        optax.scale(-1e-3),
+    ),
+    "smoothed": optax.chain(ADAM, optax.ema(0.9)),
     "on plateau": optax.chain(ADAM, contrib.reduce_on_plateau(accumulation_size=1000)),
 }
 
@@ -81,11 +86,11 @@ class Trainee:
         descend(optimizer, params, optimizer.init(params), np.zeros((16, 16), np.float32))
         self.learner = JaxLearner(params, optimizer.init(params), axes={"*": "in out"}, **options)
 
-    def step(self):
+    def step(self, scale=1.0):
         """Returns the length of two steps, of which an accumulating optimizer skips one."""
         params, opt_state, *others = self.learner.state
         noise = np.random.default_rng(self.learner.seed()).normal(size=(16, 16)).astype(np.float32)
-        params, opt_state, length = descend(self._optimizer, params, opt_state, noise)
+        params, opt_state, length = descend(self._optimizer, params, opt_state, scale * noise)
         self.learner.step(params, opt_state, *others, num_tokens=16)
         self._lengths = [*getattr(self, "_lengths", [])[-1:], float(length)]
         return sum(self._lengths)
@@ -223,11 +228,9 @@ def add_to_all(tree, parameters, amount):
         optax.MultiSteps(contrib.madgrad(0.01), 1),
         contrib.cocob(),
         contrib.mechanize(ADAM),
-        contrib.prodigy(),
-        contrib.dog(),
         contrib.sam(ADAM, optax.sgd(0.01), sync_period=3),
     ],
-    ids=["madgrad", "cocob", "mechanic", "prodigy", "dog", "sam"],
+    ids=["madgrad", "cocob", "mechanic", "sam"],
 )
 def test_an_optimizer_with_a_copy_of_the_weights_goes_on_from_an_update(optimizer, caplog):
     def train(amount):
@@ -244,6 +247,16 @@ def test_an_optimizer_with_a_copy_of_the_weights_goes_on_from_an_update(optimize
 
     update = jax.jit(optimizer.update)
     np.testing.assert_allclose(train(1.0), train(0.0) + 1, atol=1e-3)
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("create", [contrib.prodigy, contrib.dog, contrib.dowg])
+def test_an_update_leaves_the_weights_from_which_a_step_size_is_measured(create, caplog):
+    params = create_params()
+    first = create().init(params)
+    tree, state, parameters = connect(params, first)
+    add_to_all(tree, parameters, lambda _: 1)
+    jax.tree.map(np.testing.assert_array_equal, state.tree.take(), first)
     assert not caplog.text
 
 

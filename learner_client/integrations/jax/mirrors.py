@@ -1,7 +1,8 @@
 """Finds the parts of a pytree that *mirror* the parameters: they have their names and shapes.
 
 Adam's moments are mirrors, and so are copies of the weights. An *anchor* is a copy from which an
-optimizer computes the weights or measures its progress, so it must move with the fleet's updates.
+optimizer computes the weights, so it must move with the fleet's updates. An *origin* is a copy from
+which an optimizer measures how far the weights have moved, so it must stay in place.
 """
 
 from __future__ import annotations
@@ -16,17 +17,19 @@ import numpy as np
 from learner_client.integrations.jax.shards import read_sample
 from learner_client.integrations.jax.trees import Leaf, PyTree
 
-_ANCHORS: Final = {
+ANCHORS: Final = {
     "COCOBState": "init_particles",
-    "DoGState": "init_params",
-    "DoWGState": "init_params",
     "MadgradState": "x0",
     "MechanicState": "x0",
-    "ProdigyState": "params0",
     "SAMState": "cache",
-    "ScaleByLBFGSState": "params",
 }
 """The field that holds the anchor, by the class of optax's state."""
+ORIGINS: Final = {
+    "DoGState": "init_params",
+    "DoWGState": "init_params",
+    "ProdigyState": "params0",
+}
+"""Likewise for the origin."""
 
 Mirrors = dict[str, dict[str, str]]
 """For the path of each mirror, the name of each leaf's parameter by the leaf's own name."""
@@ -47,17 +50,17 @@ def find_mirrors(leaves: Mapping[str, Leaf], params: Mapping[str, jax.Array]) ->
     return mirrors
 
 
-def find_anchors(state: PyTree, prefix: str = "") -> Iterator[str]:
-    """Yields the paths of the anchors in optax's state, also inside wrappers."""
+def find_fields(state: PyTree, fields: Mapping[str, str], prefix: str = "") -> Iterator[str]:
+    """Yields the paths of the `ANCHORS` or `ORIGINS` in optax's state, also inside wrappers."""
 
-    def has_anchor(node: object) -> bool:
-        return type(node).__name__ in _ANCHORS
+    def has_field(node: object) -> bool:
+        return type(node).__name__ in fields
 
-    for path, node in jax.tree.leaves_with_path(state, is_leaf=has_anchor):
-        if has_anchor(node):
+    for path, node in jax.tree.leaves_with_path(state, is_leaf=has_field):
+        if has_field(node):
             inside = prefix + "".join(f"{jax.tree_util.keystr((x,), simple=True)}." for x in path)
-            yield inside + _ANCHORS[type(node).__name__]
-            yield from find_anchors(node._asdict(), inside)
+            yield inside + fields[type(node).__name__]
+            yield from find_fields(node._asdict(), fields, inside)
 
 
 def holds_weights(

@@ -27,7 +27,13 @@ from learner_client.checkpoint.training_state import OBJECT_MARK, TrainingState
 from learner_client.core.progress import note_progress
 from learner_client.data.position import DataPosition
 from learner_client.errors import some_of
-from learner_client.integrations.jax.mirrors import find_anchors, find_mirrors, holds_weights
+from learner_client.integrations.jax.mirrors import (
+    ANCHORS,
+    ORIGINS,
+    find_fields,
+    find_mirrors,
+    holds_weights,
+)
 from learner_client.integrations.jax.shards import shift
 from learner_client.integrations.jax.trees import Leaf, PyTree, Tree, convert_like, is_key, to_torch
 from learner_client.model.inner_state import ALLOWS_INFINITY, has_nan, is_finite
@@ -127,14 +133,15 @@ class TreeState(_LocalTree):
         super().__init__(
             "opt_state", opt_state, params, "pass the result of optimizer.init(params)"
         )
-        anchors = self._mirrors.keys() & find_anchors(opt_state)
+        anchors = self._mirrors.keys() & find_fields(opt_state, ANCHORS)
         self._anchors: dict[str, list[str]] = {}
         for path in anchors:
             for name, parameter in self._mirrors[path].items():
                 self._anchors.setdefault(parameter, []).append(name)
         self._copies: set[str] = set()
+        known = {*anchors, *find_fields(opt_state, ORIGINS)}
         for path, mirror in self._mirrors.items():
-            if path not in anchors and holds_weights(mirror, self.tree.leaves, self._params.leaves):
+            if path not in known and holds_weights(mirror, self.tree.leaves, self._params.leaves):
                 self._copies.update(mirror)
                 _LOG.warning(
                     "opt_state holds the weights at %r, where the fleet's updates do not reach "

@@ -145,6 +145,27 @@ async def test_an_optimizer_may_step_the_master_weights_themselves():
     assert state["optimizer.1.weight.exp_avg"].dtype is torch.float32
 
 
+class Prodigy(SGD):
+    """Keeps the first weights as ``p0``, from which the real one derives its step size."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, 1e-3)
+        for parameter in self.param_groups[0]["params"]:
+            self.state[parameter]["p0"] = parameter.detach().flatten().clone()
+
+
+@pytest.mark.parametrize("automatic", ["declared", "declared,+weight_copies"])
+async def test_an_update_leaves_the_first_weights_of_prodigy_in_place(automatic):
+    model = make_model()
+    optimizer = Prodigy(model.parameters())
+    first = flat(model)
+    async with joined(model, optimizer, automatic=automatic) as (learner, service):
+        published = await publish(learner, service, 1)
+        optimizer.step()
+        assert torch.equal(fragment_of(model, service), published)
+    assert torch.equal(torch.cat([x["p0"] for x in optimizer.state.values()]), first)
+
+
 class Lookahead(Optimizer):
     """As commonly written: it skips ``Optimizer.__init__``, and has state beside the wrapped."""
 

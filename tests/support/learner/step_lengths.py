@@ -15,7 +15,7 @@ from tests.support.learner.learner_kit import flat, make_settings
 from tests.support.synchronizer.fake_learner import serving
 from tests.support.synchronizer.shard_kit import running
 
-WAYS = ("peer", "checkpoint", "another's checkpoint", "snapshot")
+WAYS = ("peer", "checkpoint", "another's checkpoint", "snapshot", "rollback")
 SETTINGS = make_settings(num_learners=2, startup_wait_s=0.0, grace=False, sync_interval=100)
 NUM_EARLIER_STEPS = 200
 NUM_COMPARED_STEPS = 100
@@ -59,15 +59,15 @@ class TorchTrainee:
             options["training_state"] = lambda x: TrainingState.capture(self.model, state, x, {})
         self.learner = Learner(self.model, inner_state=state, **options)
 
-    def step(self) -> float:
-        """Trains one step, and returns its length."""
+    def step(self, scale: float = 1.0) -> float:
+        """Trains one step, with its gradient times ``scale``, and returns its length."""
         generator = torch.Generator().manual_seed(self.learner.seed())
         targets = self._targets + torch.randn(16, 64, generator=generator)
 
         @torch.enable_grad()
         def compute_loss():
             self.model.zero_grad()
-            loss = (self.model(torch.arange(16)) - targets).square().mean()
+            loss = scale * (self.model(torch.arange(16)) - targets).square().mean()
             loss.backward()
             return loss
 
@@ -129,23 +129,44 @@ async def _from_checkpoint(create, way, folder):
             return await train(again, NUM_COMPARED_STEPS), expected[NUM_EARLIER_STEPS:]
 
 
+async def _train_past_snapshot(hub, trainee) -> list[float]:
+    """Returns the lengths of the steps that follow the snapshot."""
+    await train(trainee, NUM_EARLIER_STEPS)
+    request = asyncio.ensure_future(hub.engine.snapshots.take("request"))
+    await train_until(trainee, lambda: hub.engine.snapshots.status().complete)
+    await request
+    return await train(trainee, NUM_COMPARED_STEPS)
+
+
 async def _from_snapshot(create, _way, folder):
     url = Url(f"file://{folder}/snapshots")
     async with (
         running(folder / "lost", 1, SETTINGS, snapshots=url) as hub,
         joined(create, hub, "a", snapshots=url) as first,
     ):
-        await train(first, NUM_EARLIER_STEPS)
-        request = asyncio.ensure_future(hub.engine.snapshots.take("request"))
-        await train_until(first, lambda: hub.engine.snapshots.status().complete)
-        await request
-        expected = await train(first, NUM_COMPARED_STEPS)
+        expected = await _train_past_snapshot(hub, first)
     restore_store(folder / "new", SETTINGS.run_id, url, "latest")
     async with (
         running(folder / "new", 1, SETTINGS, snapshots=url) as hub,
         joined(create, hub, "a", source="snapshot", checkpoints=folder / "own") as again,
     ):
         return await train(again, NUM_COMPARED_STEPS), expected
+
+
+async def _through_rollback(create, _way, folder):
+    """The learner's process lives on, with a bad batch in its optimizer's state."""
+    url = Url(f"file://{folder}/snapshots")
+    async with (
+        running(folder / "store", 1, SETTINGS, snapshots=url) as hub,
+        joined(create, hub, "a", snapshots=url, checkpoints=folder / "own") as trainee,
+    ):
+        expected = await _train_past_snapshot(hub, trainee)
+        await hub.stop_synchronizer()
+        trainee.step(scale=100.0)
+        restore_store(folder / "store", SETTINGS.run_id, url, "latest")
+        hub.start_synchronizer()
+        await train_until(trainee, lambda: trainee.learner.status.state_source == "snapshot")
+        return await train(trainee, NUM_COMPARED_STEPS), expected
 
 
 async def compare_steps(create, way: str, folder) -> float:
@@ -156,8 +177,8 @@ async def compare_steps(create, way: str, folder) -> float:
         way: one of `WAYS`.
         folder: an empty one.
     """
-    recover = {"peer": _from_peer, "snapshot": _from_snapshot}.get(way, _from_checkpoint)
-    found, expected = await recover(create, way, folder)
+    others = {"peer": _from_peer, "snapshot": _from_snapshot, "rollback": _through_rollback}
+    found, expected = await others.get(way, _from_checkpoint)(create, way, folder)
     return sum(found) / sum(expected)
 
 
