@@ -9,7 +9,16 @@ from __future__ import annotations
 import contextlib
 import inspect
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+import math
+from collections.abc import (
+    Callable,
+    Container,
+    Iterable,
+    Iterator,
+    Mapping,
+    MutableMapping,
+    Sequence,
+)
 from typing import Any, Final, NamedTuple, NotRequired, TypedDict
 
 import numpy as np
@@ -145,18 +154,19 @@ class GroupValues:
             self._steps_to_watch = 0
         return sorted(lost)
 
-    def repair(self) -> None:
-        """Sets each value that has become NaN back to the given one, or else to zero."""
+    def repair(self, restarted: Container[torch.Tensor]) -> None:
+        """Sets each broken value back to the given one, or else to zero.
+
+        A group's step count begins again with the moments of any ``restarted`` parameter, or Adam's
+        bias correction would not fit the zeros.
+        """
         for group in self._groups():
             given = self._given.get(group.place, {})
-            broken = [key for key, x in _encode_all(group.values).items() if _has_nan(x)]
-            for key in broken:
-                value = group.values[key]
-                if isinstance(value, torch.Tensor):
-                    first = _decode(given.get(key), value.device)
-                    value.detach().copy_(torch.as_tensor(0 if first is None else first))
-                elif isinstance(value, float):
-                    group.values[key] = _decode(given.get(key, 0.0), torch.device("cpu"))
+            for key, value in _encode_all(group.values).items():
+                if _is_broken(value, given.get(key)):
+                    _reset(group, key, _decode(given.get(key), torch.device("cpu")))
+                elif key == "step" and any(x in restarted for x in group.parameters):
+                    _reset(group, key, 1)
 
     def _learned(self, group: _Group) -> dict[str, Any]:
         now = _encode_all(group.values)
@@ -165,7 +175,7 @@ class GroupValues:
             given = self._given[group.place] = _given_in(group)
             for key in _COUNTERS:
                 given.pop(key, None)
-        return {k: x for k, x in now.items() if given.get(k, ...) != x and not _has_nan(x)}
+        return {k: x for k, x in now.items() if given.get(k, ...) != x and not _has(x, math.isnan)}
 
     def _read_given(self) -> dict[str, dict[str, Any]]:
         return {group.place: _given_in(group) for group in self._groups()}
@@ -253,6 +263,15 @@ def _write(group: _Group, values: Mapping[str, Any]) -> None:
             group.values[key] = value
 
 
+def _reset(group: _Group, key: str, first: float | torch.Tensor | None) -> None:
+    """Sets a number or a tensor, and leaves a container alone."""
+    value = group.values[key]
+    if isinstance(value, torch.Tensor):
+        value.detach().copy_(torch.as_tensor(0 if first is None else first))
+    elif isinstance(value, int | float):
+        group.values[key] = 0.0 if first is None else first
+
+
 def _encode_all(values: Mapping[Any, object]) -> dict[str, Any]:
     """Returns a group's values as JSON, without those that have no such form."""
     encoded = {}
@@ -299,7 +318,14 @@ def _is_small(tensor: torch.Tensor) -> bool:
     return is_readable and tensor.numel() <= _MAX_ELEMENTS
 
 
-def _has_nan(encoded: object) -> bool:
+def _is_broken(encoded: object, given: object) -> bool:
+    """Whether a value holds NaN, or has overflowed. Only one that began finite can overflow."""
+    began_finite = given is not None and not _has(given, math.isinf)
+    return _has(encoded, math.isnan) or (began_finite and _has(encoded, math.isinf))
+
+
+def _has(encoded: object, fault: Callable[[float], bool]) -> bool:
     if isinstance(encoded, dict | list):
-        return any(map(_has_nan, encoded.values() if isinstance(encoded, dict) else encoded))
-    return isinstance(encoded, float) and bool(np.isnan(encoded))
+        items = encoded.values() if isinstance(encoded, dict) else encoded
+        return any(_has(item, fault) for item in items)
+    return isinstance(encoded, float) and fault(encoded)

@@ -244,7 +244,7 @@ class OptimizerState:
     @torch.no_grad()
     def repair(self) -> None:
         """Sets NaN or infinite state to zero; in place, since CUDA graphs may refer to it."""
-        self.groups.repair()
+        restarted = set[torch.Tensor]()
         whole = {x.parameter: x._replace(view=None) for x in self._local_parameters().values()}
         for stepped in whole.values():
             (optimizer, _, parameter, _), (tensors, forms) = stepped, _flat(stepped)
@@ -254,6 +254,7 @@ class OptimizerState:
             if broken and isinstance(optimizer, LBFGS):
                 del optimizer.state[parameter]
             elif broken:
+                restarted.add(parameter)
                 if "step" in tensors:  # Otherwise Adam's bias correction would not fit the zeros.
                     broken["step"] = torch.ones((), device="cpu")
                 for key, value in broken.items():
@@ -262,6 +263,7 @@ class OptimizerState:
                 optimizer.state[parameter], _ = slots.unflatten(
                     tensors, forms, stepped, may_keep=False
                 )
+        self.groups.repair(restarted)
 
     @property
     def _memories(self) -> set[torch.Tensor]:

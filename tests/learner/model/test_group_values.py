@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 
 import pytest
 import torch
@@ -102,7 +103,7 @@ def test_a_checkpoint_after_an_evaluation_leaves_the_optimizer_in_training_mode(
             optimizer.param_groups[0]["train_mode"] = False
 
 
-def test_a_value_that_became_nan_is_repaired_and_never_sent():
+def test_a_repair_resets_nan_and_an_overflow_and_nan_is_never_sent():
     model = nn.Linear(2, 2)
     optimizer = Adaptive(model.parameters())
     state = OptimizerState(model, optimizer)
@@ -111,6 +112,26 @@ def test_a_value_that_became_nan_is_repaired_and_never_sent():
     assert state.capture().notes[GROUPS][0]["values"] == {"best": math.inf}
     state.repair()
     assert (group["d"], group["total"], group["best"]) == (1e-6, 0, math.inf)
+    group["d"] = math.inf
+    state.repair()
+    assert group["d"] == 1e-6
+
+
+@pytest.mark.parametrize("is_tensor", [False, True])
+def test_after_a_repair_a_count_in_the_group_gives_the_steps_of_pytorch_s_adam(is_tensor):
+    def step_after_repair(create):
+        model = nn.Linear(1, 1, bias=False)
+        optimizer = create(model.parameters())
+        state = OptimizerState(model, optimizer)
+        for gradient in (*[1.0] * 500, math.nan, 1.0):
+            state.repair()
+            nn.init.zeros_(model.weight)
+            model.weight.grad = torch.tensor([[gradient]])
+            optimizer.step()
+        return model.weight.item()
+
+    found = step_after_repair(partial(GroupAdam, capturable=is_tensor))
+    assert found == pytest.approx(step_after_repair(torch.optim.Adam), rel=1e-3)
 
 
 @pytest.fixture
