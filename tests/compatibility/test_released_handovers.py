@@ -12,7 +12,7 @@ from benchmarks.harness.released import import_variables
 from diloco_fleet.chaos.process.disks import no_disk_because
 from tests.compatibility.versions import TODAY, releases_from
 from tests.support.fleet.view import read_lines
-from tests.support.programs import require
+from tests.support.programs import require_system_redis
 
 pytestmark = pytest.mark.release
 
@@ -44,7 +44,7 @@ resumes_s = 20
 @pytest.mark.parametrize("kind", FAULTS)
 @pytest.mark.parametrize("sources", releases_from("0.7.0"), indirect=True)
 def test_released_learners_follow_the_handover_and_keep_their_leases(sources, kind, tmp_path):
-    require("redis-server")
+    require_system_redis()
     if kind == "full disk" and (why := no_disk_because()):
         pytest.skip(why)
     released = sources["released"].root
