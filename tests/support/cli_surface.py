@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+CLUSTER = "--context --namespace "
 SECURITY = "--tls-cert --tls-key --tls-ca --token-file --insecure"
 MODEL = """--json --config --chips --params --duration --seed --mtbi --slice-chips --elastic
     --downscale --upscale --restart --return-scale --return-shape --return-power
@@ -32,15 +33,15 @@ SURFACE = {
     + CORPUS,
     "init": "--total-tokens --nproc-per-node --clone",
     "prepare": "--settings-only --run-dir --key-file --config --data-mode " + CORPUS,
-    "status": "--run-dir --address --json --watch " + SECURITY,
+    "status": "--run-dir --address --json --watch " + CLUSTER + SECURITY,
     "doctor": "--address --run-dir --role --device --model --embedding --step-seconds "
     "--probe-seconds --island --wait-seconds --json " + SECURITY,
     "relay": "--site --synchronizer --run-id --address --advertise --health-address --known-tokens "
     "--denied-file --max-peer-streams --peer-message-rate --threads --log-format " + SECURITY,
-    "snapshot": "--wait --timeout --run-dir --address " + SECURITY,
-    "quorum": "--run-dir --address " + SECURITY,
-    "drain": "--reason --run-dir --address " + SECURITY,
-    "rollback": "--reason --timeout --run-dir --address " + SECURITY,
+    "snapshot": "--wait --timeout --run-dir --address " + CLUSTER + SECURITY,
+    "quorum": "--run-dir --address " + CLUSTER + SECURITY,
+    "drain": "--reason --run-dir --address " + CLUSTER + SECURITY,
+    "rollback": "--reason --timeout --run-dir --address " + CLUSTER + SECURITY,
     "certs init": "--name --days --dir --keep --overwrite",
     "certs issue": "--host --init --days --dir --keep --overwrite",
     "certs token": "--dir --keep --overwrite",
@@ -62,7 +63,7 @@ SURFACE = {
     "tape stats": "--json",
     "replay": """--processes --decisions --until --data --device --preset --batch-size
         --sequence-length --learning-rate --seed""",
-    "export": "--out --dtype --max-shard-size --names --timeout " + SECURITY,
+    "export": "--out --dtype --max-shard-size --names --timeout " + CLUSTER + SECURITY,
     "generate": "--run-dir --model --prompt --tokens --temperature --top-k --seed",
     "report": "--tracker --watch " + SECURITY,
     "version": "",
