@@ -30,6 +30,9 @@ class FakeApi:
     def watch(self, _path, **_query):
         return list(self.resources.values())
 
+    def delete(self, path, uid):
+        assert self.resources.pop(path)["metadata"]["uid"] == uid
+
     def patch(self, path, change):
         self.num_patches += 1
         resource = self.resources[path]
@@ -80,6 +83,23 @@ def test_only_a_blameless_loss_clears_the_backoff_of_its_island(lost, is_cleared
     assert api.num_patches == 2 * is_cleared
 
 
+@pytest.mark.parametrize(
+    ("state", "code", "reason", "is_replaced"),
+    [
+        ({"waiting": {"reason": "CrashLoopBackOff"}}, 137, "Error", True),
+        ({"waiting": {"reason": "CrashLoopBackOff"}}, 137, "OOMKilled", False),
+        ({"waiting": {"reason": "CrashLoopBackOff"}}, 64, "Error", False),
+        ({"running": {}}, 137, "Error", False),
+    ],
+)
+def test_a_server_is_replaced_only_if_it_waits_after_a_kill(state, code, reason, is_replaced):
+    container = {"state": state, "lastState": {"terminated": {"exitCode": code, "reason": reason}}}
+    server = {"metadata": {"name": "s", "uid": "1"}, "status": {"containerStatuses": [container]}}
+    api = FakeApi({"pods/s": server})
+    caretaker.clear_backoffs(api)
+    assert ("pods/s" not in api.resources) is is_replaced
+
+
 def test_a_secret_gets_only_its_missing_keys_and_only_once():
     secret = {"metadata": {"resourceVersion": "1"}, "data": {"key": "mine"}}
     api = FakeApi({"secrets/synchronizer": secret})
@@ -117,7 +137,7 @@ def test_only_the_caretaker_has_a_token_and_its_rights_fit_its_chores():
         [role] = of_kind(resources, "Role")
         return {x["resources"][0]: (x.get("resourceNames"), x["verbs"]) for x in role["rules"]}
 
-    of_pods = {"pods": (None, ["list", "watch", "patch"])}
+    of_pods = {"pods": (None, ["list", "watch", "patch", "delete"])}
     stores = ["state-synchronizer-0", "state-synchronizer-1"]
     of_hub = of_pods | {"persistentvolumeclaims": (stores, ["get", "patch"])}
     assert rights() == of_hub | {"secrets": (["synchronizer"], ["get", "patch"])}

@@ -31,8 +31,8 @@ _ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _WATCH_S: Final = 60
 _TIMEOUT_S: Final = 10
 
+_FLEET: Final = "app.kubernetes.io/part-of=decoupled-diloco"
 _JOB: Final = "batch.kubernetes.io/controller-uid"
-_OUR_JOBS: Final = f"app.kubernetes.io/part-of=decoupled-diloco,{_JOB}"
 _UNSETTLED: Final = "batch.kubernetes.io/job-tracking"
 """The finalizer that a Job keeps on a pod until that has succeeded or has been replaced."""
 _FAILURE_COUNTS: Final = (
@@ -62,6 +62,11 @@ class Api:
         with self._request("PATCH", path, json.dumps(change)):
             pass
 
+    def delete(self, path: str, uid: str) -> None:
+        """Deletes a resource, but not a successor of the same name."""
+        with self._request("DELETE", path, json.dumps({"preconditions": {"uid": uid}})):
+            pass
+
     def watch(self, path: str, **query: str) -> Iterator[Object]:
         """Yields all resources of a list, and then each one that changes within a minute."""
         asked = urlencode({"watch": "true", "timeoutSeconds": _WATCH_S, **query})
@@ -79,10 +84,8 @@ class Api:
         tls.load_verify_locations(_ACCOUNT / "ca.crt")
         host, port = (os.environ[f"KUBERNETES_SERVICE_{x}"] for x in ("HOST", "PORT"))
         namespace, token = ((_ACCOUNT / x).read_text() for x in ("namespace", "token"))
-        headers = {
-            "Authorization": f"Bearer {token}",
-            "Content-Type": "application/merge-patch+json",
-        }
+        kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": kind}
         connection = http.client.HTTPSConnection(host, int(port), context=tls, timeout=timeout_s)
         with contextlib.closing(connection):
             connection.request(method, f"/api/v1/namespaces/{namespace}/{path}", body, headers)
@@ -93,38 +96,54 @@ class Api:
 
 
 def clear_backoffs(api: Api) -> None:
-    """Watches the Jobs' pods for a minute, and resets the failure counts after each kill.
+    """Watches the fleet's pods for a minute, and lets no kill delay a pod's next return."""
+    for pod in api.watch("pods", labelSelector=_FLEET):
+        metadata = pod["metadata"]
+        if _is_unsettled(pod) and _is_blameless(pod):
+            _reset_failure_counts(api, metadata["labels"][_JOB])
+        elif "deletionTimestamp" not in metadata and _waits_after_a_kill(pod):
+            # The kubelet forgets a back-off only with its pod. Servers keep their state in claims.
+            api.delete(f"pods/{metadata['name']}", metadata["uid"])
+            logger.info("replaced pod %s, whose killed container had to wait", metadata["name"])
 
-    A Job counts every lost pod, even one that its failure policy ignores (kubernetes#130881). All
-    pods of the Job are cleared, because an island's other pods end with the one that was killed.
+
+def _reset_failure_counts(api: Api, job: str) -> None:
+    """A Job counts every lost pod, even one that its failure policy ignores (kubernetes#130881).
+
+    All of its pods are reset, because an island's other pods end with the one that was lost.
     """
-    for lost in filter(is_blameless, api.watch("pods", labelSelector=_OUR_JOBS)):
-        job = f"{_JOB}={lost['metadata']['labels'][_JOB]}"
-        for pod in filter(_is_unsettled, api.get("pods", labelSelector=job)["items"]):
-            name, annotations = pod["metadata"]["name"], pod["metadata"].get("annotations", {})
-            if cleared := {x: "0" for x in _FAILURE_COUNTS if annotations.get(x, "0") != "0"}:
-                api.patch(f"pods/{name}", {"metadata": {"annotations": cleared}})
-                logger.info("cleared the back-off of pod %s", name)
+    for pod in filter(_is_unsettled, api.get("pods", labelSelector=f"{_JOB}={job}")["items"]):
+        name, annotations = pod["metadata"]["name"], pod["metadata"].get("annotations", {})
+        if cleared := {x: "0" for x in _FAILURE_COUNTS if annotations.get(x, "0") != "0"}:
+            api.patch(f"pods/{name}", {"metadata": {"annotations": cleared}})
+            logger.info("cleared the back-off of pod %s", name)
 
 
-def is_blameless(pod: Object) -> bool:
-    """Returns whether a pod awaits its replacement, and is not part of a crash loop."""
+def _is_blameless(pod: Object) -> bool:
+    """Returns whether a Job has lost this pod to something other than a crash loop."""
     status = pod["status"]
-    if not _is_unsettled(pod):
-        return False
     is_disrupted = any(
         (x["type"], x["status"]) == ("DisruptionTarget", "True")
         for x in status.get("conditions", [])
     )
     if is_disrupted or "deletionTimestamp" in pod["metadata"]:
         return True
-    ends = [x["state"].get("terminated") for x in status.get("containerStatuses", [])]
-    for end in filter(None, ends):
-        # A pod that exceeds its own limits on memory or disk is signalled too.
-        is_over_limit = end.get("reason") == "OOMKilled" or status.get("reason") == "Evicted"
-        if (end["exitCode"] in _SIGNALLED and not is_over_limit) or _has_run_stably(end):
-            return True
-    return False
+    if status.get("reason") == "Evicted":  # It has exceeded its own limit on disk space.
+        return False
+    ends = (x["state"].get("terminated") for x in status.get("containerStatuses", []))
+    return any(_was_killed(end) or _has_run_stably(end) for end in ends if end)
+
+
+def _waits_after_a_kill(pod: Object) -> bool:
+    return any(
+        x["state"].get("waiting", {}).get("reason") == "CrashLoopBackOff"
+        and _was_killed(x["lastState"].get("terminated", {}))
+        for x in pod["status"].get("containerStatuses", [])
+    )
+
+
+def _was_killed(end: Object) -> bool:
+    return end.get("exitCode") in _SIGNALLED and end.get("reason") != "OOMKilled"
 
 
 def _is_unsettled(pod: Object) -> bool:

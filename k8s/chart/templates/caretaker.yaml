@@ -58,7 +58,7 @@ kind: Role
 metadata:
   {{- include "diloco.metadata" (list . "caretaker" "caretaker") | nindent 2 }}
 rules:
-  - {apiGroups: [""], resources: [pods], verbs: [list, watch, patch]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, watch, patch, delete]}
   {{- if include "diloco.hasOwnSecret" . }}
   - {apiGroups: [""], resources: [secrets], resourceNames: [synchronizer], verbs: [get, patch]}
   {{- end }}

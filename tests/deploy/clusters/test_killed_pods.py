@@ -62,7 +62,7 @@ def evict(fleet: Fleet, pod: str) -> None:
 
 
 def crash(fleet: Fleet, pod: str) -> None:
-    """Kills a learner from inside its pod, as `diloco chaos` does."""
+    """Kills a pod's processes from inside, as `diloco chaos` does."""
     fleet.kubectl.attempt("exec", pod, "--", "sh", "-c", "kill -KILL -1")
 
 
@@ -129,6 +129,28 @@ def test_each_replacement_is_created_within_15_s(num_pods, start_cluster, report
     report(f"with {num_pods} pods, replacements were created after {delays} s")
     assert len(delays) == len(ways) * num_pods
     assert max(delays) <= MAX_DELAY_S
+    assert fleet.lost_rounds() == set()
+
+
+def test_a_synchronizer_that_is_killed_again_and_again_returns_at_once(start_cluster, report):
+    fleet, times = Fleet(start_cluster("one", nodes=1)), []
+    fleet.install(learners=1)
+    wait_contributing({"local-0"}, 0, fleet)
+
+    def running_since() -> float:
+        pod = fleet.pods("synchronizer").get("synchronizer-0")
+        return (pod and started_at(pod)) or 0
+
+    for _ in range(6):
+        fleet.wait_ready(synchronizer=2)
+        began = time.time()
+        crash(fleet, "synchronizer-0")
+        wait_for(lambda began=began: running_since() >= int(began), "a restart", poll_s=1)
+        times.append(round(running_since() - began))
+        fleet.status("synchronizer-0")
+        wait_contributing({"local-0"}, time.time(), fleet)
+    report(f"the synchronizer ran again after {times} s")
+    assert max(times) <= 2 * MAX_DELAY_S
     assert fleet.lost_rounds() == set()
 
 
