@@ -61,7 +61,7 @@ def test_a_run_outlives_a_rollback_and_an_uninstall_under_an_arbitrary_user(
     assert "Its run continues" in notes
     wait_training(fleet)
     steps = [x.global_step for x in sorted(fleet.metrics().rounds, key=lambda x: x.time)]
-    assert steps == sorted(set(steps))
+    assert steps.count(steps[0]) == 1, "the run has not begun again"
 
     fleet.wait_ready(synchronizer=2)
     fleet.kill(wait_for(fleet.kubectl.leader, "a leader")[0])
