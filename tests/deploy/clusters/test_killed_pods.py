@@ -25,15 +25,17 @@ INDEX = "batch.kubernetes.io/job-completion-index"
 ISLAND_SCRIPT = """
 import torch
 from learner_client import Island
+from learner_client.integrations.loading import FleetBatchSampler
 
 torch.distributed.init_process_group("gloo")
 layers = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.Linear(64, 64))
 model = torch.nn.parallel.DistributedDataParallel(layers)
 optimizer = torch.optim.AdamW(model.parameters())
-with Island(model, optimizer, tokens_per_step=8) as island:
-    while not (island.finished or island.draining):
+inputs = torch.randn(10_000, 64)
+with Island(model, optimizer, tokens_per_step=8, automatic="declared") as island:
+    for rows in island.batches(FleetBatchSampler(island, len(inputs), 8)):
         optimizer.zero_grad()
-        (model(torch.randn(8, 64)) - torch.randn(8, 64)).square().mean().backward()
+        (model(inputs[rows]) - inputs[rows]).square().mean().backward()
         optimizer.step()
 """
 ISLAND = ["torchrun", "--no-python", "python", "-c", ISLAND_SCRIPT]
@@ -183,7 +185,9 @@ def test_an_island_trains_on_while_a_pod_stays_away_and_ends_without_it(start_cl
     def wait_for_nodes(nodes: str) -> None:
         def look() -> list[str]:
             _, status = wait_for(fleet.kubectl.leader, "a leader")
-            return [x["labels"].get("nodes") for x in status["learners"] if x["state"] == "live"]
+            return [
+                x["labels"].get("elastic_nodes") for x in status["learners"] if x["state"] == "live"
+            ]
 
         began = time.time()
         wait_for(lambda: look() == [nodes], f"an island of {nodes} nodes")
