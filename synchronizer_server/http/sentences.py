@@ -24,6 +24,11 @@ def _start(fields: Fields) -> Sentence:
     return "synchronizer", f"term {fields['term']} begins at global step {fields['global_step']}"
 
 
+def _handover(fields: Fields) -> Sentence:
+    text = f"hands over to standby {fields['standby_id']}, because {fields['cause']}"
+    return "synchronizer", text
+
+
 def _round(fields: Fields) -> Sentence | None:
     if "rolled_back" not in fields:
         return None
@@ -70,6 +75,7 @@ def _persist_failed(fields: Fields) -> Sentence:
 
 _SENTENCES: Final[Mapping[str, Callable[[Fields], Sentence | None]]] = {
     "start": _start,
+    "handover": _handover,
     "round": _round,
     "wait": _wait,
     "learner": _learner,
