@@ -80,7 +80,8 @@ async def train_and_snapshot(folder, length, seeds):
         await draw(site, length, seed=seeds[0])
         for seed in seeds[1:]:
             async with Site(hub, folder, "b") as other:
-                for _ in range(2):  # It states its seed when it next asks for a lease.
+                # It states its seed with its next request, which its reserve may put off.
+                while all(hub.engine.core.state.data.seeds.agree.values()):
                     await draw(other, length, LEASES.data_lease_length, seed=seed)
         sampler = FleetBatchSampler(site.learner, length, 2, seed=seeds[0])
         site._loader = lambda _: map(torch.tensor, sampler)
