@@ -6,6 +6,8 @@
 image: $name:dev
 command: $pod_command
 learners: 2
+# Lets killed pods return at once. Remove this line if you may not create a Role in the namespace.
+caretaker: {enabled: true}
 
 run:
   recipe: fast

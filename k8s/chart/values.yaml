@@ -157,9 +157,9 @@ evaluator:
 
 # A small pod that lets killed pods return within ten seconds, draws the secrets of a rendered chart,
 # and records which run the volumes hold. It runs synchronizer.image, and takes the same keys for its
-# pod as the router. Turn it off if you may not create a Role in the namespace.
+# pod as the router. Turn it on if you may create a Role in the namespace.
 caretaker:
-  enabled: true
+  enabled: false
 
 redis:
   image: redis:7-bookworm

@@ -55,7 +55,11 @@ def test_values_render_the_same_names_and_immutable_fields(release, case, reuses
 def test_values_that_the_release_lacks_get_todays_defaults(release, reusing):
     chart = reusing[release]
     values = json.dumps({"image": IMAGE, "command": "python train.py"})
-    assert render_text(values, chart) == render_text(values, CHART)
+    # Each rendering draws new secrets.
+    reused, fresh = (
+        [x for x in render_text(values, each) if x["kind"] != "Secret"] for each in (chart, CHART)
+    )
+    assert reused == fresh
 
 
 @pytest.mark.integration

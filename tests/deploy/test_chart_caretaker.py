@@ -7,7 +7,7 @@ import json
 import pytest
 
 from k8s.chart.files import caretaker
-from tests.support.deploy.chart import render
+from tests.support.deploy.chart import IMAGE, install_notes, render, render_text
 from tests.support.deploy.manifests import find, of_kind, pods
 
 JOB = "batch.kubernetes.io/controller-uid"
@@ -144,6 +144,14 @@ def test_only_the_caretaker_has_a_token_and_its_rights_fit_its_chores():
     assert rights(existingSecret="mine") == of_hub
     site = {"role": "datacenter", "datacenters": {"local": 1}, "tls": {"mode": "secrets"}}
     assert rights(**site, hub={"addresses": ["a", "b"]}) == of_pods
+
+
+@pytest.mark.integration
+def test_values_that_do_not_ask_for_it_need_no_right_to_create_a_role():
+    resources = render_text(json.dumps({"image": IMAGE}))
+    assert not {"Role", "RoleBinding"} & {x["kind"] for x in resources}
+    assert "caretaker.enabled=true" in install_notes(caretaker={"enabled": False})
+    assert "caretaker.enabled=true" not in install_notes()
 
 
 @pytest.mark.integration

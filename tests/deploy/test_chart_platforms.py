@@ -11,7 +11,12 @@ from tests.support.deploy.manifests import environment, name_of, of_kind, pods, 
 
 pytestmark = pytest.mark.integration
 
-CLUSTERS = {"datacenters": {"a": 1}, "tls": {"mode": "secrets"}, "synchronizer": {"shards": 2}}
+CLUSTERS = {
+    "datacenters": {"a": 1},
+    "tls": {"mode": "secrets"},
+    "synchronizer": {"shards": 2},
+    "caretaker": {"enabled": True},
+}
 HUB = CLUSTERS | {"role": "hub", "router": {"enabled": True}}
 SITE = CLUSTERS | {"role": "datacenter", "datacenter": "a", "relay": {"enabled": True}}
 ADDRESSES = {"hub": {"addresses": ["192.0.2.1", "one.example.com"]}}

@@ -11,7 +11,7 @@
 {{- define "diloco.pinsHosts" }}{{ if and (eq .Values.role "all") .Values.redis.sentinel }}true{{ end }}{{ end }}
 {{- define "diloco.secretName" }}{{ .Values.existingSecret | default "synchronizer" }}{{ end }}
 {{- define "diloco.hasOwnSecret" }}{{ if and (include "diloco.hasHub" .) (not .Values.existingSecret) }}true{{ end }}{{ end }}
-{{- define "diloco.hasCaretaker" }}{{ if dig "enabled" true (.Values.caretaker | default dict) }}true{{ end }}{{ end }}
+{{- define "diloco.hasCaretaker" }}{{ if (.Values.caretaker).enabled }}true{{ end }}{{ end }}
 {{- define "diloco.isRouted" }}{{ if (.Values.router).enabled }}true{{ end }}{{ end }}
 {{- define "diloco.standbyDatacenter" }}{{ (.Values.standby).datacenter | default "" }}{{ end }}
 {{- define "diloco.hasStandby" }}{{ if and (eq .Values.role "datacenter") (eq .Values.datacenter (include "diloco.standbyDatacenter" .)) }}true{{ end }}{{ end }}

@@ -49,7 +49,8 @@ class Fleet:
         declared = tree / "k8s/chart/files/settings.yaml"
         if not (declared.exists() and "recipe:" in declared.read_text()):
             del settings["recipe"]  # A chart before release 0.6.0 would refuse it.
-        base.write_text(json.dumps(VALUES | {"run": settings}))
+        caretaker = {"caretaker": {"enabled": True}} if tree == ROOT else {}
+        base.write_text(json.dumps(VALUES | caretaker | {"run": settings}))
         flags = ("--create-namespace", f"--values={base}", "--values=-")
         chart = str(tree / "k8s/chart")
         return self.helm("install", "run", chart, *flags, given=json.dumps(values))

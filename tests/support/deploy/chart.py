@@ -24,6 +24,7 @@ NOTES_AS_RESOURCE = """\
 kind: Notes
 text: {{ include (print .Template.BasePath "/NOTES.txt") . | toJson }}
 """
+_RECOMMENDED = {"image": IMAGE, "caretaker": {"enabled": True}}
 _OF_THE_CARETAKER = {
     "Deployment/caretaker gets a token that it does not need",
     "Deployment/caretaker/caretaker: nobody asks whether it is ready",
@@ -68,8 +69,8 @@ def render_text(values: str, chart: Path = CHART, version: str = _OLDEST) -> lis
 
 
 def render(**values: object) -> list[Resource]:
-    """The resources for some values. The image has a default."""
-    return render_text(json.dumps({"image": IMAGE, **values}))
+    """The resources for some values, on top of an image and the recommended caretaker."""
+    return render_text(json.dumps(_RECOMMENDED | values))
 
 
 def install_notes(**values: object) -> str:
@@ -81,7 +82,7 @@ def install_notes(**values: object) -> str:
     with tempfile.TemporaryDirectory() as folder:
         chart = shutil.copytree(CHART, Path(folder, "chart"))
         (chart / "templates/notes.yaml").write_text(NOTES_AS_RESOURCE)
-        [notes] = of_kind(render_text(json.dumps({"image": IMAGE, **values}), chart), "Notes")
+        [notes] = of_kind(render_text(json.dumps(_RECOMMENDED | values), chart), "Notes")
     return notes["text"]
 
 
