@@ -169,7 +169,12 @@ def test_the_readme_script_is_ready_serves_metrics_and_is_exported(start, tmp_pa
 
     wait_for(is_serving, "the script serves metrics")
     probe = ["writing", str(tmp_path / "run"), f"--name-file={tmp_path / 'id'}", "--max-age=60"]
-    assert health.main(probe, standalone_mode=False) == 0
+
+    def is_ready():
+        with contextlib.suppress(DilocoError):
+            return health.main(probe, standalone_mode=False) == 0
+
+    wait_for(is_ready, "the script has stepped")
     assert (learner.wait(120), evaluator.wait(120)) == (0, 0)
     last = json.loads((tmp_path / "run/metrics/evaluator.jsonl").read_text().splitlines()[-1])
     assert (last["kind"], last["global_step"]) == ("export", 8)
