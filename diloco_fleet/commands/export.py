@@ -181,7 +181,8 @@ def command(
         security: Security | None
         if source is None:
             hub = stack.enter_context(open_in_cluster(flags))
-            source, security = hub.address, hub.security
+            source = hub.address
+            security = hub.security
         else:
             security = security_of(flags, is_run_dir=False) if is_address(source) else None
         model = stack.enter_context(open_published(source, security, timeout, scratch))

@@ -44,7 +44,8 @@ def take_id(pool: Path, run_dir: Path, site: str, kept: str) -> str:
 
     def merit(name: str) -> tuple[bool, bool, bool, bool, float]:
         """An id without a data shard comes last, and of otherwise equal ids the oldest."""
-        journal, site_file = journals / f"{name}.jsonl", pool / name / "site"
+        journal = journals / f"{name}.jsonl"
+        site_file = pool / name / "site"
         past = Attempt(None, journal, is_new=False).progress()
         is_refused = past.error is not None and past.error.reason is Reason.NO_SHARD_LEFT
         is_local = site_file.exists() and site_file.read_text(errors="replace") == site

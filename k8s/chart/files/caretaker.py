@@ -113,7 +113,8 @@ def _reset_failure_counts(api: Api, job: str) -> None:
     All of its pods are reset, because an island's other pods end with the one that was lost.
     """
     for pod in filter(_is_unsettled, api.get("pods", labelSelector=f"{_JOB}={job}")["items"]):
-        name, annotations = pod["metadata"]["name"], pod["metadata"].get("annotations", {})
+        name = pod["metadata"]["name"]
+        annotations = pod["metadata"].get("annotations", {})
         if cleared := {x: "0" for x in _FAILURE_COUNTS if annotations.get(x, "0") != "0"}:
             api.patch(f"pods/{name}", {"metadata": {"annotations": cleared}})
             logger.info("cleared the back-off of pod %s", name)
