@@ -26,9 +26,9 @@ from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.automatic import describe
 from learner_client.core.failures import is_own_failure
-from learner_client.data.loaders import random_samplers
-from learner_client.data.position import DataPosition, JoinResult
-from learner_client.data.reader import Reader
+from learner_client.data.loaders.inspection import random_samplers
+from learner_client.data.loaders.position import DataPosition, JoinResult
+from learner_client.data.loaders.reader import Reader
 from learner_client.data.record import EncodedPosition, combine_ranks
 from learner_client.model.checks import check_not_capturing
 from learner_client.model.derived import replacing_weights

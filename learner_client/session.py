@@ -23,7 +23,7 @@ from learner_client.checkpoint.saved_state import saved_state_from
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.core.connection import Event, State
 from learner_client.core.reports import Signals
-from learner_client.data.leases import LeaseProgress
+from learner_client.data.leases.values import LeaseProgress
 from learner_client.model.parameters import Parameters
 from learner_client.monitoring.overhead import OverheadMeter
 from learner_client.monitoring.status import LearnerStatus, not_joined, status_of

@@ -24,7 +24,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
 from diloco_fleet.report.text import markdown_table
 from learner_client.data.leased_data import LeasedData
-from learner_client.data.leases import Lease
+from learner_client.data.leases.values import Lease
 from learner_client.data.mixture import Mixture
 from learner_client.sync.lease_messages import places_to
 from synchronizer_server.core.coverage import Coverage

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from decoupled_diloco.errors import Reason
-from learner_client.data.reader import Reader
-from learner_client.data.recognition import Continuation
+from learner_client.data.loaders.reader import Reader
+from learner_client.data.loaders.recognition import Continuation
 from learner_client.services.script import Guess
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from decoupled_diloco.errors import Reason
-from learner_client.data.reader import MANY_STEPS, Reader
+from learner_client.data.loaders.reader import MANY_STEPS, Reader
 from learner_client.private_names import private_name
 from learner_client.services.script import Guess, Script
 

@@ -17,10 +17,10 @@ import torch
 from torch.utils.data import DataLoader
 
 from decoupled_diloco.errors import Reason
-from learner_client.data.draws import GLOBAL
-from learner_client.data.epochs import Epochs
-from learner_client.data.reader import Reader
-from learner_client.data.recognition import Candidate, Continuation, may_deal_batches
+from learner_client.data.loaders.draws import GLOBAL
+from learner_client.data.loaders.epochs import Epochs
+from learner_client.data.loaders.reader import Reader
+from learner_client.data.loaders.recognition import Candidate, Continuation, may_deal_batches
 from learner_client.data.record import EpochStart
 from learner_client.services.script import Guess
 

@@ -14,7 +14,7 @@ from decoupled_diloco.values.versions import DIGEST_BYTES, DigestKind, Version, 
 from learner_client.checkpoint.outline import json_from, json_tensor
 from learner_client.core.counters import Counters, Totals
 from learner_client.core.origin import Origin
-from learner_client.data.leases import SavedLeases, saved_leases_from
+from learner_client.data.leases.values import SavedLeases, saved_leases_from
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.tensors import bytes_of
 

@@ -38,12 +38,12 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource, describe_source, is_nameless
 from decoupled_diloco.values.versions import Incarnation
-from learner_client.data.lease_queue import LeaseQueue
-from learner_client.data.leased_sources import LeasedSources
-from learner_client.data.leases import Lease, LeaseProgress, SavedLeases
+from learner_client.data.leases.prefetching import Prefetch, calling_iterator
+from learner_client.data.leases.queue import LeaseQueue
+from learner_client.data.leases.sources import LeasedSources
+from learner_client.data.leases.values import Lease, LeaseProgress, SavedLeases
 from learner_client.data.mixture import Mixture
 from learner_client.data.order import epoch_order as epoch_order  # noqa: PLC0414 - a released path
-from learner_client.data.prefetching import Prefetch, calling_iterator
 from learner_client.private_names import Warn, log_warning
 
 Index = tuple[int, int]

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from learner_client.core.trainer_count import Count
-from learner_client.data.loaders import length_of
+from learner_client.data.loaders.inspection import length_of
 from learner_client.services.batches import Batches
 
 

@@ -34,7 +34,7 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.checkpoint.schedulers import plain_scheduler
 from learner_client.core.trainer_count import Count
-from learner_client.data.loaders import follows_local_step, length_of, swap_attributes
+from learner_client.data.loaders.inspection import follows_local_step, length_of, swap_attributes
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.huggingface_loop import TrainerLoop
 from learner_client.integrations.huggingface_step import StepMeter

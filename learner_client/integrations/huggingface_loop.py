@@ -17,7 +17,7 @@ from typing import Any
 from accelerate.data_loader import DataLoaderDispatcher
 
 from learner_client.core.trainer_count import Count
-from learner_client.data import loaders
+from learner_client.data.loaders import inspection
 from learner_client.integrations.feed import Feed
 from learner_client.integrations.unchanged import wrap_method
 
@@ -53,7 +53,7 @@ class TrainerLoop:
         trainer = self._trainer
         plan = Count(
             limit=trainer.state.max_steps,
-            epoch_batches=loaders.length_of(self._loader),
+            epoch_batches=inspection.length_of(self._loader),
             step_batches=trainer.args.gradient_accumulation_steps,
             totals={"tokens": int(trainer.state.num_input_tokens_seen)},
         )

@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from learner_client.core.trainer_count import Count
-from learner_client.data import loaders
+from learner_client.data.loaders import inspection
 from learner_client.integrations.feed import Feed
 from learner_client.integrations.unchanged import wrap_method
 from learner_client.private_names import Warn, has_names
@@ -97,7 +97,9 @@ class FitLoop:
         load_states()
         combined = self._fit_loop._combined_loader
         stack.enter_context(
-            loaders.swap_attributes(combined, _flattened=[*map(_EmptyLoader, combined.flattened)])
+            inspection.swap_attributes(
+                combined, _flattened=[*map(_EmptyLoader, combined.flattened)]
+            )
         )
 
     def _start_epoch(self, start: Callable[[Any], None], fetcher: Any) -> None:
@@ -116,7 +118,7 @@ class FitLoop:
     def loader(self) -> Any:
         """The training data as one iterable; None if it keeps its position by itself."""
         parts = self._fit_loop._combined_loader.flattened
-        if self.has_restored_loader or any(map(loaders.follows_local_step, parts)):
+        if self.has_restored_loader or any(map(inspection.follows_local_step, parts)):
             return None
         is_single = parts[0] is self._trainer.train_dataloader
         return parts[0] if is_single else SeveralLoaders(self._fit_loop)
@@ -178,7 +180,7 @@ class FitLoop:
             "batches": progress.total.ready,
         }
         dataset = getattr(self._trainer.train_dataloader, "dataset", None)
-        if hasattr(dataset, "set_epoch") and (epoch := loaders.epoch_of(dataset)):
+        if hasattr(dataset, "set_epoch") and (epoch := inspection.epoch_of(dataset)):
             totals["dataset_epoch"] = epoch
         return replace(
             count,
@@ -190,7 +192,7 @@ class FitLoop:
     def restore_dataset_epoch(self, count: Count) -> None:
         """Gives the data set the epoch that the script had set, on which its order may depend."""
         if epoch := count.totals.get("dataset_epoch"):
-            loaders.set_epoch(getattr(self._trainer.train_dataloader, "dataset", None), epoch)
+            inspection.set_epoch(getattr(self._trainer.train_dataloader, "dataset", None), epoch)
 
     def _move_to_epoch(self, epoch: int) -> None:
         """Sets ``current_epoch``."""

@@ -23,10 +23,10 @@ from torch.utils.data import IterableDataset, Sampler, get_worker_info
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import Island, Learner
-from learner_client.data.leased_sources import check_length
+from learner_client.data.leases.prefetching import check_support
+from learner_client.data.leases.sources import check_length
 from learner_client.data.mixture import Mixture
 from learner_client.data.order import SampleOrder, make_order
-from learner_client.data.prefetching import check_support
 from learner_client.data.sources import SourceMeter
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.shares import SharePlace, check_enough, counts_of, place_of

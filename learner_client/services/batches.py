@@ -6,8 +6,8 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Any, TypeVar
 
 from decoupled_diloco.errors import UsageError
-from learner_client.data.position import DataPosition
-from learner_client.data.reader import Reader
+from learner_client.data.loaders.position import DataPosition
+from learner_client.data.loaders.reader import Reader
 from learner_client.data.record import Place
 
 T = TypeVar("T")

@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 
 from decoupled_diloco.values.openings import Opening
 from learner_client.core.reports import LoaderNotes, Signals
-from learner_client.data.position import DataPosition
+from learner_client.data.loaders.position import DataPosition
 
 
 class LoopProbe:

@@ -44,7 +44,7 @@ from learner_client.core.progress import ProgressMeter
 from learner_client.core.reports import Signals, StepReport
 from learner_client.core.retention import Retention
 from learner_client.data.leased_data import LeasedData
-from learner_client.data.leases import LeaseProgress
+from learner_client.data.leases.values import LeaseProgress
 from learner_client.model.buffer_pool import BufferPool
 from learner_client.model.captures import Capture, HostCapture, PushWork
 from learner_client.model.handles import Published

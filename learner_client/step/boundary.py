@@ -12,7 +12,7 @@ from decoupled_diloco.layout import Fragment, Layout
 from decoupled_diloco.settings import RunSettings
 from learner_client.checkpoint.saved_state import ResumePoint, SnapshotCut
 from learner_client.checkpoint.training_state import TrainingState
-from learner_client.data.leases import LeaseProgress, SavedLeases
+from learner_client.data.leases.values import LeaseProgress, SavedLeases
 from learner_client.model.captures import Capture
 from learner_client.model.forked_workers import BufferGuard
 from learner_client.model.handles import Published

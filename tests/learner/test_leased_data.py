@@ -11,7 +11,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.values.data_sources import DataSource
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.data.leased_data import LeasedData, epoch_order
-from learner_client.data.leases import Lease, LeaseProgress, saved_leases_from
+from learner_client.data.leases.values import Lease, LeaseProgress, saved_leases_from
 from learner_client.data.mixture import Mixture
 from tests.support.learner.learner_kit import make_learner, make_model, make_settings, train
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer

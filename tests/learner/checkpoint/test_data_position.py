@@ -22,7 +22,7 @@ from torch.utils.data import (
 
 from learner_client import UsageError, private_names
 from learner_client.automatic import guesses_among
-from learner_client.data.position import DataPosition, JoinResult
+from learner_client.data.loaders.position import DataPosition, JoinResult
 from learner_client.data.record import EncodedPosition, EpochStart
 from learner_client.data.sources import SourceMeter
 from learner_client.integrations.loading import FleetBatchSampler

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from learner_client.data.leased_data import LeasedData
-from learner_client.data.leases import Lease
+from learner_client.data.leases.values import Lease
 from learner_client.train.corpus import Corpus, CorpusInfo, num_windows
 from learner_client.train.data import (
     LeasedBatches,

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import BY_LENGTH, UNNAMED, DataSource, check_num_sources
-from learner_client.data.lease_queue import LeaseQueue
+from learner_client.data.leases.queue import LeaseQueue
 from learner_client.data.mixture import check_same_length, describe_other_seed
 from learner_client.data.order import is_slow_to_begin
 from learner_client.private_names import Warn

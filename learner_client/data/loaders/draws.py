@@ -15,7 +15,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from learner_client.data.loaders import parts_of
+from learner_client.data.loaders.inspection import parts_of
 
 GLOBAL: Final = ("torch", "python", "numpy")
 """The names of the process's generators. A loader's own ones are numbered."""

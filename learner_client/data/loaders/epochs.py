@@ -28,9 +28,9 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.data import loaders, samples
-from learner_client.data.attributes import SavedAttributes
-from learner_client.data.draws import GLOBAL, Draws, Generators
+from learner_client.data.loaders import inspection, samples
+from learner_client.data.loaders.attributes import SavedAttributes
+from learner_client.data.loaders.draws import GLOBAL, Draws, Generators
 from learner_client.data.record import EpochStart, Place, SampleChecksums
 from learner_client.private_names import Warn
 
@@ -56,16 +56,16 @@ class Epochs(Generic[T]):
 
     def __init__(self, loader: Iterable[T], shuffle_seed: int | None, warn: Warn) -> None:
         self.loader: Any = loader
-        self.is_indexed = loaders.is_indexed(loader, warn)
-        self.kind = loaders.kind_of(loader)
-        self.place = self._first_place = Place(loaders.epoch_of(loader))
+        self.is_indexed = inspection.is_indexed(loader, warn)
+        self.kind = inspection.kind_of(loader)
+        self.place = self._first_place = Place(inspection.epoch_of(loader))
         self.start: EpochStart | None = None
         self.is_approximate = False
         self.length = self._stated_epoch_size()
         self._epoch_size = self.length
         """Like `length`, but measured once an epoch has ended."""
         self.share = [0, 1]
-        self.set_epoch: Callable[[int], object] = partial(loaders.set_epoch, loader)
+        self.set_epoch: Callable[[int], object] = partial(inspection.set_epoch, loader)
         self._is_epoch_over = False
         self._draws_to_replay: dict[str, str] = {}
         """Random states from `load`, which apply only to the next start of the loader."""
@@ -146,7 +146,7 @@ class Epochs(Generic[T]):
 
     def epoch_after(self, num_batches: int) -> tuple[int, int]:
         """Returns the whole epochs in ``num_batches`` (0 without a length), and the rest."""
-        length = 0 if isinstance(self.loader, Iterator) else loaders.length_of(self.loader)
+        length = 0 if isinstance(self.loader, Iterator) else inspection.length_of(self.loader)
         return divmod(num_batches, length) if length else (0, num_batches)
 
     # -- resuming: `compare`, and then either `advance` or `give_up` ---------------------------
@@ -203,7 +203,7 @@ class Epochs(Generic[T]):
 
     def _list_mutable_parts(self) -> list[Any]:
         """Returns the parts that a pass may change, such as a sampler that skips only once."""
-        parts = [x for x in loaders.parts_of(self.loader) if not isinstance(x, DataLoader)]
+        parts = [x for x in inspection.parts_of(self.loader) if not isinstance(x, DataLoader)]
         if self.is_indexed:
             return [x for x in parts if x is not self.loader.dataset]
         return [x for x in parts if not isinstance(x, Iterator)]
@@ -245,7 +245,7 @@ class Epochs(Generic[T]):
         sampler = self._sampler()
         # A plain BatchSampler is bypassed and its work redone, since the batch size may be new.
         is_regrouped = type(loader.batch_sampler) is BatchSampler
-        is_batched = loaders.has_own_batches(loader)
+        is_batched = inspection.has_own_batches(loader)
         draws = Draws(self._generators, start.draws)
         is_first_epoch = place.epoch == self._first_place.epoch
         is_first_pass = is_first_epoch and start.shuffle_seed == self._shuffle_seed
@@ -261,7 +261,9 @@ class Epochs(Generic[T]):
             indices = itertools.chain.from_iterable(peeked) if is_batched else peeked
             first_indices = list(itertools.islice(indices, start.size))
         del indices, peeked, source  # Otherwise they would keep all skipped indices.
-        if not first_indices or not (is_forced or loaders.checksum(first_indices) == start.indices):
+        if not first_indices or not (
+            is_forced or inspection.checksum(first_indices) == start.indices
+        ):
             if is_first_pass and not draws.states:  # A second pass may give other indices.
                 self._unused_pass = items
                 self._attributes_before_compare = SavedAttributes()
@@ -308,12 +310,12 @@ class Epochs(Generic[T]):
         worker_seeds.manual_seed(hash((torch.initial_seed(), start.indices, *place)))
         with self._generators.preserve_global() as has_drawn:
             with (
-                loaders.swap_attributes(loader, generator=worker_seeds),
+                inspection.swap_attributes(loader, generator=worker_seeds),
                 samples.watch_samples(loader, start.samples) as seen,
             ):
                 self._remaining_batches = tap.load(loader)
             batches = [x for x, _ in itertools.islice(self._remaining_batches, samples.NUM_PROBES)]
-            checksums = list(map(loaders.checksums, batches))
+            checksums = list(map(inspection.checksums, batches))
             # If only the first repeat is as recorded, and no global generator was used, the data
             # set draws from a generator of its own, which has begun again.
             is_only_first_same = start.values == checksums[0] and checksums[0] != checksums[1]
@@ -325,7 +327,7 @@ class Epochs(Generic[T]):
 
         Such a sampler may count its passes, or advance a generator of its own with each.
         """
-        parts = [x for x in loaders.parts_of(self.loader)[1:] if x is not self.loader.dataset]
+        parts = [x for x in inspection.parts_of(self.loader)[1:] if x is not self.loader.dataset]
         is_custom = any(not type(x).__module__.startswith("torch.") for x in parts)
         if is_custom and not any(hasattr(x, "set_epoch") for x in parts):
             for _ in range(epoch):
@@ -377,8 +379,8 @@ class Epochs(Generic[T]):
                 self.start = replace(
                     self.start,
                     size=len(tap.first) or size,
-                    values=loaders.checksums(batch),
-                    row=[] if self.is_indexed else loaders.checksums(batch, first_row=True),
+                    values=inspection.checksums(batch),
+                    row=[] if self.is_indexed else inspection.checksums(batch, first_row=True),
                     samples=checksums,
                     batch=samples.checksum_samples([batch], []) if self.is_indexed else [],
                 )
@@ -405,7 +407,7 @@ class Epochs(Generic[T]):
             shuffle_seed=shuffle_seed,
             draws=draws.states,
             size=len(indices),
-            indices=loaders.checksum(indices),
+            indices=inspection.checksum(indices),
             share=self.share,
             length=self.length,
             batch_size=self.batch_size,
@@ -421,10 +423,10 @@ class Epochs(Generic[T]):
     def _seed_samplers(self, seed: int | None, epoch: int) -> Iterator[None]:
         """For the block, gives the random samplers generators that depend only on the arguments."""
         with contextlib.ExitStack() as stack:
-            for sampler in () if seed is None else loaders.random_samplers(self.loader):
+            for sampler in () if seed is None else inspection.random_samplers(self.loader):
                 generator = torch.Generator(torch.get_default_device())
                 generator.manual_seed(hash((seed, epoch)))
-                stack.enter_context(loaders.swap_attributes(sampler, generator=generator))
+                stack.enter_context(inspection.swap_attributes(sampler, generator=generator))
             yield
 
     def _sampler(self) -> Any:  # noqa: ANN401 - any iterable is a sampler
@@ -438,12 +440,12 @@ class Epochs(Generic[T]):
         """Returns the `Place.num_samples` of a whole epoch, or 0 if the loader does not show it."""
         loader = self.loader
         if not isinstance(loader, DataLoader):
-            return loaders.length_of(loader) * self.batch_size
+            return inspection.length_of(loader) * self.batch_size
         # The length of a batch sampler may cost a pass, and that of a loader turns on warnings.
         if isinstance(loader.dataset, IterableDataset):
-            return loaders.length_of(loader.dataset)
+            return inspection.length_of(loader.dataset)
         if self.is_indexed or loader.batch_size:
-            return loaders.length_of(getattr(loader.batch_sampler, "sampler", loader.sampler))
+            return inspection.length_of(getattr(loader.batch_sampler, "sampler", loader.sampler))
         return 0
 
     @property
@@ -482,7 +484,7 @@ class _SamplerTap:
         # With persistent workers, the loader reuses an iterator that still has the real sampler.
         if (kept := getattr(loader, "_iterator", None)) is not None:
             kept._index_sampler = self
-        with loaders.swap_attributes(loader, **{_sampler_name(loader): self}):
+        with inspection.swap_attributes(loader, **{_sampler_name(loader): self}):
             batches = iter(loader)
         # This pass now reads from the tap. A later one by the script must get the real sampler.
         batches._index_sampler = loader._index_sampler

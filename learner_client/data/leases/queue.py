@@ -30,7 +30,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.data_sources import MAX_LEASE_SAMPLES, UNNAMED, DataSource
 from decoupled_diloco.values.versions import Incarnation
-from learner_client.data.leases import Lease, SavedLeases
+from learner_client.data.leases.values import Lease, SavedLeases
 from learner_client.data.order import make_order
 
 MAX_KEPT_LEASES: Final = 1024

@@ -34,10 +34,10 @@ from typing import Any, Final, NamedTuple, TypeVar
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.openings import Opening
 from learner_client.compat.data_records import BareCount
-from learner_client.data import loaders
-from learner_client.data.epochs import Epochs
-from learner_client.data.reader import MANY_STEPS, Reader
-from learner_client.data.recognition import Continuation, Similarity, is_alike
+from learner_client.data.loaders import inspection
+from learner_client.data.loaders.epochs import Epochs
+from learner_client.data.loaders.reader import MANY_STEPS, Reader
+from learner_client.data.loaders.recognition import Continuation, Similarity, is_alike
 from learner_client.data.record import EncodedPosition, LoaderPosition, Place, Record, RecordEncoder
 from learner_client.data.sources import SourceCounts
 from learner_client.private_names import Warn, log_warning
@@ -177,7 +177,7 @@ class DataPosition:
         reader.epochs.close()
         reader.is_closed = True
         # A loader with a state keeps its place from call to call, so it may feed this step.
-        if reader in self._open_readers and not loaders.has_state(reader.epochs.loader):
+        if reader in self._open_readers and not inspection.has_state(reader.epochs.loader):
             self._open_readers = [x for x in self._open_readers if x is not reader]
             if reader.resumed_from is not None and not reader.num_steps:  # It served an evaluation.
                 idle = reader.resumed_from.as_idle()
@@ -209,7 +209,7 @@ class DataPosition:
         self._encode_record()
         loader_states: list[Any] = []  # For each position of the record, [state, place] or None.
         for _, epochs in self._feeding:
-            has_state = loaders.has_state(epochs.loader)
+            has_state = inspection.has_state(epochs.loader)
             loader_states.append(
                 [epochs.loader.state_dict(), list(epochs.place)] if has_state else None
             )
@@ -414,13 +414,17 @@ class DataPosition:
         count = saved.num_batches + self._num_later_steps
         _announce(f"batches() continues after {count} batches; to begin anew, pass start=0")
         first = readers[0].epochs
-        if saved.loader_state is not None and loaders.has_state(first.loader):
+        if saved.loader_state is not None and inspection.has_state(first.loader):
             state, epoch = saved.loader_state
             first.load(state, Place(epoch), draws={})
         elif saved.num_batches:
             first.skip(count, draws={}, shuffle_seed=saved.choose_seed(readers[0].shuffle_seed))
             for other in readers[1:]:
-                if loaders.length_of(other.epochs.loader) == loaders.length_of(first.loader) > 0:
+                if (
+                    inspection.length_of(other.epochs.loader)
+                    == inspection.length_of(first.loader)
+                    > 0
+                ):
                     other.epochs.skip(count, draws={}, shuffle_seed=other.shuffle_seed)
         for reader in readers:
             reader.match = Continuation(reader.epochs.place)

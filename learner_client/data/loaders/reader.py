@@ -17,9 +17,9 @@ from typing import Any, Final, Generic, TypeVar
 
 from torch.utils.data import DataLoader
 
-from learner_client.data import loaders
-from learner_client.data.epochs import Epochs
-from learner_client.data.recognition import Candidate, Continuation, Similarity, recognize
+from learner_client.data.loaders import inspection
+from learner_client.data.loaders.epochs import Epochs
+from learner_client.data.loaders.recognition import Candidate, Continuation, Similarity, recognize
 from learner_client.data.record import EpochStart, LoaderPosition, Place
 from learner_client.data.sources import SourceMeter
 from learner_client.private_names import Warn
@@ -59,7 +59,7 @@ class Reader(Generic[T]):
         warn: Warn,
     ) -> None:
         self.epochs = Epochs(loader, shuffle_seed, warn)
-        self.is_self_positioned = loaders.follows_local_step(loader)
+        self.is_self_positioned = inspection.follows_local_step(loader)
         self.meter, self._samples_per_batch = _find_meter(loader)
         self.start = start
         self.shuffle_seed = shuffle_seed
@@ -87,8 +87,8 @@ class Reader(Generic[T]):
     @property
     def is_restartable(self) -> bool:
         """Whether the loader has no position of its own, which the script may have set."""
-        parts = loaders.parts_of(self.epochs.loader)
-        return not any(isinstance(x, Iterator) or loaders.has_state(x) for x in parts)
+        parts = inspection.parts_of(self.epochs.loader)
+        return not any(isinstance(x, Iterator) or inspection.has_state(x) for x in parts)
 
     @property
     def has_skipped_too(self) -> bool:
@@ -208,7 +208,7 @@ class Reader(Generic[T]):
         self.num_skipped = self.epochs.place.num_batches
 
     def _can_load_state(self, position: LoaderPosition) -> bool:
-        has_state = position.state is not None and loaders.has_state(self.epochs.loader)
+        has_state = position.state is not None and inspection.has_state(self.epochs.loader)
         return has_state and position.start.loader == self.epochs.kind
 
 

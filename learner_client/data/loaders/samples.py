@@ -18,8 +18,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
-from learner_client.data import loaders
-from learner_client.data.draws import Generators
+from learner_client.data.loaders import inspection
+from learner_client.data.loaders.draws import Generators
 from learner_client.data.record import SampleChecksums
 
 NUM_PROBES: Final = 3
@@ -43,7 +43,7 @@ def checksum_samples(samples: Sequence[object], recorded: SampleChecksums) -> Sa
 
 
 def _values_of(sample: object) -> Iterator[object]:
-    return itertools.islice(loaders.values_in(sample, as_arrays=True), loaders.MAX_VALUES)
+    return itertools.islice(inspection.values_in(sample, as_arrays=True), inspection.MAX_VALUES)
 
 
 def _checksum_value(value: object, shape: Sequence[int]) -> list[int]:
@@ -51,8 +51,8 @@ def _checksum_value(value: object, shape: Sequence[int]) -> list[int]:
     if isinstance(value, torch.Tensor | np.ndarray):
         with contextlib.suppress(RuntimeError):  # Sparse and nested tensors cannot be cut.
             cut = value[tuple(map(slice, shape))] if len(shape) == value.ndim > 0 else value
-            return [loaders.checksum(cut), *cut.shape]
-    return [loaders.checksum(value)]
+            return [inspection.checksum(cut), *cut.shape]
+    return [inspection.checksum(value)]
 
 
 def compare_stable(recorded: Sequence[object], probes: Sequence[Sequence[object]]) -> bool | None:
@@ -122,7 +122,7 @@ def watch_samples(loader: Any, recorded: SampleChecksums) -> Iterator[Callable[[
         yield lambda: SeenSamples([[]] * NUM_PROBES)
         return
     collate = _WatchedCollate(loader, recorded)
-    with loaders.swap_attributes(loader, collate_fn=collate):
+    with inspection.swap_attributes(loader, collate_fn=collate):
         yield collate.seen
 
 

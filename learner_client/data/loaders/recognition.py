@@ -18,8 +18,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
-from learner_client.data import loaders
-from learner_client.data.epochs import Epochs
+from learner_client.data.loaders import inspection
+from learner_client.data.loaders.epochs import Epochs
 from learner_client.data.record import EpochStart, Place
 
 
@@ -73,7 +73,7 @@ def may_deal_batches(epochs: Epochs[Any], start: EpochStart) -> bool:
     prove that the later ones are equal.
     """
     may_yield_whole_batches = start.size == 1 and not start.length  # A stream of unknown items.
-    return loaders.has_own_batches(epochs.loader) or may_yield_whole_batches
+    return inspection.has_own_batches(epochs.loader) or may_yield_whole_batches
 
 
 def recognize(
@@ -112,7 +112,7 @@ def recognize(
 
 def _may_be_same(epochs: Epochs[Any], start: EpochStart, place: Place) -> bool:
     """Whether a loader with other classes, lengths or seeds is worth a look at its samples."""
-    if any(isinstance(x, Iterator) for x in loaders.parts_of(epochs.loader)[1:]):
+    if any(isinstance(x, Iterator) for x in inspection.parts_of(epochs.loader)[1:]):
         return False  # A comparison would use up samples of an iterator.
     if start.seeds != epochs.seeds and 0 < start.length < place.num_samples + start.size:
         return False  # The epoch is over, and the script has seeded the next one.
