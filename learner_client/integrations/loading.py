@@ -22,18 +22,19 @@ from typing import TYPE_CHECKING, Any
 from torch.utils.data import IterableDataset, Sampler, get_worker_info
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client import Island, Learner
 from learner_client.data.leases.prefetching import check_support
 from learner_client.data.leases.sources import check_length
 from learner_client.data.mixture import Mixture
 from learner_client.data.order import SampleOrder, make_order
 from learner_client.data.sources import SourceMeter
-from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.shares import SharePlace, check_enough, counts_of, place_of
 from learner_client.integrations.stream_contents import contents_of
 
 if TYPE_CHECKING:
     import datasets
+
+    from learner_client import Island, Learner
+    from learner_client.integrations.callback import LearnerCallback
 
 
 class FleetBatchSampler(Sampler[list[int]]):

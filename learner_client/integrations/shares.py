@@ -6,12 +6,14 @@ its ranks by itself, those ranks all read the learner's whole part as one share.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client import Island, Learner
 from learner_client.data.sources import SourceCounts, SourceMeter
-from learner_client.integrations.callback import LearnerCallback
+
+if TYPE_CHECKING:
+    from learner_client import Island, Learner
+    from learner_client.integrations.callback import LearnerCallback
 
 
 class SharePlace(NamedTuple):
@@ -22,11 +24,16 @@ class SharePlace(NamedTuple):
     num_trained: int
 
 
+def learner_of(reader: Learner | Island | LearnerCallback) -> Learner | Island:
+    """Returns the learner itself, or a callback's. Raises if the callback has not joined."""
+    # A script without a trainer must not have to import the callback.
+    return cast("Learner | Island", getattr(reader, "learner", reader))
+
+
 def counts_of(reader: Learner | Island | LearnerCallback) -> tuple[SourceCounts, int]:
     """Returns this rank's trained samples of each data set, and the number of shares."""
-    learner = reader.learner if isinstance(reader, LearnerCallback) else reader
     _, num_shares = _share_of(reader)
-    return learner._position.sources, num_shares
+    return learner_of(reader)._position.sources, num_shares
 
 
 def place_of(reader: Learner | Island | LearnerCallback, meter: SourceMeter) -> SharePlace:
@@ -38,13 +45,13 @@ def place_of(reader: Learner | Island | LearnerCallback, meter: SourceMeter) -> 
 
 def _share_of(reader: Learner | Island | LearnerCallback) -> tuple[int, int]:
     """Returns the index of the reader's share, and the number of shares."""
-    learner = reader.learner if isinstance(reader, LearnerCallback) else reader
+    learner = learner_of(reader)
     if learner.settings.data_mode == "leases":
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             "a stream has no indices to lease; serve data_mode = shards, or use FleetBatchSampler",
         )
-    is_split_later = isinstance(reader, LearnerCallback) and reader.splits_batches
+    is_split_later = getattr(reader, "splits_batches", False)
     whole = learner.shard, learner.settings.num_learners
     return whole if is_split_later else learner.rank_shard
 
