@@ -64,6 +64,6 @@ def audit(record: SourceRecord, samples: Iterable[Sample], recorded_to: int) -> 
 def _issued_rows(record: SourceRecord) -> Sequence[int]:
     """Returns the row at each position that was ever leased."""
     source = record.source
-    order = functools.cache(functools.partial(make_order, source.name, source.length, source.seed))
+    order = functools.cache(functools.partial(make_order, source))
     positions = (divmod(x, source.length) for x in range(record.data.num_issued))
     return [order(epoch)[at] for epoch, at in positions]

@@ -65,7 +65,7 @@ def test_only_growth_in_the_second_half_counts(amount, expected):
 )
 def test_audit_finds_repeated_and_lost_samples(tmp_path, positions, repeated, lost):
     data = DataRecord(position=20, returned=(DataRange(0, 17, 20),) if len(positions) < 20 else ())
-    rows = [make_order("web", 10, "0", x // 10)[x % 10] for x in positions]
+    rows = [make_order(DataSource("web", 10, "0"), x // 10)[x % 10] for x in positions]
     (tmp_path / "log").write_text("".join(f"1 web {x}\n" for x in rows) + "1 code 0\n1 we")
     record = SourceRecord(source=DataSource("web", 10, "0"), data=data)
     assert audit(record, read_logs(tmp_path), recorded_to=1) == Audit(len(rows), repeated, lost)

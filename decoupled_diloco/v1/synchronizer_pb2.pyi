@@ -503,22 +503,30 @@ class DataSource(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     LENGTH_FIELD_NUMBER: _builtins.int
     SEED_FIELD_NUMBER: _builtins.int
+    BLOCK_SIZE_FIELD_NUMBER: _builtins.int
+    OPEN_BLOCKS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name; empty for the unnamed source, which is the only one before release 0.7.0."""
     length: _builtins.int
     """Samples per epoch; 0 for endless data."""
     seed: _builtins.str
     """The shuffle seed in decimal; empty for none."""
+    block_size: _builtins.int
+    """The consecutive samples that its shuffle keeps close together; 0 for a full shuffle."""
+    open_blocks: _builtins.int
+    """With a block_size, the number of blocks whose samples are mixed at a time."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         length: _builtins.int = ...,
         seed: _builtins.str = ...,
+        block_size: _builtins.int = ...,
+        open_blocks: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["length", b"length", "name", b"name", "seed", b"seed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_size", b"block_size", "length", b"length", "name", b"name", "open_blocks", b"open_blocks", "seed", b"seed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2524,6 +2532,7 @@ class LeaseDataRequest(_message.Message):
     DATA_LENGTH_FIELD_NUMBER: _builtins.int
     WISHES_FIELD_NUMBER: _builtins.int
     RETURNED_FIELD_NUMBER: _builtins.int
+    KNOWS_ORDERS_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Id of the learner."""
     request_id: _builtins.str
@@ -2531,6 +2540,10 @@ class LeaseDataRequest(_message.Message):
     data_length: _builtins.int
     """Samples per epoch of the script's data; 0 for endless data. A run without the setting
     data_length takes it from its first request.
+    """
+    knows_orders: _builtins.bool
+    """True if the learner follows the fields of a DataSource after its seed, as since release 0.8.0.
+    Otherwise it gets no lease of a source whose order depends on them.
     """
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
@@ -2560,10 +2573,11 @@ class LeaseDataRequest(_message.Message):
         data_length: _builtins.int = ...,
         wishes: _abc.Iterable[Global___LeaseWish] | None = ...,
         returned: _abc.Iterable[Global___SourceLeases] | None = ...,
+        knows_orders: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "data_length", b"data_length", "incarnation", b"incarnation", "learner_id", b"learner_id", "request_id", b"request_id", "returned", b"returned", "wishes", b"wishes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "data_length", b"data_length", "incarnation", b"incarnation", "knows_orders", b"knows_orders", "learner_id", b"learner_id", "request_id", b"request_id", "returned", b"returned", "wishes", b"wishes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

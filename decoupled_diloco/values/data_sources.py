@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, fields
+from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.values.counts import MAX_COUNT
 
 UNNAMED: Final = ""
 """The name of a run's first unnamed source, which is the only one that every learner knows."""
@@ -21,10 +22,19 @@ MAX_SOURCES: Final = 1024
 MAX_LEASE_SAMPLES: Final = 1 << 26
 """The longest lease that a learner can ask for."""
 
+MAX_OPEN_BLOCKS: Final = 1 << 16
+
+WITHHELD_LENGTH: Final = MAX_COUNT
+"""The length under which release 0.7.0 finds a stored source whose order it does not know.
+
+Its learners then refuse the source, instead of reading the same positions in another order.
+"""
+
 SOURCE_NAME: Final = re.compile(r"[A-Za-z0-9_./:+-]{1,64}")
-SOURCE_SEED: Final = re.compile(r"(-?[0-9]{1,200})?")
+_SEED: Final = re.compile(r"(-?[0-9]{1,200})?")
 _LABEL: Final = re.compile(
     rf"source ({SOURCE_NAME.pattern}) of ([0-9]{{1,19}}) with seed (-?[0-9]+)"
+    r"(?: in blocks of ([0-9]{1,19}), ([0-9]{1,5}) at a time)?"
 )
 
 LeasePlaces = Mapping[str, tuple[int, ...]]
@@ -39,22 +49,67 @@ class DataSource:
         name: identifies it in the run.
         length: samples per epoch; 0 for endless data, which only the unnamed source can have.
         seed: its shuffle seed in decimal, because a seed may exceed 64 bits; empty for none.
+        block_size: the consecutive samples that its shuffle keeps close together; 0 for none.
+        open_blocks: the number of blocks whose samples are mixed at a time; 0 without blocks.
     """
 
     name: str
     length: int
     seed: str = ""
+    block_size: int = 0
+    open_blocks: int = 0
+
+    @property
+    def details(self) -> dict[str, Any]:
+        """The fields after the seed that are set, by name. Release 0.7.0 knows none of them."""
+        return {x.name: value for x in fields(self)[3:] if (value := getattr(self, x.name))}
+
+    @property
+    def has_plain_order(self) -> bool:
+        """Whether its name, length and seed alone determine its order."""
+        return not self.block_size
+
+    def has_order_of(self, other: DataSource) -> bool:
+        """Whether each position holds the same sample in both, given the same name and seed."""
+        return (
+            self.length == other.length
+            and self.block_size == other.block_size
+            and self.open_blocks == other.open_blocks
+        )
+
+    def check(self) -> DataSource:
+        """Returns a received or stored source. Raises ``ValueError`` if it is invalid."""
+        is_named = SOURCE_NAME.fullmatch(self.name) and self.length
+        if (self.name and not is_named) or self.length > MAX_COUNT:
+            raise ValueError(f"a data source named {self.name[:80]!r} with {self.length} samples")
+        check_seed(self.seed)
+        has_blocks = 0 < self.block_size <= MAX_COUNT and 0 < self.open_blocks <= MAX_OPEN_BLOCKS
+        if (self.block_size or self.open_blocks) and not has_blocks:
+            raise ValueError(f"{self.open_blocks} open blocks of {self.block_size} samples")
+        return self
 
     @property
     def label(self) -> str:
         """The text under which the position of a fixed data shard counts a named source."""
-        return f"source {self.name} of {self.length} with seed {self.seed}"
+        text = f"source {self.name} of {self.length} with seed {self.seed}"
+        if self.block_size:
+            text += f" in blocks of {self.block_size}, {self.open_blocks} at a time"
+        return text
 
     @classmethod
     def from_label(cls, text: str) -> DataSource | None:
         """Reads a `label`. Returns None for any other text."""
-        match = _LABEL.fullmatch(text)
-        return None if match is None else cls(match[1], int(match[2]), match[3])
+        if (match := _LABEL.fullmatch(text)) is None:
+            return None
+        name, length, seed, block_size, open_blocks = match.groups("0")
+        return cls(name, int(length), seed, int(block_size), int(open_blocks))
+
+
+def check_seed(seed: str) -> str:
+    """Returns a shuffle seed, which may be empty. Raises ``ValueError`` if it is invalid."""
+    if not _SEED.fullmatch(seed):
+        raise ValueError(f"the seed {seed[:80]!r} is no integer of up to 200 digits")
+    return seed
 
 
 def is_nameless(name: str) -> bool:

@@ -12,15 +12,18 @@ import itertools
 import math
 import operator
 from collections.abc import Mapping, Sized
-from typing import Final
+from dataclasses import KW_ONLY, dataclass
+from typing import Any, Final
 
 import numpy as np
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import (
+    MAX_OPEN_BLOCKS,
     MAX_SOURCES,
     SOURCE_NAME,
+    WITHHELD_LENGTH,
     DataSource,
     describe_source,
 )
@@ -29,11 +32,37 @@ _GOLDEN_STEP: Final = np.uint64(0x9E3779B97F4A7C15)
 """The fractional part of the golden ratio, in units of 2**-64."""
 
 
+@dataclass(frozen=True, eq=False)
+class Source:
+    """A data set with declarations, which a sampler's mapping takes in place of the data set.
+
+    It passes ``len`` and indexing on to the data set, so it also fits into a ``ConcatDataset``.
+    The run records a source's order once, and every later script follows that record.
+
+    Attributes:
+        data: the data set, or its number of samples.
+        block_size: shuffles blocks of so many consecutive samples, and then the samples of a few
+            blocks at a time, so that a learner reads few files at once. 0 shuffles single samples.
+        open_blocks: the number of blocks whose samples are mixed at a time.
+    """
+
+    data: Any
+    _: KW_ONLY
+    block_size: int = 0
+    open_blocks: int = 8
+
+    def __len__(self) -> int:
+        return len(self.data) if isinstance(self.data, Sized) else operator.index(self.data)
+
+    def __getitem__(self, index: int) -> Any:  # noqa: ANN401 - any sample
+        return self.data[index]
+
+
 class Mixture:
     """Named sources, which are numbered in a row as in a ``ConcatDataset``, and their shares.
 
     Args:
-        lengths: by name, each data set or its number of samples.
+        lengths: by name, each data set, its number of samples, or a `Source`.
         seed: the shuffle seed of those that the run has not recorded yet.
 
     Attributes:
@@ -42,7 +71,7 @@ class Mixture:
         shares: each one's share of the samples, at first in proportion to its length.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` for a bad name or length, or too many sources.
+        UsageError: ``CONFIG_INVALID`` for a bad name, length or declaration, or too many sources.
     """
 
     def __init__(self, lengths: Mapping[str, int | Sized], seed: int = 0) -> None:
@@ -90,6 +119,12 @@ class Mixture:
 
 def check_same_length(declared: DataSource, recorded: int) -> None:
     """Raises ``CONFIG_CONFLICT`` unless a named source has the length that the run has recorded."""
+    if recorded == WITHHELD_LENGTH != declared.length:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "the synchronizer's release does not know the order of "
+            f"{describe_source(declared.name)}; upgrade it to 0.8.0 or later",
+        )
     if declared.length != recorded:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
@@ -111,15 +146,42 @@ def describe_other_seed(own: str, recorded: str) -> str:
     )
 
 
-def _make_source(name: str, data: int | Sized, seed: int) -> DataSource:
+def describe_other_blocks(own: DataSource, recorded: DataSource) -> str:
+    """Returns the warning for a script whose blocks are not the recorded ones, or else nothing."""
+    if (own.block_size, own.open_blocks) == (recorded.block_size, recorded.open_blocks):
+        return ""
+    return (
+        f"this script shuffles {describe_source(own.name)} {_describe_blocks(own)}, but it follows "
+        f"the run, which shuffles it {_describe_blocks(recorded)}. Another order needs a new name, "
+        "and blocks need a synchronizer of release 0.8.0 or later"
+    )
+
+
+def _describe_blocks(source: DataSource) -> str:
+    if not source.block_size:
+        return "by single samples"
+    return f"by blocks of {source.block_size}, {source.open_blocks} at a time"
+
+
+def _make_source(name: str, given: int | Sized, seed: int) -> DataSource:
     if not (isinstance(name, str) and SOURCE_NAME.fullmatch(name)):
         raise _invalid(f"a source is named {name!r}; use 1 to 64 letters, digits or any of _./:+-")
+    source = given if isinstance(given, Source) else Source(given)
+    data = source.data
     if isinstance(data, str) or not (isinstance(data, Sized) or hasattr(data, "__index__")):
         raise _invalid(f"source {name!r} is a {type(data).__name__}; give a data set or its length")
     length = len(data) if isinstance(data, Sized) else operator.index(data)
     if not 1 <= length <= MAX_COUNT:
         raise _invalid(f"source {name!r} has {length} samples; give 1 to {MAX_COUNT}")
-    return DataSource(name, length, str(int(seed)))
+    block_size = _check_integer(f"block_size of {name!r}", source.block_size, 0, MAX_COUNT)
+    open_blocks = _check_integer(f"open_blocks of {name!r}", source.open_blocks, 1, MAX_OPEN_BLOCKS)
+    return DataSource(name, length, str(int(seed)), block_size, open_blocks if block_size else 0)
+
+
+def _check_integer(what: str, value: int, least: int, most: int) -> int:
+    if isinstance(value, bool) or not (hasattr(value, "__index__") and least <= value <= most):
+        raise _invalid(f"{what} is {value!r}; give an integer from {least} to {most}")
+    return operator.index(value)
 
 
 def _invalid(message: str) -> UsageError:

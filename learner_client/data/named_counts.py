@@ -2,8 +2,8 @@
 
 This serves runs with fixed data shards, in which each rank reads one share of every source. The
 counts are stored beside the counts of whole samplers and streams. Each count's label holds the
-source's length and seed, so a restart or another mixture continues the source in its recorded
-order.
+source's length, seed and blocks, so a restart or another mixture continues the source in its
+recorded order.
 """
 
 from __future__ import annotations
@@ -12,7 +12,11 @@ from collections.abc import Iterable, Mapping
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.data_sources import DataSource, check_num_sources
-from learner_client.data.mixture import check_same_length, describe_other_seed
+from learner_client.data.mixture import (
+    check_same_length,
+    describe_other_blocks,
+    describe_other_seed,
+)
 from learner_client.data.record import SourceCount
 from learner_client.private_names import Warn
 
@@ -58,6 +62,9 @@ class NamedCounts:
             if own.seed != recorded.seed and recorded.seed not in self._warned:
                 self._warned.add(recorded.seed)
                 self._warn(Reason.SEED_DIFFERS, describe_other_seed(own.seed, recorded.seed))
+            if (message := describe_other_blocks(own, recorded)) and message not in self._warned:
+                self._warned.add(message)
+                self._warn(Reason.SEED_DIFFERS, message)
         return [self._sources[x.name] for x in declared]
 
     def count_consumed(self, name: str, num_shares: int) -> int:

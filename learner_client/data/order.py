@@ -19,7 +19,7 @@ import numpy.typing as npt
 import torch
 
 from decoupled_diloco.threads import Thread
-from decoupled_diloco.values.data_sources import UNNAMED
+from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from learner_client.data.permutation import Permutation
 
 _MAX_TABLE: Final = 1 << 23
@@ -71,11 +71,11 @@ def epoch_order(length: int, *, epoch: int, seed: int) -> list[int]:
     return order
 
 
-def make_order(name: str, length: int, seed: str, epoch: int) -> SampleOrder | Permutation:
-    """Returns the order of one epoch of a source, or of ``length`` samples out of it."""
-    if name == UNNAMED:
-        return SampleOrder(length, epoch=epoch, seed=int(seed))
-    return Permutation(length, int(seed), epoch, zlib.crc32(name.encode()))
+def make_order(source: DataSource, epoch: int) -> SampleOrder | Permutation:
+    """Returns the order of one epoch of a source, which must have a seed."""
+    if source.name == UNNAMED:
+        return SampleOrder(source.length, epoch=epoch, seed=int(source.seed))
+    return Permutation(source.length, int(source.seed), epoch, zlib.crc32(source.name.encode()))
 
 
 def is_slow_to_begin(length: int) -> bool:

@@ -17,6 +17,7 @@ import functools
 import itertools
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sized
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import IterableDataset, Sampler, get_worker_info
@@ -25,6 +26,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data.leases.prefetching import check_support
 from learner_client.data.leases.sources import check_length
 from learner_client.data.mixture import Mixture
+from learner_client.data.mixture import Source as Source  # noqa: PLC0414 - its public path
 from learner_client.data.order import SampleOrder, make_order
 from learner_client.data.sources import SourceMeter
 from learner_client.integrations.shares import SharePlace, check_enough, counts_of, place_of
@@ -51,7 +53,7 @@ class FleetBatchSampler(Sampler[list[int]]):
     Args:
         learner: the learner or island. It must have joined before the first batch.
         length: number of samples in the whole data set. Or up to 1,024 sources, as a mapping from
-            each name to a data set or its length.
+            each name to a data set, its length or a `Source`.
         batch_size: samples per batch on this rank.
         batches_per_step: batches per inner step. It counts for steps that cannot be observed, as
             when another thread reads the sampler. Leases ignore it.
@@ -174,7 +176,9 @@ class FleetBatchSampler(Sampler[list[int]]):
                 consumed = counts.named.count_consumed(name, num_shares)
                 positions[name] = max(positions.get(name, 0), consumed)
         self._is_loaded = False
-        order = functools.lru_cache(maxsize=2 * len(sources))(make_order)
+        order = functools.lru_cache(maxsize=2 * len(sources))(
+            lambda source, length, epoch: make_order(replace(source, length=length), epoch)
+        )
         while True:
             place = place_of(self._learner, self._meter)
             check_enough(shortest.length, f"samples of {shortest.name!r}", place)
@@ -185,7 +189,7 @@ class FleetBatchSampler(Sampler[list[int]]):
                 own_indices = range(place.shard, source.length, place.num_shards)
                 epoch, position = divmod(positions[source.name], len(own_indices))
                 positions[source.name] += 1
-                epoch_order = order(source.name, len(own_indices), source.seed, epoch)
+                epoch_order = order(source, len(own_indices), epoch)
                 index = own_indices[epoch_order[position]]
                 batch.append(mixture.offsets[source_index] + index)
                 self._meter.drawn_names.append(source.name)

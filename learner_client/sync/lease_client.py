@@ -75,6 +75,7 @@ class Leaser:
             request_id=f"{self._link.runtime.rng.getrandbits(128):032x}",
             clock=self._link.clock(),
             data_length=data.length,
+            knows_orders=True,
             returned=source_leases_to(returned),
             wishes=[
                 synchronizer_pb2.LeaseWish(

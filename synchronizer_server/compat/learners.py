@@ -8,6 +8,7 @@ The core takes their messages as they are, because tapes record them so:
   leaves with the reason of a script that has ended.
 - Before 0.7.0, it knows only the unnamed source. It states ``claims`` instead of ``sources``, and
   asks for data without wishes.
+- Before 0.8.0, it shuffles a source by its name, length and seed alone.
 """
 
 from __future__ import annotations
@@ -21,7 +22,13 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.admin_pb2 import GetRunRequest
 from decoupled_diloco.v1.synchronizer_pb2 import JoinRequest
-from decoupled_diloco.values.data_sources import BY_LENGTH, UNNAMED, DataSource, is_nameless
+from decoupled_diloco.values.data_sources import (
+    BY_LENGTH,
+    UNNAMED,
+    DataSource,
+    describe_source,
+    is_nameless,
+)
 
 
 def release_of(request: JoinRequest) -> str:
@@ -64,6 +71,17 @@ def check_unnamed_suffices(unnamed: DataSource, names: Iterable[str]) -> None:
         f"{name!r}{origin if name.startswith(BY_LENGTH) else ''}; upgrade the learner to 0.7.0 "
         "or later",
     )
+
+
+def check_plain_orders(recorded: Iterable[DataSource]) -> None:
+    """Raises PROTOCOL_MISMATCH if a learner without ``knows_orders`` would misread a source."""
+    for source in recorded:
+        if not source.has_plain_order:
+            raise DilocoError(
+                Reason.PROTOCOL_MISMATCH,
+                f"the learner's release does not know the order of {describe_source(source.name)}, "
+                "which is shuffled by blocks; upgrade the learner to 0.8.0 or later",
+            )
 
 
 def waiting_learner(request: GetRunRequest, context: ServicerContext[Any, Any]) -> str:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from decoupled_diloco.values.canonical import canonical_json
+from decoupled_diloco.values.data_sources import check_seed
 from decoupled_diloco.values.packed_places import PackedPlaces
 from synchronizer_server.core.data.records import (
     DataRange,
@@ -19,13 +20,13 @@ from synchronizer_server.core.data.records import (
 from synchronizer_server.core.data.source_record import (
     Rows,
     SourceRecord,
-    check_seed,
     read_ranges,
     write_ranges,
 )
 from synchronizer_server.core.strict_json import corrupt, expect, form_of
 
-_SOURCES: Final = form_of(tuple[SourceRecord, ...])
+_TEXTS: Final = form_of(tuple[str, ...])
+_DETAILS: Final = form_of(Mapping[str, str])
 _PLACES: Final = form_of(Mapping[str, PackedPlaces])
 _FLAGS: Final = form_of(Mapping[str, bool])
 
@@ -55,7 +56,8 @@ class Extensions:
         known = {
             "seed": self.seed,
             "trained": form_of(Rows).write(write_ranges(self.trained)),
-            "sources": _SOURCES.write(self.sources),
+            "sources": [x.text for x in self.sources],
+            "source_details": {x.source.name: x.details for x in self.sources if x.details},
             "merged_to": _PLACES.write(self.merged_to),
             "seeds_agree": _FLAGS.write(self.seeds_agree),
         }
@@ -68,7 +70,12 @@ class Extensions:
         left = dict(expect(value, dict, "an object", where))
         seed = form_of(str).read(left.pop("seed", ""), f"{where}.seed")
         trained = form_of(Rows).read(left.pop("trained", []), f"{where}.trained")
-        sources = _SOURCES.read(left.pop("sources", []), f"{where}.sources")
+        texts = _TEXTS.read(left.pop("sources", []), f"{where}.sources")
+        details = _DETAILS.read(left.pop("source_details", {}), f"{where}.source_details")
+        sources = tuple(
+            SourceRecord.read(text, details, f"{where}.sources[{i}]")
+            for i, text in enumerate(texts)
+        )
         merged_to = _PLACES.read(left.pop("merged_to", {}), f"{where}.merged_to")
         seeds_agree = _FLAGS.read(left.pop("seeds_agree", {}), f"{where}.seeds_agree")
         if len({x.source.name for x in sources}) < len(sources):

@@ -11,7 +11,11 @@ from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.data_sources import DataSource, check_num_sources, is_nameless
-from synchronizer_server.compat.learners import check_unnamed_suffices, second_source_error
+from synchronizer_server.compat.learners import (
+    check_plain_orders,
+    check_unnamed_suffices,
+    second_source_error,
+)
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import DataLease, LeaseWish
@@ -59,6 +63,8 @@ def lease_data(
     _check_further_data(state, wishes, older_ids)
     sources = state.data.sources
     before = [sources[x.source.name].source for x in wishes if x.source.name in sources]
+    if not request.knows_orders:
+        check_plain_orders(before)
     effects = engine.handle(
         ev.DataRequested(
             learner_id=request.learner_id,

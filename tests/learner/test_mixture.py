@@ -10,10 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch.utils.data import DataLoader
 
+from decoupled_diloco.values.data_sources import DataSource
 from learner_client import Learner, RunSettings, UsageError
 from learner_client.data.mixture import Mixture
 from learner_client.data.order import make_order
-from learner_client.integrations.loading import FleetBatchSampler
+from learner_client.integrations.loading import FleetBatchSampler, Source
 from tests.learner.checkpoint.test_data_position import read_ahead, started
 from tests.support.documents import blocks, page
 from tests.support.learner.learner_kit import descend, make_model
@@ -35,7 +36,7 @@ def test_any_run_of_samples_has_the_shares_to_within_a_few(weights, first, count
 
 
 def test_the_order_of_a_named_source_never_changes():
-    assert list(make_order("web", 8, "5", 1)) == [7, 5, 4, 2, 0, 1, 3, 6]
+    assert list(make_order(DataSource("web", 8, "5"), 1)) == [7, 5, 4, 2, 0, 1, 3, 6]
 
 
 @pytest.mark.parametrize(
@@ -47,6 +48,9 @@ def test_the_order_of_a_named_source_never_changes():
         ({"web": []}, None, "has 0 samples"),
         ({"web": 0.7}, None, "a data set or its length"),
         ({"web": "web.txt"}, None, "a data set or its length"),
+        ({"web": Source("web.txt")}, None, "a data set or its length"),
+        *(({"web": Source(9, block_size=x)}, None, "an integer from 0") for x in (-1, 0.5, True)),
+        ({"web": Source(9, block_size=3, open_blocks=0)}, None, "an integer from 1 to 65536"),
         (100, {"web": 1}, "instead of a length"),
         (SOURCES, [1, 2], "give a dict"),
         (SOURCES, {"wbe": 1}, "spelling"),

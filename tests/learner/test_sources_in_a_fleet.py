@@ -11,7 +11,7 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import UsageError
 from diloco_fleet.view.data_view import data_lines
 from learner_client.data.order import SampleOrder
-from learner_client.integrations.loading import FleetBatchSampler
+from learner_client.integrations.loading import FleetBatchSampler, Source
 from synchronizer_server.leader.data_leases import sources_for_learners
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.node.branch import branch_stores
@@ -72,6 +72,16 @@ async def test_a_branch_keeps_the_sources_and_seeds_and_may_add_more(tmp_path, c
             await draw(site, {"web": 401})
     assert "with seed 3" in caplog.text
     assert "seed is 9" in caplog.text
+
+
+async def test_a_script_follows_the_blocks_that_the_run_has_stored(tmp_path, caplog):
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path, loader="sampler") as site:
+        trained = await draw(site, {"web": Source(400, block_size=20, open_blocks=2)}, 100)
+        await site.train_until(lambda: hub.engine.core.state.data.totals.merged)
+        await site.snapshot()
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path) as site:
+        assert sorted(trained + await draw(site, {"web": 400}, 300)) == list(range(400))
+    assert "the run, which shuffles it by blocks of 20, 2 at a time" in caplog.text
 
 
 async def train_and_snapshot(folder, length, seeds):

@@ -78,9 +78,10 @@ class LeaseQueue:
         num_handed: samples handed out since the process started, even if they were taken back.
     """
 
-    def __init__(self, name: str, length: int = 0) -> None:
-        self.name = name
-        self.length = length
+    def __init__(self, declared: DataSource) -> None:
+        self.name = declared.name
+        self.length = declared.length
+        self._described = declared
         self.is_recorded = False
         self.run_seed = ""
         self.own_seed = ""
@@ -91,7 +92,7 @@ class LeaseQueue:
         self.num_handed = 0
         self.wanted_at = 0
         # Leases of two epochs may alternate.
-        self._order = functools.lru_cache(2)(functools.partial(make_order, name))
+        self._order = functools.lru_cache(2)(make_order)
         self._held: deque[_HeldLease] = deque()
         self._used_up: deque[Lease] = deque()
         self._cached_reserve: int | None = None  # None whenever the leases have changed
@@ -102,7 +103,7 @@ class LeaseQueue:
     @property
     def source(self) -> DataSource:
         """The source as far as the run has recorded it, and otherwise as the script declares it."""
-        return DataSource(self.name, self.length, self.run_seed or self.own_seed)
+        return replace(self._described, length=self.length, seed=self.run_seed or self.own_seed)
 
     def adopt(self, recorded: DataSource) -> None:
         """Adopts the length and the seed that the run has recorded, in place of the script's."""
@@ -112,6 +113,7 @@ class LeaseQueue:
             self.per_batch = 0.0
             self.per_step = 0.0
             self.share = 0.0
+        self._described = recorded
         self.length = recorded.length
         self.run_seed = recorded.seed or self.run_seed
         self.is_recorded = True
@@ -140,9 +142,9 @@ class LeaseQueue:
         self, positions: Iterable[tuple[int, int]], offset: int
     ) -> Iterator[tuple[int, int]]:
         """Yields the epoch and the index, plus ``offset``, of each position. It needs no lock."""
-        seed = self.run_seed or self.own_seed
+        order = functools.cache(functools.partial(self._order, self.source))
         for epoch, position in positions:
-            yield epoch, offset + self._order(self.length, seed, epoch)[position]
+            yield epoch, offset + order(epoch)[position]
 
     def take_back(self, num_samples: int) -> None:
         """Lets the newest samples be handed out again, as far as they are untrained.

@@ -17,7 +17,11 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import BY_LENGTH, UNNAMED, DataSource, check_num_sources
 from learner_client.data.leases.queue import LeaseQueue
-from learner_client.data.mixture import check_same_length, describe_other_seed
+from learner_client.data.mixture import (
+    check_same_length,
+    describe_other_blocks,
+    describe_other_seed,
+)
 from learner_client.data.order import is_slow_to_begin
 from learner_client.private_names import Warn
 
@@ -46,7 +50,7 @@ class LeasedSources:
     """
 
     def __init__(self, warn: Warn) -> None:
-        self.unnamed = LeaseQueue(UNNAMED)
+        self.unnamed = LeaseQueue(DataSource(UNNAMED, 0))
         self.queues = {UNNAMED: self.unnamed}
         self.leader_has_sources = False
         self._warn = warn
@@ -90,7 +94,7 @@ class LeasedSources:
         """Returns the queue of a source, which it adds if necessary."""
         queue = self.queues.get(source.name)
         if queue is None:
-            queue = self.queues[source.name] = LeaseQueue(source.name, source.length)
+            queue = self.queues[source.name] = LeaseQueue(source)
             if source.name in self._listed_at_join:
                 queue.adopt(self._listed_at_join[source.name])
         queue.own_seed = source.seed
@@ -162,6 +166,8 @@ class LeasedSources:
         if queue.run_seed not in ("", declared.seed):
             message = describe_other_seed(declared.seed, queue.run_seed)
             self.warn_once(Reason.SEED_DIFFERS, queue.run_seed, message)
+        if message := describe_other_blocks(declared, queue.source):
+            self.warn_once(Reason.SEED_DIFFERS, f"blocks of {queue.name}", message)
         return queue
 
     def on_drawn_by_length(self, queue: LeaseQueue) -> None:

@@ -72,8 +72,12 @@ class SavedLeases:
         return torch.tensor(self._to_rows(), dtype=torch.int64, device="cpu")
 
     def named_to_json(self) -> list[object]:
-        """Encodes each named source as its name, length, seed and rows."""
-        return [[x.name, x.length, x.seed, own._to_rows()] for x, own in self.named.items()]
+        """Encodes each named source as its name, length, seed, rows and perhaps details."""
+        return [
+            # Release 0.7.0 refuses a fifth item, which is right only for an order that it lacks.
+            [x.name, x.length, x.seed, own._to_rows(), *([] if x.has_plain_order else [x.details])]
+            for x, own in self.named.items()
+        ]
 
     def _to_rows(self) -> Sequence[Sequence[int]]:
         rows = [(self.incarnation.term, self.incarnation.number, 0, 0, 0)]  # Padded to 5 columns.
@@ -108,10 +112,10 @@ def saved_leases_from(rows: torch.Tensor, named: Sequence[Any] = ()) -> SavedLea
     if min(term, number) < 1:
         raise ValueError(f"leases of incarnation {term}.{number}")
     by_source = {
-        DataSource(str(name), int(length), str(seed)): saved_leases_from(
+        DataSource(str(name), int(length), str(seed), **dict(*details)).check(): saved_leases_from(
             torch.tensor(source_rows, device="cpu")
         )
-        for name, length, seed, source_rows in named
+        for name, length, seed, source_rows, *details in named
     }
     return SavedLeases(
         incarnation=Incarnation(term, number), used=tuple(used), held=tuple(held), named=by_source

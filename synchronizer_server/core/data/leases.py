@@ -380,8 +380,8 @@ class DataLeases:
         for claimed in sources or [SourceClaims(self.unnamed.source, tuple(claims))]:
             name = claimed.source.name
             source = self.sources.get(name) or _new_source(claimed.source)
-            if name != UNNAMED and source.source.length != claimed.source.length:
-                return f"{describe_source(name)} has another length"
+            if name != UNNAMED and not source.source.has_order_of(claimed.source):
+                return f"{describe_source(name)} has another length or order"
             why = source.why_lost(
                 learner_id,
                 previous,

@@ -1,19 +1,20 @@
 """The part of a round record that describes one data source.
 
 A round changes few sources. Each named one is therefore stored as a JSON text of its own, which the
-leader encodes and a standby checks only when it has changed.
+leader encodes and a standby checks only when it has changed. Its *details* are a second text, which
+release 0.7.0 passes on unread.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, get_type_hints
 from weakref import WeakValueDictionary
 
 from decoupled_diloco.values.canonical import canonical_json
-from decoupled_diloco.values.data_sources import SOURCE_NAME, SOURCE_SEED, DataSource
+from decoupled_diloco.values.data_sources import WITHHELD_LENGTH, DataSource
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.records import DataRange, DataRecord, LeaseRecord, check_data
 from synchronizer_server.core.strict_json import corrupt, expect, form_of, strict_json
@@ -38,32 +39,52 @@ class SourceRecord:
     leases: tuple[LeaseRecord, ...] = ()
     trained: tuple[DataRange, ...] = ()
 
-    def write_json(self) -> str:
-        """Returns the text of a named source."""
-        return self._text
-
     @cached_property
-    def _text(self) -> str:
+    def text(self) -> str:
+        """The JSON text of a named source, without its details."""
         return canonical_json(_to_stored(self))
 
+    @cached_property
+    def details(self) -> str:
+        """The result of `write_details`."""
+        return write_details(self.source)
+
     @classmethod
-    def read_json(cls, value: object, where: str) -> SourceRecord:
-        """Reads what `write_json` returned. Raises ``STORE_CORRUPT``, naming ``where``."""
-        text = expect(value, str, "text", where)
-        if (record := _IN_USE.get(text)) is None:
+    def read(cls, text: str, details: Mapping[str, str], where: str) -> SourceRecord:
+        """Reads a `text`, given the `details` of all sources by name. Raises ``STORE_CORRUPT``."""
+        name = text.removeprefix('["').partition('"')[0]  # This saves parsing a known text.
+        details_text = details.get(name, "")
+        if (record := _IN_USE.get((text, details_text))) is None:
             values = expect(strict_json(text, where), list, "a list", where)
             try:
                 fields = dict(zip(_Stored._fields, values, strict=True))
-                record = _from_stored(form_of(_Stored).read(fields, where))
+                record = _from_stored(form_of(_Stored).read(fields, where), details_text, where)
             except ValueError as error:  # Unpacking raises it for a row of the wrong length.
                 raise corrupt(where, str(error)) from error
             check_data(record.data, record.leases, where)
-            _IN_USE[text] = record
+            _IN_USE[text, details_text] = record
         return record
 
 
-_IN_USE: Final[WeakValueDictionary[str, SourceRecord]] = WeakValueDictionary()
-"""The checked sources by their text, for as long as a round record refers to them."""
+_IN_USE: Final[WeakValueDictionary[tuple[str, str], SourceRecord]] = WeakValueDictionary()
+"""The checked sources by their texts, for as long as a round record refers to them."""
+
+_DETAILS: Final = {key: form_of(hint) for key, hint in get_type_hints(DataSource).items()}
+
+
+def write_details(source: DataSource) -> str:
+    """Returns a source's length and `DataSource.details` as JSON; empty without any details."""
+    details = source.details
+    return canonical_json({"length": source.length, **details}) if details else ""
+
+
+def read_details(source: DataSource, text: str, where: str) -> DataSource:
+    """Adds a result of `write_details` to a source. Raises ``ValueError`` or ``STORE_CORRUPT``."""
+    details = expect(strict_json(text or "{}", where), dict, "an object", where)
+    if unknown := details.keys() - _DETAILS.keys():
+        raise corrupt(where, f"unknown key {min(unknown)!r}")
+    values = {key: _DETAILS[key].read(value, f"{where}.{key}") for key, value in details.items()}
+    return replace(source, **values).check()
 
 
 class _Stored(NamedTuple):
@@ -86,7 +107,7 @@ def _to_stored(record: SourceRecord) -> _Stored:
         leases.setdefault(x.learner_id, [x.incarnation]).append(row)
     return _Stored(
         name=record.source.name,
-        length=record.source.length,
+        length=record.source.length if record.source.has_plain_order else WITHHELD_LENGTH,
         seed=record.source.seed,
         counts=(data.position, data.next_lease_id, data.num_merged, data.num_returned),
         returned=write_ranges(data.returned),
@@ -95,10 +116,10 @@ def _to_stored(record: SourceRecord) -> _Stored:
     )
 
 
-def _from_stored(stored: _Stored) -> SourceRecord:
+def _from_stored(stored: _Stored, details_text: str, where: str) -> SourceRecord:
     position, next_lease_id, num_merged, num_returned = stored.counts
-    if not (SOURCE_NAME.fullmatch(stored.name) and stored.length):
-        raise ValueError(f"a source named {stored.name[:80]!r} has {stored.length} samples")
+    if not stored.name:
+        raise ValueError("a source lacks its name")
     data = DataRecord(
         position=position,
         next_lease_id=next_lease_id,
@@ -120,7 +141,9 @@ def _from_stored(stored: _Stored) -> SourceRecord:
         for lease_id, start, num_samples, num_done in rows
     )
     return SourceRecord(
-        source=DataSource(stored.name, stored.length, check_seed(stored.seed)),
+        source=read_details(
+            DataSource(stored.name, stored.length, stored.seed), details_text, where
+        ),
         data=data,
         leases=leases,
         trained=read_ranges(stored.trained),
@@ -138,10 +161,3 @@ def read_ranges(rows: Rows) -> tuple[DataRange, ...]:
     if ends != sorted(ends):
         raise ValueError("some ranges overlap or are out of order")
     return tuple(DataRange(*row) for row in rows)
-
-
-def check_seed(seed: str) -> str:
-    """Returns a stored seed. Raises ``ValueError`` if it is invalid."""
-    if not SOURCE_SEED.fullmatch(seed):
-        raise ValueError(f"{seed[:80]!r} is no seed")
-    return seed

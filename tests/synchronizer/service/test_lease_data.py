@@ -203,6 +203,19 @@ async def test_named_sources_are_leased_idempotently_and_keep_earlier_learners_o
         assert "named data sources" in error.message
 
 
+async def test_only_a_learner_that_knows_the_order_of_a_source_gets_its_leases(fleet):
+    new, old = await fleet.learner("a"), await fleet.learner("b")
+    blocks = pb.DataSource(name="web", length=50, seed="7", block_size=5, open_blocks=2)
+    for request_id, declared in (("1", blocks), ("2", WEB)):
+        request = wish_for(new, declared)
+        request.MergeFrom(pb.LeaseDataRequest(request_id=request_id, knows_orders=True))
+        [granted] = (await fleet.stub.LeaseData(request, timeout=PATIENCE_S)).granted
+        assert (granted.source, len(granted.leases)) == (blocks, 1)
+    error = await refused(fleet, wish_for(old, WEB))
+    assert error.reason is Reason.PROTOCOL_MISMATCH
+    assert "does not know the order of source 'web'" in error.message
+
+
 SHORT = pb.DataSource(name="unnamed-39", length=39, seed="0")
 
 
@@ -238,6 +251,7 @@ async def test_invalid_sources_are_refused_and_not_recorded(fleet):
     for bad in (
         WEB,
         pb.DataSource(name="a b", length=1),
+        pb.DataSource(name="a", length=1, block_size=1),
         pb.DataSource(name="a"),
         pb.DataSource(seed="x"),
     ):

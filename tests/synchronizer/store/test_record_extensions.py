@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from decoupled_diloco.values.data_sources import DataSource
+from decoupled_diloco.values.data_sources import WITHHELD_LENGTH, DataSource
 from decoupled_diloco.values.packed_places import PackedPlaces
 from synchronizer_server.core.data.records import DataRange, DataRecord, MarkRecord
 from synchronizer_server.core.data.source_record import SourceRecord
@@ -83,6 +83,24 @@ def test_a_damaged_source_is_refused(damage):
     keys = "name", "length", "seed", "counts", "returned", "trained", "leases"
     fields = dict(zip(keys, json.loads(texts[0]), strict=True)) | damage
     texts[0] = json.dumps(list(fields.values()))
+    refused(json.dumps(stored), "record.extensions")
+
+
+BLOCKS = replace(WEB, source=replace(WEB.source, block_size=4, open_blocks=2))
+DETAILED = replace(EXTENDED, extensions=replace(EXTENDED.extensions, sources=(BLOCKS,)))
+
+
+def test_a_reader_without_the_details_of_an_order_finds_a_length_that_no_script_has():
+    stored = record_to_dict(DETAILED)
+    assert record_from_dict(stored) == DETAILED
+    del stored["extensions"]["source_details"]
+    assert record_from_dict(stored).extensions.sources[0].source.length == WITHHELD_LENGTH
+
+
+@pytest.mark.parametrize("text", ["[]", '{"block_size":4}', '{"open_blocks":"2"}', '{"x":1}', 7])
+def test_damaged_details_are_refused(text):
+    stored = record_to_dict(DETAILED)
+    stored["extensions"]["source_details"]["web"] = text
     refused(json.dumps(stored), "record.extensions")
 
 
