@@ -49,7 +49,7 @@ class Source:
     data: Any
     _: KW_ONLY
     block_size: int = 0
-    open_blocks: int = 8
+    open_blocks: int = 64
 
     def __len__(self) -> int:
         return len(self.data) if isinstance(self.data, Sized) else operator.index(self.data)

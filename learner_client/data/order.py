@@ -3,7 +3,8 @@
 The leader leases positions in an epoch's order, and stored runs count them. So all learners must
 compute the same order, and it can never change. For data without a name and up to 2**30 samples, it
 is that of ``torch.randperm``, which is computed in pages once a table would be too large. Longer
-data and named sources use a `Permutation`, which takes constant time.
+data and named sources use a `Permutation`, which takes constant time. A source with blocks uses a
+`BlockOrder`.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ from __future__ import annotations
 import functools
 import threading
 import zlib
+from collections.abc import Callable
 from concurrent.futures import Future
+from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
@@ -20,6 +23,7 @@ import torch
 
 from decoupled_diloco.threads import Thread
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource
+from learner_client.data.block_order import BlockOrder
 from learner_client.data.permutation import Permutation
 
 _MAX_TABLE: Final = 1 << 23
@@ -71,11 +75,48 @@ def epoch_order(length: int, *, epoch: int, seed: int) -> list[int]:
     return order
 
 
-def make_order(source: DataSource, epoch: int) -> SampleOrder | Permutation:
+def make_order(source: DataSource, epoch: int) -> SampleOrder | Permutation | BlockOrder:
     """Returns the order of one epoch of a source, which must have a seed."""
     if source.name == UNNAMED:
         return SampleOrder(source.length, epoch=epoch, seed=int(source.seed))
-    return Permutation(source.length, int(source.seed), epoch, zlib.crc32(source.name.encode()))
+    return _make_named_order(source, epoch)
+
+
+def make_shard_order(
+    source: DataSource, epoch: int, shard: int, num_shards: int
+) -> Callable[[int], int]:
+    """Returns the function from a position in one epoch of a fixed shard to a sample.
+
+    A shard of a named source has every n-th sample, or equally many samples in every n-th block.
+    """
+    strided = range(shard, source.length, num_shards)
+    own = replace(source, length=len(strided))
+    if not source.block_size:
+        order = make_order(own, epoch)
+        return lambda position: strided[order[position]]
+    # With one key for all shards, they would read neighboring blocks at the same time.
+    order = _make_named_order(own, epoch, shard)
+    num_blocks, num_left = divmod(source.length, num_shards * source.block_size)
+    # Each shard has one piece of the samples that are left after equally many blocks.
+    piece = source.length - num_left + shard * (num_left // num_shards)
+    piece += min(shard, num_left % num_shards)
+
+    def find_sample(position: int) -> int:
+        block, offset = divmod(order[position], source.block_size)
+        if block == num_blocks:
+            return piece + offset
+        return (block * num_shards + shard) * source.block_size + offset
+
+    return find_sample
+
+
+def _make_named_order(source: DataSource, epoch: int, *extra_key: int) -> Permutation | BlockOrder:
+    key = int(source.seed), epoch, zlib.crc32(source.name.encode()), *extra_key
+    if not source.block_size:
+        return Permutation(source.length, *key)
+    return BlockOrder(
+        source.length, *key, block_size=source.block_size, open_blocks=source.open_blocks
+    )
 
 
 def is_slow_to_begin(length: int) -> bool:

@@ -17,7 +17,6 @@ import functools
 import itertools
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sized
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import IterableDataset, Sampler, get_worker_info
@@ -27,7 +26,7 @@ from learner_client.data.leases.prefetching import check_support
 from learner_client.data.leases.sources import check_length
 from learner_client.data.mixture import Mixture
 from learner_client.data.mixture import Source as Source  # noqa: PLC0414 - its public path
-from learner_client.data.order import SampleOrder, make_order
+from learner_client.data.order import SampleOrder, make_shard_order
 from learner_client.data.sources import SourceMeter
 from learner_client.integrations.shares import SharePlace, check_enough, counts_of, place_of
 from learner_client.integrations.stream_contents import contents_of
@@ -176,9 +175,7 @@ class FleetBatchSampler(Sampler[list[int]]):
                 consumed = counts.named.count_consumed(name, num_shares)
                 positions[name] = max(positions.get(name, 0), consumed)
         self._is_loaded = False
-        order = functools.lru_cache(maxsize=2 * len(sources))(
-            lambda source, length, epoch: make_order(replace(source, length=length), epoch)
-        )
+        order = functools.lru_cache(maxsize=2 * len(sources))(make_shard_order)
         while True:
             place = place_of(self._learner, self._meter)
             check_enough(shortest.length, f"samples of {shortest.name!r}", place)
@@ -186,11 +183,10 @@ class FleetBatchSampler(Sampler[list[int]]):
             batch = []
             for source_index in mixture.choose(sum(positions.values()), self._batch_size):
                 source = sources[source_index]
-                own_indices = range(place.shard, source.length, place.num_shards)
-                epoch, position = divmod(positions[source.name], len(own_indices))
+                own_length = len(range(place.shard, source.length, place.num_shards))
+                epoch, position = divmod(positions[source.name], own_length)
                 positions[source.name] += 1
-                epoch_order = order(source, len(own_indices), epoch)
-                index = own_indices[epoch_order[position]]
+                index = order(source, epoch, place.shard, place.num_shards)(position)
                 batch.append(mixture.offsets[source_index] + index)
                 self._meter.drawn_names.append(source.name)
             self._meter.on_drawn(self._batch_size)

@@ -87,6 +87,18 @@ def test_with_shards_a_source_continues_in_other_mixtures_and_under_another_seed
             assert set(own) <= set(indices[index::count])
 
 
+def test_with_shards_a_restart_continues_the_open_blocks(tmp_path):
+    sources = {"web": Source(4000, block_size=16, open_blocks=4)}
+    seen = []
+    for _ in range(2):
+        with started(tmp_path) as (learner, step):
+            for batch in islice(learner.batches(FleetBatchSampler(learner, sources, 8)), 4):
+                seen += batch
+                step()
+    assert len(set(seen)) == 64
+    assert len({index // 16 for index in seen}) == 4
+
+
 def test_with_shards_a_loaded_state_continues_a_mixture(tmp_path):
     with started(tmp_path) as (learner, _):
         first, second = (FleetBatchSampler(learner, SOURCES, 8) for _ in range(2))
