@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
+from decoupled_diloco.values.counts import MAX_COUNT
 from synchronizer_server.core.data.records import DataRange
 
 
@@ -43,11 +44,18 @@ class FreeRanges:
 
         It leaves out the returned ranges in ``withheld``, which are sorted and disjoint.
         """
+        returned = next(self._iterate_returned(withheld), None)
+        return self.take_fresh(most) if returned is None else self.take_from(returned, most)
+
+    def list_all(self, withheld: Sequence[DataRange]) -> list[DataRange]:
+        """Returns the returned ranges without ``withheld``, and then the epoch's fresh data."""
+        fresh = DataRange(self._epoch, self._position, self._length or MAX_COUNT)
+        return [*self._iterate_returned(withheld), fresh]
+
+    def _iterate_returned(self, withheld: Sequence[DataRange]) -> Iterator[DataRange]:
         for returned in self._returned:
             begin, end = overlapping(withheld, returned)
-            if parts := returned.without(withheld[begin:end]):
-                return self.take_from(parts[0], most)
-        return self.take_fresh(most)
+            yield from returned.without(withheld[begin:end])
 
     def take_fresh(self, most: int) -> DataRange:
         """Hands out at most ``most`` positions that were never leased."""

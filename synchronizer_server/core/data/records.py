@@ -217,7 +217,8 @@ class DataRecord:
         next_lease_id: id of the next lease.
         num_merged: samples merged into the model, skipped by a restore or set aside.
         num_returned: samples that were reclaimed, over all epochs.
-        returned: reclaimed ranges that wait for a new holder, in order.
+        returned: reclaimed ranges and the rests of shuffle windows, which wait for a holder, in
+            order.
         lost: incarnations whose leases were taken back, by learner id.
         went_back: the most recent snapshot restore; None if there was none.
     """
@@ -252,7 +253,7 @@ class DataTotals:
         issued: samples ever leased, each once per epoch; the sum of the next three.
         merged: samples merged into the model.
         leased: samples on lease and not merged.
-        free: reclaimed samples that wait for a new holder.
+        free: samples that wait for a holder; see `DataRecord.returned`.
         returned: samples that were ever reclaimed.
     """
 

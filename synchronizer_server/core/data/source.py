@@ -17,6 +17,7 @@ from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.free_ranges import FreeRanges, overlapping
 from synchronizer_server.core.data.holders import Holder
+from synchronizer_server.core.data.locality import choose_lease
 from synchronizer_server.core.data.records import (
     DataLease,
     DataRange,
@@ -95,7 +96,12 @@ class SourceLeases:
             if free := self._free.common(suspect):
                 holder.num_good_leases = 0
                 return self._free.take_from(free[0], length)
-        return self._free.take(length, self._suspects.ranges)
+        if not self.source.block_size:
+            return self._free.take(length, self._suspects.ranges)
+        free = self._free.list_all(self._suspects.ranges)
+        chosen = choose_lease(self.source, free, holder, self.holders.values(), length)
+        self._free.carve(chosen)
+        return chosen
 
     def _open(self, holder: Holder, lease: DataLease) -> None:
         holder.add(lease)
