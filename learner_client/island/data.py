@@ -9,6 +9,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data.leased_data import Index, LeasedData, check_not_in_worker
 from learner_client.data.mixture import Mixture
 from learner_client.island.data_parallel import BatchGroups
+from learner_client.island.dealing import BlockDealer
 from learner_client.island.rpc.ranks import Ranks
 
 
@@ -36,6 +37,7 @@ class IslandData:
         self._batch_groups = batch_groups
         self._leased = leased
         self._on_end = on_end
+        self._dealer = BlockDealer()
         self.ignores_epochs = False
         # A rank reports its failure on a connection of its own, because rank 0 may be inside a
         # collective then. Rank 0 looks there when it leaves the run.
@@ -94,4 +96,7 @@ class IslandData:
         leased.ignores_epochs = self.ignores_epochs
         # The only message that a rank ever sends there is that of `note_failure`.
         leased.has_failed = lambda: self._has_failed or self._failures.has_unread()
-        return leased.batch(num_samples, length=length, shuffle_seed=shuffle_seed, mixture=mixture)
+        samples = leased.batch(
+            num_samples, length=length, shuffle_seed=shuffle_seed, mixture=mixture
+        )
+        return None if samples is None else self._dealer.arrange(samples, mixture)
