@@ -276,9 +276,14 @@ class Reason(StrEnum):
     Remedy: Use one seed on all learners, and give other data another name.
     """
     SOURCE_REPEATS = "SOURCE_REPEATS"
-    """A learner passes over a leased data set hundreds of times in each sync.
+    """A data set is too small for its weight or the batch size, so it repeats many times.
 
     Remedy: Use more data, or a lower batch size or weight.
+    """
+    STAGES_NOT_FITTED = "STAGES_NOT_FITTED"
+    """A mixture's weights will fail later, or begin again in a branch.
+
+    Remedy: Correct them, or pass `branch_progress`.
     """
     SOURCES_UNNAMED = "SOURCES_UNNAMED"
     """The run has several data sets that only their lengths tell apart.
@@ -543,6 +548,7 @@ CATALOGUE: Final[dict[Reason, Handling]] = {
     Reason.SHARDS_UNEVEN: _DROPPED,
     Reason.SEED_DIFFERS: _DROPPED,
     Reason.SOURCE_REPEATS: _DROPPED,
+    Reason.STAGES_NOT_FITTED: _DROPPED,
     Reason.SOURCES_UNNAMED: _DROPPED,
     Reason.LEASES_UNUSED: _DROPPED,
     Reason.ISLAND_SHRUNK: _DROPPED,

@@ -55,6 +55,9 @@ _PLANNED_LEASES: Final = 512
 _IDLE_SYNCS: Final = 4
 """A source's reserve is given back once the batches of so many syncs have come from others."""
 
+_MAX_AHEAD_STEPS: Final = 1024
+"""No script reads the samples of so many steps ahead, so it must be counting too few."""
+
 _POLL_S: Final = 0.05
 
 
@@ -264,6 +267,12 @@ class LeasedData:
         }
         return [next(samples[queue]) for queue in drawn]
 
+    def take_back(self) -> None:
+        """Lets all untrained samples be handed out again, because their reader has dropped them."""
+        with self._lock:
+            self._take_back(len(self._untrained))
+            self._prefetch = None
+
     @property
     def status(self) -> DataStatus:
         """The current counters."""
@@ -463,6 +472,13 @@ class LeasedData:
             )
         if not num_trained:
             return False
+        if num_handed - num_waiting > _MAX_AHEAD_STEPS * max(num_trained, self._largest_batch):
+            self._sources.warn_once(
+                Reason.DATA_REPLAYED,
+                "uncounted",
+                f"{num_handed:,} leased samples were handed out but not counted as trained, so a "
+                "restart repeats them; give record_samples each batch's samples, not its rows",
+            )
         self._last_step_samples = num_trained
         is_lost = False
         for queue, count in Counter(self._untrained[:num_trained]).items():

@@ -9,6 +9,7 @@ recorded order.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from typing import Final
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.data_sources import DataSource, check_num_sources
@@ -20,6 +21,9 @@ from learner_client.data.mixture import (
 from learner_client.data.record import SourceCount
 from learner_client.private_names import Warn
 
+_STAGGERED: Final = 1
+"""The ``contents`` of a named count if `NamedCounts.are_ranks_staggered`, and otherwise it is 0."""
+
 
 class NamedCounts:
     """One rank's counts of the named sources.
@@ -29,10 +33,13 @@ class NamedCounts:
 
     Attributes:
         counts: by name, as of the last inner step.
+        are_ranks_staggered: whether each rank of an island begins at another point of the blend.
+            In a run that an earlier release began, all ranks keep choosing the same sources.
     """
 
     def __init__(self, warn: Warn) -> None:
         self.counts: dict[str, SourceCount] = {}
+        self.are_ranks_staggered = True
         self._sources: dict[str, DataSource] = {}
         self._warn = warn
         self._warned: set[str] = set()
@@ -47,6 +54,7 @@ class NamedCounts:
                 self.counts[source.name] = count
             else:
                 others.append(count)
+        self.are_ranks_staggered = all(x.contents == _STAGGERED for x in self.counts.values())
         return others
 
     def declare(self, declared: list[DataSource]) -> list[DataSource]:
@@ -83,7 +91,7 @@ class NamedCounts:
             total = self.count_consumed(name, num_shares) + amount
             counts[name] = SourceCount(
                 name=self._sources[name].label,
-                contents=0,
+                contents=_STAGGERED if self.are_ranks_staggered else 0,
                 num_shares=num_shares,
                 num_samples=total,
                 per_step=amount,

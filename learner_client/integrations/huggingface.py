@@ -4,7 +4,7 @@ The Trainer creates its loader and plans its epochs before the callback can join
 the join tells which *shard* of the data is this learner's. With ``split_data``, the Trainer
 therefore plans with shard 0, which is as long as any other, and that loader is changed in place
 after the join. If the run *leases* its data instead, the leader assigns the samples as training
-goes on.
+goes on. A script's own ``FleetBatchSampler`` chooses the learner's samples in both modes.
 
 After a restart, the run's record of the Trainer's step, epoch and batch (a `Count`) replaces the
 Trainer's *own* count, and the learner skips the trained batches in place of the Trainer.
@@ -24,9 +24,10 @@ import functools
 import inspect
 import logging
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.utils import parse_flag_from_env
 from torch.distributed.fsdp import FullyShardedDataParallel
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
@@ -38,8 +39,8 @@ from learner_client.data.loaders.inspection import follows_local_step, length_of
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.huggingface_loop import TrainerLoop
 from learner_client.integrations.huggingface_step import StepMeter
-from learner_client.integrations.leasing import LeasedEpochs
-from learner_client.integrations.loading import ShardedStream
+from learner_client.integrations.leasing import LeasedEpochs, find_sampler, make_sampler_like
+from learner_client.integrations.loading import FleetBatchSampler, ShardedStream
 from learner_client.integrations.schedule import Span, can_follow
 from learner_client.integrations.splitting import share_of
 from learner_client.integrations.tokens import CountTokens
@@ -62,6 +63,9 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
     counts exclude padding. With ``include_num_input_tokens_seen``, they are those of the Trainer.
     A batch without the model's main input counts its samples, unless ``DILOCO_TOKENS_PER_SAMPLE``
     is set. Each step reports its loss, whatever ``logging_steps`` is.
+
+    For a mixture or for packing, let ``get_train_dataloader`` return a loader whose
+    ``batch_sampler`` is a ``FleetBatchSampler`` of this callback, and set ``max_steps``.
 
     Args:
         count_tokens: returns the tokens in a batch, in place of all these counts.
@@ -112,26 +116,41 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 "the Trainer's FSDP1 and Megatron-LM are not supported, whether its arguments or "
                 "`accelerate launch` turn them on; use DDP, FSDP2 or DeepSpeed"
             )
-        if self.split_data and self._make_shard_loader is None:
+        loader = kwargs["train_dataloader"]
+        sampler = find_sampler(loader)
+        if sampler is not None and type(loader) is DataLoaderDispatcher:
+            raise _conflict("each rank reads its own FleetBatchSampler; set dispatch_batches=False")
+        if self.split_data and self._make_shard_loader is None and sampler is None:
             raise _conflict(
                 "split_data needs the callback before training starts; pass it to the Trainer's "
                 "constructor, or use `with diloco.added_to(trainer)` instead of add_callback"
             )
         is_resumed = state.global_step > 0
-        data = kwargs["train_dataloader"].dataset
+        data = loader.dataset
         # Accelerate wraps the dataset when each rank reads its own batches.
         is_stream = isinstance(getattr(data, "dataset", data), ShardedStream)
         if is_resumed and is_stream and not args.ignore_data_skip:
             raise _conflict("a ShardedStream skips what was trained; set ignore_data_skip=True")
         self.tokenizer = kwargs.get("processing_class")
         self._join_with(kwargs["model"], kwargs["optimizer"], is_resumed=is_resumed)
-        loader = kwargs["train_dataloader"]
-        self._leased: LeasedEpochs | None = None
-        self._epoch_steps = math.ceil(length_of(loader) / args.gradient_accumulation_steps)
+        self._leased: FleetBatchSampler | None = None
+        num_batches = length_of(loader)
+        self._epoch_steps = math.ceil(num_batches / args.gradient_accumulation_steps)
         if self.learner.settings.data_mode == "leases":
-            self._take_leases(loader, args)
+            self._leased = sampler or self._lease_whole_data(loader)
+            self._draw_from(LeasedEpochs(self._leased, num_batches), loader)
+        elif sampler is not None:
+            self._draw_from(sampler, loader)
         else:
             self._take_shard(loader, has_own_order=is_stream or args.data_seed is not None)
+        is_run_new = not (self.learner.global_step or self.learner.local_step)
+        if sampler is not None and is_resumed and is_run_new:
+            self._trainer_record.warn(
+                Reason.DATA_NOT_RESUMED,
+                f"the Trainer continues at step {state.global_step:,}, but its sampler begins at "
+                "the first sample, because only a run records its position; continue the earlier "
+                "run, or branch from it",
+            )
         scheduler = plain_scheduler(kwargs["lr_scheduler"])  # That of DeepSpeed is wrapped.
         span = self._find_phases(scheduler, state.max_steps) if can_follow(scheduler) else None
         if span is not None and 0 < args.warmup_steps < 1:
@@ -153,7 +172,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
     ) -> None:
         """Counts the leased samples of an accumulated batch."""
         if self._leased is not None:
-            self._leased.on_batch_trained()
+            self.learner.record_samples(self._leased._count_trained())
 
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -162,7 +181,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         num_tokens = self._meter.take_tokens()
         loss = self._meter.take_loss()
         if self._leased is not None:
-            self._leased.on_batch_trained()
+            self.learner.record_samples(self._leased._count_trained())
         elif self._epoch_steps:  # It is 0 for a loader without a length.
             self.learner.record_epochs((self.learner.local_step + 1) / self._epoch_steps)
         if self.end_step(num_tokens, loss, is_last=state.global_step >= state.max_steps):
@@ -224,14 +243,19 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
 
         def make_shard_loader(shard: int, num_shards: int) -> Any:
             whole = trainer.train_dataset
-            trainer.train_dataset = share_of(whole, shard, num_shards)
+            trainer.train_dataset = None if whole is None else share_of(whole, shard, num_shards)
             try:
                 return make_loader()
             finally:
                 trainer.train_dataset = whole
 
+        def make_first_loader() -> Any:
+            loader = make_shard_loader(0, num_learners())
+            # Our sampler splits the data itself, so its indices are those of the whole data set.
+            return loader if find_sampler(loader) is None else make_loader()
+
         num_learners = functools.cache(self.fetch_num_learners)
-        trainer.get_train_dataloader = lambda: make_shard_loader(0, num_learners())
+        trainer.get_train_dataloader = make_first_loader
         self._make_shard_loader = make_shard_loader
 
     def _take_shard(self, loader: Any, *, has_own_order: bool) -> None:
@@ -245,23 +269,26 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 "split_data=True, or give each learner data of its own"
             )
 
-    def _take_leases(self, loader: Any, args: TrainingArguments) -> None:
-        """Makes the loader read leased samples of the whole data set, in epochs of one share."""
+    def _lease_whole_data(self, loader: Any) -> FleetBatchSampler:
+        """Points the loader of one share at the whole data set, and returns a sampler for that."""
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(self.leave)
             if self._make_shard_loader is None:
                 raise _conflict(
                     "the run leases one data set to all learners; pass split_data=True and leave "
-                    "DILOCO_SPLIT_DATA unset, or serve data_mode = shards"
+                    "DILOCO_SPLIT_DATA unset, give the Trainer a loader whose batch_sampler is "
+                    "FleetBatchSampler(callback, ...), or serve data_mode = shards"
                 )
             whole = self._make_shard_loader(0, 1)  # The only shard of one is all the data.
-            self._leased = LeasedEpochs(self.learner, whole, length_of(loader))
+            sampler = make_sampler_like(self.learner, whole)
             on_failure.pop_all()
-        # A DataLoader refuses a plain assignment of its batch sampler.
-        vars(whole.base_dataloader).update(batch_sampler=self._leased)
         _overwrite_loader(loader, whole)
-        # The leases hold the position. Batches that the Trainer skipped would never be trained.
-        self.while_joined.enter_context(swap_attributes(args, ignore_data_skip=True))
+        return sampler
+
+    def _draw_from(self, batches: Iterable[list[int]], loader: Any) -> None:
+        """Replaces the loader's batch sampler, which Accelerate may divide among the ranks."""
+        inner = getattr(loader, "base_dataloader", loader)
+        self.while_joined.enter_context(swap_attributes(inner, batch_sampler=batches))
 
     def _continue_trainer(self, loader: Any, scheduler: Any, span: Span | None) -> Count:
         """Moves the Trainer and its data to the recorded position, and returns its count."""
@@ -271,10 +298,11 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self._until_first_step = self.while_joined.enter_context(contextlib.ExitStack())
         self.while_joined.enter_context(wrap_method(trainer, "get_batch_samples", loop.fetch))
         own = loop.read_count()
-        # The learner skips the trained batches, unless the script has turned that off or the loader
-        # reads one of this library's sources, which resume by themselves.
-        if not (args.ignore_data_skip or follows_local_step(loader)):
-            if loop.source is not None:  # It is None on a rank that gets its batches from rank 0.
+        # The learner skips the trained batches in place of the Trainer, unless the script has
+        # turned that off. This library's sources resume by themselves, and so do leases.
+        if not args.ignore_data_skip:
+            # The source is None on a rank that gets its batches from rank 0.
+            if loop.source is not None and not follows_local_step(loader):
                 start = own.epoch * length_of(loop.source) + own.batch * loop.batches_per_fetch
                 loop.feed = self._open_feed(
                     loop.source,

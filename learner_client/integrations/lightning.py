@@ -32,6 +32,7 @@ from learner_client.core.trainer_count import Count
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.feed import Feed
 from learner_client.integrations.lightning_loop import FitLoop
+from learner_client.integrations.loading import FleetBatchSampler, is_fleet_sampler
 from learner_client.integrations.schedule import Span, can_follow, move
 from learner_client.integrations.splitting import loader_of_share
 from learner_client.integrations.tokens import CountTokens, choose_count
@@ -47,9 +48,9 @@ class DilocoCallback(LearnerCallback, Callback):
         diloco = DilocoCallback()
         Trainer(callbacks=[diloco], max_epochs=-1).fit(module, datamodule)
 
-    The callback joins before ``train_dataloader`` is called, so that method may use
-    ``diloco.learner``. With a ``BaseFinetuning`` callback, ``frozen_weights`` defaults to
-    ``shared``.
+    A ``FleetBatchSampler`` takes the callback in place of a learner. The callback joins before
+    ``train_dataloader`` is called, so that method may also use ``diloco.learner``. With a
+    ``BaseFinetuning`` callback, ``frozen_weights`` defaults to ``shared``.
 
     Args:
         learner_id: stable id of this learner. Defaults to ``DILOCO_LEARNER_ID``.
@@ -59,6 +60,7 @@ class DilocoCallback(LearnerCallback, Callback):
     """
 
     _package: ClassVar[str] = "lightning.pytorch"
+    _num_samples: int
 
     def __init__(
         self,
@@ -157,11 +159,11 @@ class DilocoCallback(LearnerCallback, Callback):
         """Counts the batch. Stops the trainer if the run is complete or the learner is draining."""
         if self._feed is not None:
             self._feed.on_trained(1)
+        if self.learner.settings.data_mode == "leases":
+            self._count_leased(trainer, batch)
         if batch is None:  # Lightning skipped this batch.
             return
         self._num_tokens += self._count_tokens(batch)
-        if self.learner.settings.data_mode == "leases":
-            self._num_samples += extract_batch_size(batch)
         if isinstance(outputs, Mapping) and (loss := outputs.get("loss")) is not None:
             # Undo Lightning's division for gradient accumulation.
             self._losses.append(loss.detach() * trainer.accumulate_grad_batches)
@@ -182,7 +184,12 @@ class DilocoCallback(LearnerCallback, Callback):
         self._begin_step(trainer)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Stops the trainer if leased data ran out because the run ended between two steps."""
+        """Returns unread leased samples, and stops the trainer if the run ended between steps."""
+        # An endless sampler's epoch ends at `limit_train_batches`, and Lightning then drops the
+        # batches that it has read ahead.
+        is_leased = self.learner.settings.data_mode == "leases"
+        if is_leased and not self._num_samples and self._list_samplers(trainer):
+            self.learner.data.take_back()
         if self.learner.finished or self.learner.draining:
             self.learner.adopt_published()
             _stop(trainer)
@@ -222,6 +229,20 @@ class DilocoCallback(LearnerCallback, Callback):
         """Returns a module of the package that the trainer comes from."""
         return importlib.import_module(f"{self._package}.{name}")
 
+    def _list_samplers(self, trainer: Trainer) -> list[FleetBatchSampler]:
+        """Returns the sampler of each training loader that has one of ours."""
+        loaders = self._import("utilities").CombinedLoader(trainer.train_dataloader).flattened
+        return list(filter(is_fleet_sampler, (getattr(x, "batch_sampler", None) for x in loaders)))
+
+    def _count_leased(self, trainer: Trainer, batch: Any) -> None:
+        """Adds a batch's leased samples, as our sampler or the script counts them, or its rows."""
+        if samplers := self._list_samplers(trainer):
+            self._num_samples += sum(sampler._count_trained() for sampler in samplers)
+        elif (recorded := self.learner._num_samples) is not None:
+            self._num_samples = recorded  # The step's total of `record_samples`.
+        elif batch is not None:
+            self._num_samples += extract_batch_size(batch)
+
     def _mark_weight_folders(self, trainer: Trainer) -> None:
         """Marks the folders with weights unless those are final."""
         if self._learner is None:
@@ -249,16 +270,17 @@ class DilocoCallback(LearnerCallback, Callback):
         """
         learner = self.learner
         strategy = trainer.strategy
-        if learner.settings.data_mode == "leases":
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "the callback needs fixed data shards; serve data_mode = shards, or take the "
-                "leased samples with FleetBatchSampler and without split_data",
-            )
         process = strategy.process_dataloader
 
         def split(loader: object) -> object:
-            if trainer.training:
+            is_split = is_fleet_sampler(getattr(loader, "batch_sampler", None))
+            if trainer.training and not is_split:
+                if learner.settings.data_mode == "leases":
+                    raise UsageError(
+                        Reason.CONFIG_CONFLICT,
+                        "split_data needs fixed data shards; serve data_mode = shards, or give the "
+                        "loader batch_sampler=FleetBatchSampler(callback, ...)",
+                    )
                 loader = loader_of_share(loader, learner.shard, learner.settings.num_learners)
             return process(loader)
 
@@ -353,7 +375,7 @@ class DilocoCallback(LearnerCallback, Callback):
     def _begin_step(self, trainer: Trainer) -> None:
         self._step_began_at: int = trainer.global_step
         self._num_tokens: int | torch.Tensor = 0
-        self._num_samples: int = 0
+        self._num_samples = 0
         self._losses: list[torch.Tensor] = []
 
     def _list_schedules(

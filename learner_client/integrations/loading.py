@@ -16,19 +16,27 @@ from __future__ import annotations
 import functools
 import itertools
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sized
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Mapping, Sized
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 from torch.utils.data import IterableDataset, Sampler, get_worker_info
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data.leases.prefetching import check_support
-from learner_client.data.leases.sources import check_length
 from learner_client.data.mixture import Mixture
 from learner_client.data.mixture import Source as Source  # noqa: PLC0414 - its public path
 from learner_client.data.order import SampleOrder, make_shard_order
 from learner_client.data.sources import SourceMeter
-from learner_client.integrations.shares import SharePlace, check_enough, counts_of, place_of
+from learner_client.integrations.forecast import Forecast
+from learner_client.integrations.shares import (
+    SharePlace,
+    check_enough,
+    counts_of,
+    has_joined,
+    learner_of,
+    place_of,
+)
+from learner_client.integrations.stages import Stages, Weights
 from learner_client.integrations.stream_contents import contents_of
 
 if TYPE_CHECKING:
@@ -48,9 +56,11 @@ class FleetBatchSampler(Sampler[list[int]]):
 
     For a mixture, give it named sources. Its indices then fit ``ConcatDataset(sources.values())``.
     Each source has its own order and epochs, and continues under its name in any later sampler.
+    After its first steps, the sampler logs how many epochs of each source the rest of the run
+    takes, and warns of a source that is too small for its weight.
 
     Args:
-        learner: the learner or island. It must have joined before the first batch.
+        learner: a learner, island or trainer callback. It must have joined before the first batch.
         length: number of samples in the whole data set. Or up to 1,024 sources, as a mapping from
             each name to a data set, its length or a `Source`.
         batch_size: samples per batch on this rank.
@@ -59,7 +69,10 @@ class FleetBatchSampler(Sampler[list[int]]):
         seed: shuffle seed. With leases or names, the first one that the run records counts.
         weights: the sources' shares of the samples by name, or a function that returns them for
             the learner's ``progress``. They need not add up to 1, and a missing name has 0. By
-            default they are the sources' lengths.
+            default they are the sources' lengths. To check the later stages, the sampler calls
+            the function for the whole run in advance, unless its code may keep a state.
+        branch_progress: in a branch, the function's argument runs from this value to 1, whatever
+            the branch's schedule and length. With 1, the last stage holds. Other runs ignore it.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for a size below 1, or a bad name or weight. At a batch,
@@ -71,20 +84,30 @@ class FleetBatchSampler(Sampler[list[int]]):
 
     def __init__(
         self,
-        learner: Learner | Island,
+        learner: Learner | Island | LearnerCallback,
         length: int | Mapping[str, int | Sized],
         batch_size: int,
         *,
         batches_per_step: int = 1,
         seed: int = 0,
-        weights: Mapping[str, float] | Callable[[float], Mapping[str, float]] | None = None,
+        weights: Mapping[str, float] | Weights | None = None,
+        branch_progress: float | None = None,
     ) -> None:
+        if branch_progress is not None and not (
+            hasattr(branch_progress, "__float__") and 0 <= branch_progress <= 1
+        ):
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"branch_progress is {branch_progress!r}; give a number from 0 to 1",
+            )
         self._mixture: Mixture | None = None
-        self._weights = weights
+        self._stages: Stages | None = None
         contents = 0
         if isinstance(length, Mapping):
             self._mixture = Mixture(length, seed)
-            if weights is not None and not callable(weights):
+            if callable(weights):
+                self._stages = Stages(self._mixture, weights, branch_progress)
+            elif weights is not None:
                 self._mixture.set_weights(weights)
             name = f"FleetBatchSampler of {len(length)} sources"
             contents = zlib.crc32(" ".join(sorted(length)).encode())
@@ -102,7 +125,7 @@ class FleetBatchSampler(Sampler[list[int]]):
                 f"length, batch_size and batches_per_step are {length}, {batch_size} and "
                 f"{batches_per_step}; each at least 1",
             )
-        self._learner = learner
+        self._reader = learner
         self._length = length
         self._batch_size = batch_size
         self._samples_per_item = batch_size
@@ -110,20 +133,35 @@ class FleetBatchSampler(Sampler[list[int]]):
         self._position: int | None = None  # None until a state is loaded or the shard is read.
         self._named_positions: dict[str, int] = {}
         self._is_loaded = False
-        self._meter = SourceMeter(
-            name,
-            batch_size * batches_per_step,
-            functools.partial(counts_of, learner),
-            contents=contents,
-        )
+        self._num_unreported = 0
+        """The leased batches of this pass that no trainer has counted by `_count_trained`."""
+        self._forecast: Forecast | None = None
+        self._meter = self._make_meter(name, batch_size * batches_per_step, contents)
+        if self._stages is not None and has_joined(learner):  # Or else the first batch checks them.
+            self._stages.check(self._learner)
 
     def __iter__(self) -> Iterator[list[int]]:
-        if self._learner.settings.data_mode == "leases":
-            yield from self._draw_leased()
+        learner = self._learner
+        if self._stages is not None:
+            self._stages.check(learner)
+        if self._forecast is None or self._forecast.learner is not learner:
+            self._forecast = Forecast(learner, self._batch_size)
+        forecast = self._forecast
+        if learner.settings.data_mode == "leases":
+            batches = self._draw_leased()
         elif self._mixture is None:
-            yield from self._draw_from_shard()
+            batches = self._draw_from_shard()
         else:
-            yield from self._draw_mixture_from_shard(self._mixture)
+            batches = self._draw_mixture_from_shard(self._mixture)
+        for batch in batches:
+            if not forecast.is_done and (num_samples := forecast.count_batch()):
+                self._report(forecast, num_samples)
+            yield batch
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Gives a spawned rank its own meter. Lightning may send it the loader before the join."""
+        vars(self).update(state)
+        self._meter = self._make_meter(self._meter.name, self._meter.per_step, self._meter.contents)
 
     def state_dict(self) -> dict[str, int | None]:
         """Returns the number of samples taken from the shard, or None with leased data.
@@ -145,12 +183,41 @@ class FleetBatchSampler(Sampler[list[int]]):
         }
         self._is_loaded = True
 
+    @property
+    def _learner(self) -> Learner | Island:
+        return learner_of(self._reader)
+
+    def _make_meter(self, name: str, per_step: int, contents: int) -> SourceMeter:
+        # A reference back to the sampler would keep both alive until the next garbage collection.
+        reader = self._reader
+        return SourceMeter(name, per_step, lambda: counts_of(learner_of(reader)), contents=contents)
+
+    def _count_trained(self) -> int:
+        """Returns the leased samples of the oldest batch that a trainer has not counted, or 0.
+
+        The trainer cannot tell them from the batch, whose rows may be packed from any number.
+        """
+        if not self._num_unreported:
+            return 0
+        self._num_unreported -= 1
+        return self._batch_size
+
+    def _report(self, forecast: Forecast, num_samples: float) -> None:
+        if self._mixture is None:
+            forecast.report(num_samples, {"the data": self._length}, [1.0])
+            return
+        lengths = {source.name: source.length for source in self._mixture.sources}
+        stages = self._stages
+        shares = self._mixture.shares if stages is None else stages.estimate_shares(self._learner)
+        forecast.report(num_samples, lengths, shares)
+
     def _update_weights(self) -> None:
-        if self._mixture is not None and callable(self._weights):
-            self._mixture.set_weights(self._weights(self._learner.progress))
+        if self._stages is not None:
+            self._stages.follow(self._learner)
 
     def _draw_leased(self) -> Iterator[list[int]]:
         check_support(self._learner._script.warn)  # Warns if prefetching cannot be observed.
+        self._num_unreported = 0
         while True:
             self._update_weights()
             batch = self._learner.data.batch(
@@ -161,6 +228,7 @@ class FleetBatchSampler(Sampler[list[int]]):
             )
             if batch is None:
                 return
+            self._num_unreported += 1
             yield [index for _, index in batch]
 
     def _draw_mixture_from_shard(self, mixture: Mixture) -> Iterator[list[int]]:
@@ -180,8 +248,12 @@ class FleetBatchSampler(Sampler[list[int]]):
             place = place_of(self._learner, self._meter)
             check_enough(shortest.length, f"samples of {shortest.name!r}", place)
             self._update_weights()
+            first = sum(positions.values())
+            if counts.named.are_ranks_staggered:  # An island's step then holds one longer batch.
+                data_rank = place.shard // self._learner.settings.num_learners
+                first += data_rank * self._batch_size
             batch = []
-            for source_index in mixture.choose(sum(positions.values()), self._batch_size):
+            for source_index in mixture.choose(first, self._batch_size):
                 source = sources[source_index]
                 own_length = len(range(place.shard, source.length, place.num_shards))
                 epoch, position = divmod(positions[source.name], own_length)
@@ -335,6 +407,6 @@ class ShardedStream(IterableDataset[Any]):
                 return
 
 
-def check_data_length(learner: Learner | Island, length: int) -> None:
-    """Raises ``CONFIG_CONFLICT`` if the run is known to lease epochs of another length."""
-    check_length(length, learner.settings.data_length or length)  # It is 0 until it is known.
+def is_fleet_sampler(batches: object) -> TypeGuard[FleetBatchSampler]:
+    """Whether it is a `FleetBatchSampler`, and no subclass that may regroup the samples."""
+    return getattr(type(batches), "__iter__", None) is FleetBatchSampler.__iter__

@@ -30,6 +30,15 @@ def learner_of(reader: Learner | Island | LearnerCallback) -> Learner | Island:
     return cast("Learner | Island", getattr(reader, "learner", reader))
 
 
+def has_joined(reader: Learner | Island | LearnerCallback) -> bool:
+    """Whether the reader knows its run."""
+    try:
+        _ = learner_of(reader).settings
+    except UsageError:
+        return False
+    return True
+
+
 def counts_of(reader: Learner | Island | LearnerCallback) -> tuple[SourceCounts, int]:
     """Returns this rank's trained samples of each data set, and the number of shares."""
     _, num_shares = _share_of(reader)

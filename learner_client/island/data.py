@@ -82,6 +82,11 @@ class IslandData:
         while (samples := self.batch(1, length=length, shuffle_seed=shuffle_seed)) is not None:
             yield from samples
 
+    def take_back(self) -> None:
+        """See ``LeasedData.take_back``. It is no collective, and only rank 0's call counts."""
+        if self._ranks.rank == 0:
+            self._leased().take_back()
+
     def note_failure(self) -> None:
         """Records that this rank's script has raised. It is no collective, and does not wait."""
         self._has_failed = True

@@ -10,6 +10,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from learner_client import Learner, UsageError
+from learner_client.data import leased_data
 from learner_client.data.order import SampleOrder
 from learner_client.integrations.loading import FleetBatchSampler
 from tests.support.learner.learner_kit import make_model
@@ -106,6 +107,16 @@ def test_a_loop_that_reads_ahead_itself_records_its_samples(hooked):
     assert (step(), step()) == (8, 12)
     with pytest.raises(UsageError, match="at least 0"):
         learner.record_samples(-1)
+
+
+def test_counting_rows_in_place_of_samples_gets_one_warning(hooked, caplog, monkeypatch):
+    monkeypatch.setattr(leased_data, "_MAX_AHEAD_STEPS", 2)
+    learner, step = hooked
+    for expected in (0, 0, 1, 1):
+        learner.data.batch(4)
+        learner.record_samples(1)
+        step()
+        assert caplog.text.count("DATA_REPLAYED") == expected
 
 
 def test_batches_end_quietly_if_the_leases_end_during_a_wait(hooked):

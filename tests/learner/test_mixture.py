@@ -2,6 +2,7 @@
 
 import math
 from itertools import islice
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ from decoupled_diloco.values.data_sources import DataSource
 from learner_client import Learner, RunSettings, UsageError
 from learner_client.data.mixture import Mixture
 from learner_client.data.order import make_order
+from learner_client.data.record import SourceCount
 from learner_client.integrations.loading import FleetBatchSampler, Source
 from tests.learner.checkpoint.test_data_position import read_ahead, started
 from tests.support.documents import blocks, page
@@ -105,6 +107,29 @@ def test_with_shards_a_loaded_state_continues_a_mixture(tmp_path):
         next(iter(first))
         second.load_state_dict(first.state_dict())
         assert next(iter(second)) == next(iter(first))
+
+
+@pytest.mark.parametrize(("began_in", "most_alike"), [("0.8.0", 3), ("0.7.0", 4)])
+def test_an_islands_step_blends_its_sources_unless_an_earlier_release_began_the_run(
+    tmp_path, began_in, most_alike
+):
+    with started(tmp_path) as (learner, step):
+        if began_in == "0.7.0":
+            count = SourceCount(Mixture(SOURCES).sources[0].label, 0, 4, 10, 1)
+            learner._position.sources.named.load([count])
+        next(iter(FleetBatchSampler(learner, SOURCES, 1)))
+        step()
+    by_rank = []
+    with started(tmp_path) as (learner, _):
+        size = learner.settings.num_learners
+        for rank in range(4):
+            with mock.patch.object(Learner, "rank_shard", (size * rank, size * 4)):
+                sampler = FleetBatchSampler(learner, SOURCES, 1, weights={"web": 1, "code": 1})
+                by_rank.append([index < SOURCES["web"] for (index,) in islice(sampler, 100)])
+    assert np.sum(by_rank, axis=1) == pytest.approx([50] * 4, abs=2)
+    num_web = np.sum(by_rank, axis=0)
+    assert set(np.maximum(num_web, 4 - num_web)) - {2} == {most_alike}
+    assert (2 in num_web) == (began_in == "0.8.0")
 
 
 def test_the_manuals_mixture_anneals_and_its_documents_are_packed():

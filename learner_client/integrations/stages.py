@@ -1,0 +1,151 @@
+"""Follows a mixture's weights through the run, and checks the later stages before they are due.
+
+The weights are a function of the run's progress. A *probe* calls it for another progress than the
+present one. Every rank makes the same probes, so all of them refuse the same mistakes.
+"""
+
+from __future__ import annotations
+
+import copy
+import difflib
+import dis
+import inspect
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.data.mixture import Mixture
+
+if TYPE_CHECKING:
+    from learner_client import Island, Learner
+
+Weights = Callable[[float], Mapping[str, float]]
+"""Returns the sources' weights by name, for a progress from 0 to 1."""
+
+_NUM_PROBES: Final = 200
+_WRITING_OPERATIONS: Final = {"STORE_GLOBAL", "STORE_ATTR", "STORE_SUBSCR"}
+_CONSUMING_NAMES: Final = {"next", "pop", "popleft"}
+
+
+class _Probe(NamedTuple):
+    """The weights at one progress: their names, and either the sources' shares or a fault."""
+
+    progress: float
+    names: list[str]
+    shares: list[float]
+    fault: str = ""
+
+
+class Stages:
+    """Sets a mixture's shares by a function of the progress.
+
+    Args:
+        mixture: the sources.
+        weights: the script's function.
+        branch_progress: see ``FleetBatchSampler``.
+    """
+
+    def __init__(self, mixture: Mixture, weights: Weights, branch_progress: float | None) -> None:
+        self._mixture = mixture
+        self._weights = weights
+        self._branch_progress = branch_progress
+        self._probes: list[_Probe] = []
+        self._is_checked = False
+
+    def follow(self, learner: Learner | Island) -> None:
+        """Sets the mixture's shares for the next batch."""
+        self._mixture.set_weights(self._weights(self._read_progress(learner)))
+
+    def check(self, learner: Learner | Island) -> None:
+        """Warns of weights that will fail later, or that a branch has set back.
+
+        Nothing is checked while the present weights fail, because the script may have built the
+        sampler for a later stage. Once a call has checked them, further calls do nothing.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` if a later stage misspells the name of a source.
+        """
+        if self._is_checked or not learner.settings.has_end:
+            return
+        now = self._read_progress(learner)
+        if not _may_keep_state(self._weights):
+            if self._probe(now).fault:
+                return
+            # No probe is at 1, because no batch is trained there.
+            self._probes = [self._probe((i + 0.5) / _NUM_PROBES) for i in range(_NUM_PROBES)]
+        if failed := next((x for x in self._probes if x.fault and x.progress > now), None):
+            self._refuse_misspelling(failed)
+            learner.trainer_record.warn(
+                Reason.STAGES_NOT_FITTED,
+                f"the sampler fails if it is still read at progress {failed.progress:.1%}: "
+                f"{failed.fault}",
+            )
+        self._warn_of_branch(learner)
+        self._is_checked = True
+
+    def estimate_shares(self, learner: Learner | Island) -> list[float]:
+        """Returns each source's mean share in the rest of the run, as far as it was probed."""
+        now = self._read_progress(learner)
+        ahead = [x.shares for x in self._probes if x.progress > now and not x.fault]
+        rows = ahead or [self._mixture.shares]
+        return [sum(column) / len(rows) for column in zip(*rows, strict=True)]
+
+    def _read_progress(self, learner: Learner | Island) -> float:
+        progress = learner.progress  # It raises in a run without an end.
+        if self._branch_progress is None or not learner.branch_step:
+            return progress
+        in_branch = learner.trainer_record.progress.since_branch().share
+        return self._branch_progress + (1 - self._branch_progress) * in_branch
+
+    def _probe(self, progress: float) -> _Probe:
+        trial = copy.copy(self._mixture)
+        names = []
+        try:
+            weights = self._weights(progress)
+            names = list(map(str, weights))
+            trial.set_weights(weights)
+        except Exception as error:  # The script's function may raise anything.
+            fault = error.message if isinstance(error, UsageError) else repr(error)
+            return _Probe(progress, names, [], fault)
+        return _Probe(progress, names, trial.shares)
+
+    def _refuse_misspelling(self, failed: _Probe) -> None:
+        """Raises if an unknown name resembles that of a source which no stage names.
+
+        Any other unknown name may be meant for a later sampler that shares the function.
+        """
+        declared = {source.name for source in self._mixture.sources}
+        unused = declared.difference(*(x.names for x in self._probes))
+        for name in failed.names:
+            if name not in declared and (meant := difflib.get_close_matches(name, unused)):
+                raise UsageError(
+                    Reason.CONFIG_INVALID,
+                    f"{name!r} has a weight at progress {failed.progress:.1%} but is no source, "
+                    f"and the source {meant[0]!r} never has one; check the spelling",
+                )
+
+    def _warn_of_branch(self, learner: Learner | Island) -> None:
+        """Warns if a branch's own schedule takes the mixture back to its first stage."""
+        of_whole_run = learner.trainer_record.progress.share
+        has_begun_again = self._branch_progress is None and learner.progress < of_whole_run
+        is_constant = len({tuple(x.shares) for x in self._probes}) == 1
+        if has_begun_again and not is_constant:
+            learner.trainer_record.warn(
+                Reason.STAGES_NOT_FITTED,
+                "this branch has its own schedule, so the mixture's weights begin again at "
+                "progress 0. Give the sampler branch_progress: 1 keeps the last stage, the "
+                "parent's progress continues there, and 0 begins again",
+            )
+
+
+def _may_keep_state(weights: Weights) -> bool:
+    """Whether a function's own code may remember its calls, so that a probe would disturb it."""
+    function = inspect.unwrap(getattr(weights, "func", weights))  # A partial has `func`.
+    code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
+    if code is None:
+        return False
+    return not _CONSUMING_NAMES.isdisjoint(code.co_names) or any(
+        x.opname in _WRITING_OPERATIONS
+        or (x.opname == "STORE_DEREF" and x.argval in code.co_freevars)
+        for x in dis.get_instructions(code)
+    )
