@@ -26,9 +26,8 @@ from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.automatic import describe
 from learner_client.core.failures import is_own_failure
-from learner_client.data.loaders.inspection import random_samplers
-from learner_client.data.loaders.position import DataPosition, JoinResult
-from learner_client.data.loaders.reader import Reader
+from learner_client.data.cursor import Cursor
+from learner_client.data.position import DataPosition, JoinResult
 from learner_client.data.record import EncodedPosition, combine_ranks
 from learner_client.model.checks import check_not_capturing
 from learner_client.model.derived import replacing_weights
@@ -38,7 +37,7 @@ from learner_client.monitoring.overhead import Overhead, OverheadMeter
 from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
 from learner_client.services import termination
-from learner_client.services.batches import Batches
+from learner_client.services.batches import Batches, LoopBatches
 from learner_client.services.ending import Ending
 from learner_client.services.hooks import StepHooks
 from learner_client.services.probe import LoopProbe
@@ -317,7 +316,7 @@ class Participant(ABC):
             self._session.exchange.trace.progressed(progress.share)
 
     def _step_session(self, step: Step, notes: Sequence[EncodedPosition]) -> None:
-        if not self._has_checked_leases and self._position.num_passes is not None:
+        if not self._has_checked_leases and self._position.is_fed_by_loader:
             self._check_leases()
         self._root.step(*step, self._probe.signals(combine_ranks(self.local_step + 1, notes)))
 
@@ -359,8 +358,8 @@ class Participant(ABC):
                 ``CONFIG_CONFLICT`` if the loader's workers cannot be forked safely.
             SystemExit: a further loop begins after SIGTERM, and the script ignores ``draining``.
         """
-        reader = self._position.add(loader, start, shuffle_seed)
-        return Batches(self._position, reader, self._may_go_on, self._on_batch)
+        cursor = self._position.open(loader, start, shuffle_seed)
+        return LoopBatches(cursor, self._may_go_on, self._on_batch)
 
     def _on_batch(self, batch: object) -> None:
         self._watchdog.activity.on_iteration()
@@ -394,46 +393,39 @@ class Participant(ABC):
             raise UsageError(
                 Reason.CONFIG_INVALID, f"batches_per_step is {batches_per_step}; at least 1"
             )
-        reader = self._position.add(loader, start, None, batches_per_step)
+        reader = self._position.loaders.add(loader, start, None, batches_per_step)
         if set_epoch is not None:
             reader.epochs.set_epoch = set_epoch
-        self._check_reader(reader)
+        self._check_cursor(reader)
         with self.paused():
-            self._position.begin(reader)
-        return Batches(self._position, reader, lambda _: True, lambda _: None)
+            reader.begin()
+        return Batches(reader)
 
-    def _may_go_on(self, reader: Reader[T]) -> bool:
+    def _may_go_on(self, cursor: Cursor[T]) -> bool:
         """Whether a call of ``batches`` gives another batch. The first time, it seeks its place."""
-        if not reader.has_begun:
-            self._check_reader(reader)
+        if not cursor.has_begun:
+            self._check_cursor(cursor)
         view = self._view
-        if view.finished and not reader.has_begun and self._meter.num_steps:
+        if view.finished and not cursor.has_begun and self._meter.num_steps:
             _LOG.warning("batches() gives nothing in a complete run; evaluate on the loader itself")
         if view.draining and not view.finished:
             # The first loop may end quietly. A later one would pass for an epoch of training.
-            if not reader.has_begun or reader.ended_at == view.local_step:
+            if not cursor.has_begun or cursor.ended_at == view.local_step:
                 self._termination.exit_unless_noticed()
-            reader.ended_at = view.local_step
-        is_new = not reader.has_begun
-        reader.has_begun = True
+            cursor.ended_at = view.local_step
+        is_new = not cursor.has_begun
+        cursor.has_begun = True
         if view.finished or view.draining:
             return False
         if is_new:
             with self.paused():  # A stream may take long to reach its place.
-                self._position.begin(reader)
+                cursor.begin()
         return True
 
-    def _check_reader(self, reader: Reader[T]) -> None:
+    def _check_cursor(self, cursor: Cursor[T]) -> None:
         if not self._options.is_local:
-            _check_workers(reader.epochs.loader)
-        if reader.start is not None and reader.start < 0:
-            raise UsageError(Reason.CONFIG_INVALID, f"start is {reader.start}; at least 0")
-        if reader.shuffle_seed is not None and not random_samplers(reader.epochs.loader):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "shuffle_seed needs a loader with PyTorch's RandomSampler, SubsetRandomSampler or "
-                "WeightedRandomSampler; seed any other sampler yourself, as with learner.shard",
-            )
+            _check_workers(cursor.loader)
+        cursor.check()
 
     def seed(self, base: int = 0) -> int:
         """Returns a seed for the generators that draw this process's data, from 0 to 2**32 - 1.

@@ -31,7 +31,7 @@ from decoupled_diloco.layout import layout_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import OptimizerState, TrainingState
-from learner_client.data.loaders.position import DataPosition
+from learner_client.data.position import DataPosition
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.registry import IslandRegistry
 from learner_client.island.replicas import ReplicaCheck

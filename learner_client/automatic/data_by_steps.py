@@ -21,7 +21,7 @@ class DataBySteps(Guess):
 
     def on_join(self) -> None:
         """Lets the data position hand over the loaders for which it has no record."""
-        self.script.position.without_record = self._skip
+        self.script.position.loaders.without_record = self._skip
 
     def _skip(self, reader: Reader[Any]) -> None:
         position = self.script.position
@@ -30,7 +30,7 @@ class DataBySteps(Guess):
         is_lost = position.is_record_lost and joined.has_checkpoints and not joined.is_branch
         if not (reader.is_read_by_trainer or (is_lost and reader.is_restartable)):
             return
-        position.skip(reader, joined.local_step * (reader.batches_per_step or 1))
+        position.loaders.skip(reader, joined.local_step * (reader.batches_per_step or 1))
         reader.match = Continuation(reader.epochs.place, "no record of its position is left")
         self.warn(
             Reason.DATA_NOT_RESUMED,

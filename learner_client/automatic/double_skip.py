@@ -46,11 +46,11 @@ class DoubleSkip(Guess):
 
     def on_join(self) -> None:
         """Begins to watch."""
-        self.script.position.take = self._take
+        self.script.position.loaders.take = self._take
 
     def before_step(self) -> None:
         """At the first step, rewinds the loaders of which the script took far too many batches."""
-        self.script.position.take = Reader.take
+        self.script.position.loaders.take = Reader.take
         for reader in list(self._uses):
             if reader.has_skipped_too and reader.is_restartable and not reader.is_closed:
                 self._rewind(reader)
@@ -96,7 +96,7 @@ class DoubleSkip(Guess):
             f"{reader.epochs.kind} returns to the place at which it had resumed; if the script "
             "skips data by itself, pass start=0",
         )
-        self.script.position.rewind(reader)
+        self.script.position.loaders.rewind(reader)
 
     @functools.cached_property
     def _count_nodes(self) -> Callable[[], int | None]:

@@ -32,7 +32,7 @@ class SimilarData(Guess):
 
     def on_join(self) -> None:
         """Lets the data position ask about the loaders that it cannot verify."""
-        self.script.position.similarity = self
+        self.script.position.loaders.similarity = self
 
     def match_unverified(
         self, epochs: Epochs[Any], candidate: Candidate, *, has_grown: bool

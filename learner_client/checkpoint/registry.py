@@ -49,7 +49,7 @@ from learner_client.checkpoint.training_state import (
 )
 from learner_client.checkpoint.transfer import Incoming, IncomingTensors, OutgoingTensors
 from learner_client.compat.checkpoints import NUMBERED_GROUPS
-from learner_client.data.loaders.position import DataPosition
+from learner_client.data.position import DataPosition
 from learner_client.errors import some_of
 from learner_client.model.boxes import Box, whole_box
 from learner_client.model.device_order import DeviceOrder

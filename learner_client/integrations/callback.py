@@ -49,7 +49,7 @@ from learner_client.config.environment import read_environment
 from learner_client.core.connection import State
 from learner_client.core.schedule import ScheduleClock, length_of_run, position_of
 from learner_client.core.trainer_count import Count, Data, Start, begun, continued, role_of
-from learner_client.data.loaders import inspection
+from learner_client.data.cursor import loader_parts
 from learner_client.data.sources import SourceMeter
 from learner_client.data.vocabulary import tokenizer_fingerprint
 from learner_client.integrations.feed import Feed
@@ -751,7 +751,7 @@ def _classify_source(loader: object) -> Data:
     It fed the last recorded step (``LATEST``), only earlier steps (``EARLIER``), or none (``NEW``).
     The result is ``UNSEEN`` without such a source, or without any recorded one.
     """
-    parts = (x for part in inspection.parts_of(loader) for x in inspection.parts_of(part))
+    parts = (x for part in loader_parts(loader) for x in loader_parts(part))
     meters = (getattr(x, "_meter", None) for x in parts)
     meter = next((x for x in meters if isinstance(x, SourceMeter)), None)
     if meter is None:

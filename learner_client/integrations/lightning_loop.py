@@ -17,6 +17,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from learner_client.core.trainer_count import Count
+from learner_client.data.cursor import epoch_of, set_epoch
 from learner_client.data.loaders import inspection
 from learner_client.integrations.feed import Feed
 from learner_client.integrations.unchanged import wrap_method
@@ -180,7 +181,7 @@ class FitLoop:
             "batches": progress.total.ready,
         }
         dataset = getattr(self._trainer.train_dataloader, "dataset", None)
-        if hasattr(dataset, "set_epoch") and (epoch := inspection.epoch_of(dataset)):
+        if hasattr(dataset, "set_epoch") and (epoch := epoch_of(dataset)):
             totals["dataset_epoch"] = epoch
         return replace(
             count,
@@ -192,7 +193,7 @@ class FitLoop:
     def restore_dataset_epoch(self, count: Count) -> None:
         """Gives the data set the epoch that the script had set, on which its order may depend."""
         if epoch := count.totals.get("dataset_epoch"):
-            inspection.set_epoch(getattr(self._trainer.train_dataloader, "dataset", None), epoch)
+            set_epoch(getattr(self._trainer.train_dataloader, "dataset", None), epoch)
 
     def _move_to_epoch(self, epoch: int) -> None:
         """Sets ``current_epoch``."""

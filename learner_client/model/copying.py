@@ -21,7 +21,8 @@ _MIN_STREAMED: Final = 1 << 18
 _MAX_JOINED: Final = 1 << 18
 """Elements up to which a temporary vector on the host costs less than a view for each tensor."""
 
-_KIND: Final = attrgetter("__class__", "dtype", "is_cpu")
+_KIND: Final = attrgetter("dtype", "is_cpu")
+_PLAIN_CLASSES: Final = frozenset({torch.Tensor, nn.Parameter})
 
 
 def pack(tensors: Sequence[torch.Tensor], vector: torch.Tensor) -> None:
@@ -30,7 +31,7 @@ def pack(tensors: Sequence[torch.Tensor], vector: torch.Tensor) -> None:
         copy_all(zip(cut_like(vector, tensors), tensors, strict=True))
     elif (
         tensors[0].is_cpu
-        and len(vector) <= _MAX_JOINED
+        and vector.numel() <= _MAX_JOINED
         and (flatten := shortcut("torch._utils:_flatten_dense_tensors"))
     ):
         vector.copy_(flatten(tensors))
@@ -112,10 +113,9 @@ def carry_over(
 
 def _suit_one_call(tensors: Sequence[torch.Tensor]) -> bool:
     """Whether tensors are plain, and so alike that `copy_all` would sort them in vain."""
-    kinds = set(map(_KIND, tensors))
     return (
-        len({kind[1:] for kind in kinds}) == 1
-        and all(kind[0] in (torch.Tensor, nn.Parameter) for kind in kinds)
+        _PLAIN_CLASSES.issuperset(map(type, tensors))
+        and len(set(map(_KIND, tensors))) == 1
         and not (tensors[0].is_cpu and max(map(torch.Tensor.numel, tensors)) >= _MIN_STREAMED)
     )
 
@@ -145,7 +145,7 @@ def _share_memory(tensors: Sequence[torch.Tensor]) -> bool:
 
 
 def _is_plain(tensor: torch.Tensor) -> bool:
-    return type(tensor) in (torch.Tensor, nn.Parameter)
+    return type(tensor) in _PLAIN_CLASSES
 
 
 def _is_plain_fp32(tensor: torch.Tensor) -> bool:

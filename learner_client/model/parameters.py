@@ -281,7 +281,8 @@ class ModuleParameters:
             for observer in self.observers:
                 observed.enter_context(observer.around_write(fragment, regions))
             yield self.weights_in(regions) if has_copies else regions.within(regions.parameters)
-            self.transfers.copy([(target, weights) for target, weights, *_ in pending])
+            if pending:
+                self.transfers.copy([(target, weights) for target, weights, *_ in pending])
             for _, weights, before, others in pending:
                 for other in others:
                     _shift(other, before, weights)
@@ -297,10 +298,11 @@ class ModuleParameters:
         assert out.shape == (fragment.num_elements,), (out.shape, fragment.num_elements)
         pack(self._weights_of(fragment), out)
 
-    @torch.no_grad()
     def capture(self, fragment: Fragment, capture: HostCapture) -> None:
         """Reads a fragment into a capture. On a GPU, it does not wait for the transfer."""
-        capture.wait = self.transfers.read(self._weights_of(fragment), capture.vector)
+        # This runs at every step, and `no_grad` would take longer than a small copy.
+        with torch.set_grad_enabled(False):
+            capture.wait = self.transfers.read(self._weights_of(fragment), capture.vector)
 
     def stage(self, fragment: Fragment, vector: torch.Tensor) -> None:
         """See ``StagesAhead``. For a GPU, it copies the update into pinned memory."""
@@ -317,9 +319,9 @@ class ModuleParameters:
         """Gives the result of `write_keeping_steps` where the weights lie, without waiting."""
         self._write(fragment, self.transfers.take_staged(fragment.index, published, pushed))
 
-    @torch.no_grad()
     def _write(self, fragment: Fragment, staged: Staged) -> None:
-        with self.overwriting(fragment.index, self._regions_of(fragment)) as weights:
+        regions = self._regions_of(fragment)
+        with torch.set_grad_enabled(False), self.overwriting(fragment.index, regions) as weights:
             self.transfers.write(weights, staged)
 
     def local_view_of(self, fragment: Fragment, vector: torch.Tensor) -> torch.Tensor:

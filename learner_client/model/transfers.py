@@ -7,7 +7,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -17,6 +17,8 @@ from learner_client.model.buffer_pool import host_vector
 from learner_client.model.copying import carry_over, copy_all, pack, unpack
 from learner_client.model.devices import cut_like, has_streams
 from learner_client.model.side_stream import HostCopy, SideStream
+
+_IS_CPU: Final = attrgetter("is_cpu")
 
 
 class Staged(NamedTuple):
@@ -169,7 +171,7 @@ class Transfers:
                 staged = self._staged.pop(fragment)
         if staged.pushed is not None and staged.pushed.vector is pushed:
             return staged
-        return staged._replace(pushed=None if pushed is None else Staged(pushed))
+        return Staged(vector, staged.buffers, None if pushed is None else Staged(pushed))
 
     def write(self, tensors: Sequence[Tensor], staged: Staged) -> None:
         """Writes consecutive parts of a vector into tensors, without waiting for a device."""
@@ -205,13 +207,17 @@ class Transfers:
         self, tensors: Sequence[Tensor], vector: Tensor
     ) -> dict[SideStream | None, list[_Run]]:
         """Returns the runs by their stream. Those without one are ready to be used."""
+        if not self._sides and all(map(_IS_CPU, tensors)):
+            return {None: [_Run(tensors, vector)]} if tensors else {}
         divided: dict[SideStream | None, list[_Run]] = {}
         at = 0
         for device, found in itertools.groupby(tensors, attrgetter("device")):
             run = list(found)
-            size = len(vector) if len(run) == len(tensors) else sum(x.numel() for x in run)
-            divided.setdefault(self._side_of(device), []).append(_Run(run, vector[at : at + size]))
-            at += size
+            part = vector
+            if len(run) < len(tensors):
+                part = vector.narrow(0, at, sum(x.numel() for x in run))
+                at += part.numel()
+            divided.setdefault(self._side_of(device), []).append(_Run(run, part))
         # An offloading optimizer may still be copying to or from its pinned master weights.
         if self._sides and any(x.is_pinned() for x in _tensors_in(divided.get(None, ()))):
             for device in self._sides:

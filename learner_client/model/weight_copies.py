@@ -9,6 +9,7 @@ That keeps each learner's own distance from the weights, until `WeightCopies.ali
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
@@ -115,11 +116,11 @@ class WeightCopies:
             return True
         if self.finder is not None and self.finder.has_found():
             return True
-        return View in map(type, parameters) or any(
-            "master" in str(key) or key in KNOWN_KEYS or _gives_evaluation_weights(layer, key)
-            for layer in self.layers
-            for key in set[str]().union(*filter(None, map(state_of(layer).get, parameters)))
-        )
+        for layer in self.layers:
+            keys = frozenset[str]().union(*filter(None, map(state_of(layer).get, parameters)))
+            if _may_name_copies(type(layer).__name__, keys):
+                return True
+        return View in map(type, parameters)
 
     def align(self, parameter: Tensor, *, is_final: bool) -> None:
         """Sets the copies in the optimizers' state to the weights, which all learners then share.
@@ -136,7 +137,7 @@ class WeightCopies:
             local_tensor(value).data_ptr()
             for layer in self.layers
             for key, value in state_of(layer).get(parameter, {}).items()
-            if (is_final or _gives_evaluation_weights(layer, key))
+            if (is_final or _gives_evaluation_weights(type(layer).__name__, key))
             and fits(value, parameter)
             and not is_encoded(value)
         }
@@ -191,7 +192,11 @@ class WeightCopies:
                 is_master = (
                     "master" in str(key) and getattr(value, "dtype", None) in _FULL_PRECISION
                 )
-                is_known = is_master or key in KNOWN_KEYS or _gives_evaluation_weights(layer, key)
+                is_known = (
+                    is_master
+                    or key in KNOWN_KEYS
+                    or _gives_evaluation_weights(type(layer).__name__, key)
+                )
                 if is_known and fits(value, parameter) and not is_origin(layer, key):
                     yield value, is_master
 
@@ -204,8 +209,16 @@ def adapted_copies(adapter: WeightCopiesAdapter | None, parameter: Tensor) -> Se
     return [given] if isinstance(given, Tensor) else [x for x in given or () if x is not None]
 
 
-def _gives_evaluation_weights(optimizer: Optimizer, key: str) -> bool:
-    is_schedule_free = "ScheduleFree" in type(optimizer).__name__
+@functools.lru_cache  # Every copy of a fragment asks this, and the keys rarely change.
+def _may_name_copies(optimizer_class: str, keys: frozenset[str]) -> bool:
+    return any(
+        "master" in str(key) or key in KNOWN_KEYS or _gives_evaluation_weights(optimizer_class, key)
+        for key in keys
+    )
+
+
+def _gives_evaluation_weights(optimizer_class: str, key: str) -> bool:
+    is_schedule_free = "ScheduleFree" in optimizer_class
     return key in (_SCHEDULE_FREE_KEYS if is_schedule_free else _EVALUATION_KEYS)
 
 

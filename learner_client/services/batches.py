@@ -1,63 +1,77 @@
-"""The iterator that ``batches`` and ``resume_loader`` return."""
+"""The iterators that ``batches`` and ``resume_loader`` return."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from decoupled_diloco.errors import UsageError
-from learner_client.data.loaders.position import DataPosition
-from learner_client.data.loaders.reader import Reader
+from learner_client.data.cursor import Cursor
 from learner_client.data.record import Place
+
+if TYPE_CHECKING:
+    from learner_client.data.loaders.reader import Reader
 
 T = TypeVar("T")
 
 
-class Batches(Generator[T, None, None]):
-    """Gives a reader's batches. Unlike a generator function, it survives an error of the loader.
+class LoopBatches(Generator[T, None, None]):
+    """Gives a cursor's batches. Unlike a generator function, it survives an error of the loader.
 
     Args:
-        position: records the reader's place.
-        reader: the loader.
-        may_go_on: is asked before each batch, and begins the reader.
+        cursor: reads the loader.
+        may_go_on: is asked before each batch, and begins the cursor.
         on_batch: takes each batch.
     """
 
     def __init__(
         self,
-        position: DataPosition,
-        reader: Reader[T],
-        may_go_on: Callable[[Reader[T]], bool],
+        cursor: Cursor[T],
+        may_go_on: Callable[[Cursor[T]], bool],
         on_batch: Callable[[T], None],
     ) -> None:
-        self._position = position
-        self._reader = reader
+        self._cursor = cursor
         self._may_go_on = may_go_on
         self._on_batch = on_batch
 
     def send(self, _value: None) -> T:
         """Returns the next batch."""
-        if not self._may_go_on(self._reader) or self._reader.is_closed:
+        if not self._may_go_on(self._cursor) or self._cursor.is_closed:
             self.close()
             raise StopIteration
         try:
-            batch = self._position.next_batch(self._reader)
+            batch = self._cursor.next_batch()
         except UsageError:
-            if self._may_go_on(self._reader):
+            if self._may_go_on(self._cursor):
                 raise
             self.close()  # The loader is empty because its leases have ended with the run.
             raise StopIteration from None
         self._on_batch(batch)
         return batch
 
+    def throw(self, error: Any, *_: object) -> T:  # noqa: ANN401 - a class or an instance
+        """Ends the iteration, and raises the error."""
+        self._cursor.close()
+        raise error
+
+    def __del__(self) -> None:
+        self._cursor.close()
+
+
+class Batches(LoopBatches[T]):
+    """The batches of a trainer, which has its own epochs and decides when to stop."""
+
+    def __init__(self, reader: Reader[T]) -> None:
+        super().__init__(reader, may_go_on=lambda _: True, on_batch=lambda _: None)
+        self._reader = reader
+
     def rest_of_epoch(self) -> Iterator[T]:
         """Yields the batches up to the end of the current epoch. A further call begins the next."""
-        while self._may_go_on(self._reader) and not self._reader.is_closed:
+        while not self._reader.is_closed:
             try:
-                batch = self._position.next_batch(self._reader, within_epoch=True)
+                batch = self._reader.next_batch(within_epoch=True)
             except StopIteration:
                 return
-            self._on_batch(batch)
             yield batch
 
     def end_epoch(self) -> None:
@@ -93,11 +107,3 @@ class Batches(Generator[T, None, None]):
     @num_ahead.setter
     def num_ahead(self, count: int) -> None:
         self._reader.num_ahead = count
-
-    def throw(self, error: Any, *_: object) -> T:  # noqa: ANN401 - a class or an instance
-        """Ends the iteration, and raises the error."""
-        self._position.close(self._reader)
-        raise error
-
-    def __del__(self) -> None:
-        self._position.close(self._reader)

@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 
 from decoupled_diloco.values.openings import Opening
 from learner_client.core.reports import LoaderNotes, Signals
-from learner_client.data.loaders.position import DataPosition
+from learner_client.data.position import DataPosition
 
 
 class LoopProbe:
@@ -49,10 +49,14 @@ class LoopProbe:
 
     def _highest_rate(self) -> float | None:
         """Returns the highest rate of all groups. Reading one on a GPU would wait for that GPU."""
-        groups = (x for each in self._optimizers for x in getattr(each, "param_groups", ()))
-        given = (group.get("lr") for group in groups)
-        readable = (x for x in given if isinstance(x, int | float) or _is_host_scalar(x))
-        return max(filter(math.isfinite, map(float, readable)), default=None)
+        highest = None
+        for optimizer in self._optimizers:
+            for group in getattr(optimizer, "param_groups", ()):
+                rate = group.get("lr")
+                is_readable = isinstance(rate, (int, float)) or _is_host_scalar(rate)
+                if is_readable and math.isfinite(rate := float(rate)):
+                    highest = rate if highest is None else max(highest, rate)
+        return highest
 
 
 def _is_host_scalar(value: object) -> bool:

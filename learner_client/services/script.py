@@ -10,7 +10,7 @@ from typing import ClassVar
 from torch.optim import Optimizer
 
 from decoupled_diloco.errors import Reason
-from learner_client.data.loaders.position import DataPosition
+from learner_client.data.position import DataPosition
 from learner_client.options import LearnerOptions
 from learner_client.services.probe import LoopProbe
 from learner_client.services.schedule import GlobalSchedule

@@ -15,7 +15,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from learner_client.data.loaders.inspection import parts_of
+from learner_client.data.cursor import loader_parts
 
 GLOBAL: Final = ("torch", "python", "numpy")
 """The names of the process's generators. A loader's own ones are numbered."""
@@ -29,7 +29,7 @@ class Generators:
     """
 
     def __init__(self, loader: object) -> None:
-        found = (getattr(part, "generator", None) for part in parts_of(loader))
+        found = (getattr(part, "generator", None) for part in loader_parts(loader))
         own = list({id(x): x for x in found if isinstance(x, torch.Generator)}.values())
         self.seeds = [x.initial_seed() for x in own]
         self._torch = {"torch": torch.default_generator} | {str(i): x for i, x in enumerate(own)}

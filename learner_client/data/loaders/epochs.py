@@ -27,7 +27,7 @@ from typing import Any, Generic, TypeVar
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
-from decoupled_diloco.errors import Reason, UsageError
+from learner_client.data.cursor import empty_loader_error, epoch_of, loader_parts, set_epoch
 from learner_client.data.loaders import inspection, samples
 from learner_client.data.loaders.attributes import SavedAttributes
 from learner_client.data.loaders.draws import GLOBAL, Draws, Generators
@@ -58,14 +58,14 @@ class Epochs(Generic[T]):
         self.loader: Any = loader
         self.is_indexed = inspection.is_indexed(loader, warn)
         self.kind = inspection.kind_of(loader)
-        self.place = self._first_place = Place(inspection.epoch_of(loader))
+        self.place = self._first_place = Place(epoch_of(loader))
         self.start: EpochStart | None = None
         self.is_approximate = False
         self.length = self._stated_epoch_size()
         self._epoch_size = self.length
         """Like `length`, but measured once an epoch has ended."""
         self.share = [0, 1]
-        self.set_epoch: Callable[[int], object] = partial(inspection.set_epoch, loader)
+        self.set_epoch: Callable[[int], object] = partial(set_epoch, loader)
         self._is_epoch_over = False
         self._draws_to_replay: dict[str, str] = {}
         """Random states from `load`, which apply only to the next start of the loader."""
@@ -90,10 +90,7 @@ class Epochs(Generic[T]):
             except StopIteration:
                 if isinstance(self.loader, Iterator):
                     raise
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            "a pass over the loader gave no batch; check its data and drop_last",
-        )
+        raise empty_loader_error()
 
     def next_in_epoch(self) -> T:
         """Returns the next batch. Raises StopIteration once at the end of each epoch."""
@@ -203,7 +200,7 @@ class Epochs(Generic[T]):
 
     def _list_mutable_parts(self) -> list[Any]:
         """Returns the parts that a pass may change, such as a sampler that skips only once."""
-        parts = [x for x in inspection.parts_of(self.loader) if not isinstance(x, DataLoader)]
+        parts = [x for x in loader_parts(self.loader) if not isinstance(x, DataLoader)]
         if self.is_indexed:
             return [x for x in parts if x is not self.loader.dataset]
         return [x for x in parts if not isinstance(x, Iterator)]
@@ -327,7 +324,7 @@ class Epochs(Generic[T]):
 
         Such a sampler may count its passes, or advance a generator of its own with each.
         """
-        parts = [x for x in inspection.parts_of(self.loader)[1:] if x is not self.loader.dataset]
+        parts = [x for x in loader_parts(self.loader)[1:] if x is not self.loader.dataset]
         is_custom = any(not type(x).__module__.startswith("torch.") for x in parts)
         if is_custom and not any(hasattr(x, "set_epoch") for x in parts):
             for _ in range(epoch):

@@ -21,6 +21,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from learner_client.data.cursor import loader_parts
 from learner_client.data.record import LoaderKind
 from learner_client.private_names import Warn, private_name
 
@@ -30,31 +31,10 @@ _MAX_ELEMENTS: Final = 4096
 _MAX_DEPTH: Final = 4
 
 
-def parts_of(loader: object) -> list[Any]:
-    """Returns a loader, its data set and its samplers, as far as it has them."""
-    parts = [getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
-    inner = getattr(parts[-1], "batch_sampler", None)  # Accelerate wraps the batch sampler.
-    parts += [getattr(x, "sampler", None) for x in (parts[-1], inner)]
-    return [x for x in (loader, *parts) if x is not None]
-
-
-def set_epoch(loader: object, epoch: int) -> None:
-    """Calls ``set_epoch`` on each part of a loader that has it."""
-    for part in parts_of(loader):
-        if method := getattr(part, "set_epoch", None):
-            method(epoch)
-
-
-def epoch_of(loader: object) -> int:
-    """Returns the epoch that a loader's sampler has been set to, if it shows that, or else 0."""
-    epochs = (getattr(x, "epoch", None) for x in parts_of(loader) if hasattr(x, "set_epoch"))
-    return next((x for x in epochs if type(x) is int), 0)
-
-
 def random_samplers(loader: object) -> list[Any]:
     """Returns those of PyTorch's random samplers that a loader has."""
     kinds = RandomSampler, SubsetRandomSampler, WeightedRandomSampler
-    return [x for x in parts_of(loader) if type(x) in kinds]
+    return [x for x in loader_parts(loader) if type(x) in kinds]
 
 
 def has_state(loader: object) -> bool:
@@ -69,7 +49,7 @@ def is_indexed(loader: object, warn: Warn) -> bool:
     """Whether it is an ordinary ``DataLoader`` whose indices can be skipped without loading."""
     if not isinstance(loader, DataLoader) or type(loader).__iter__ is not DataLoader.__iter__:
         return False
-    if isinstance(loader.dataset, IterableDataset) or any(map(has_state, parts_of(loader))):
+    if isinstance(loader.dataset, IterableDataset) or any(map(has_state, loader_parts(loader))):
         return False
     without = "a loader reaches its place by loading and dropping batches"
     # Each is None, after a warning, if this version of PyTorch lacks the private member.
@@ -89,7 +69,7 @@ def has_own_batches(loader: object) -> bool:
 def follows_local_step(loader: object) -> bool:
     """Whether the loader reads a sampler or stream of this library, which resumes by itself."""
     # Those classes set this flag. Two levels are searched, since a wrapper may hold them.
-    parts = (x for part in parts_of(loader) for x in parts_of(part))
+    parts = (x for part in loader_parts(loader) for x in loader_parts(part))
     return any(getattr(type(x), "follows_local_step", False) for x in parts)
 
 

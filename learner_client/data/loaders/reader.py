@@ -5,7 +5,7 @@ before it trains on them. A step must record the position before these prefetche
 restart would leave them out.
 
 To resume, call `Reader.try_match` with a recorded position, and then `resume` or `give_up`. The
-`epochs` module describes a place, and the `position` module a position.
+`epochs` module describes a place, and the `resuming` module a position.
 """
 
 from __future__ import annotations
@@ -13,16 +13,21 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Iterable, Iterator
-from typing import Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from torch.utils.data import DataLoader
 
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.data.cursor import Cursor, loader_parts
 from learner_client.data.loaders import inspection
 from learner_client.data.loaders.epochs import Epochs
 from learner_client.data.loaders.recognition import Candidate, Continuation, Similarity, recognize
 from learner_client.data.record import EpochStart, LoaderPosition, Place
 from learner_client.data.sources import SourceMeter
 from learner_client.private_names import Warn
+
+if TYPE_CHECKING:
+    from learner_client.data.loaders.resuming import RecordedLoaders
 
 T = TypeVar("T")
 
@@ -31,8 +36,8 @@ MANY_STEPS: Final = 20
 _MAX_AHEAD: Final = 256
 
 
-class Reader(Generic[T]):
-    """One call of ``batches`` or ``resume_loader``.
+class Reader(Cursor[T]):
+    """The cursor of a call of ``batches`` or ``resume_loader`` whose position is recorded.
 
     Attributes:
         is_self_positioned: whether it reads a sampler or stream of this library, which resumes by
@@ -47,17 +52,20 @@ class Reader(Generic[T]):
         num_given: batches since the last inner step, and those that were ahead then.
         num_ahead: batches that a trainer has fetched, but does not train on in this step.
         num_steps: inner steps that took batches from it.
-        ended_at: the local step at which it last told the script to stop.
     """
 
     def __init__(
         self,
+        owner: RecordedLoaders,
         loader: Iterable[T],
+        *,
         start: int | None,
         shuffle_seed: int | None,
         batches_per_step: int | None,
         warn: Warn,
     ) -> None:
+        super().__init__(loader)
+        self._owner = owner
         self.epochs = Epochs(loader, shuffle_seed, warn)
         self.is_self_positioned = inspection.follows_local_step(loader)
         self.meter, self._samples_per_batch = _find_meter(loader)
@@ -70,14 +78,35 @@ class Reader(Generic[T]):
         self.num_given = 0
         self.num_ahead = 0
         self.num_steps = 0
-        self.has_begun = False
-        self.is_closed = False
-        self.ended_at: int | None = None
         self._most_per_step = 0
         self._fewest_per_step: int | None = None
         self._places_before_batches: deque[tuple[EpochStart | None, Place]] = deque(
             maxlen=_MAX_AHEAD
         )
+
+    def check(self) -> None:
+        """See `Cursor`."""
+        if self.start is not None and self.start < 0:
+            raise UsageError(Reason.CONFIG_INVALID, f"start is {self.start}; at least 0")
+        if self.shuffle_seed is not None and not inspection.random_samplers(self.loader):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "shuffle_seed needs a loader with PyTorch's RandomSampler, SubsetRandomSampler or "
+                "WeightedRandomSampler; seed any other sampler yourself, as with learner.shard",
+            )
+
+    def begin(self) -> None:
+        """See `RecordedLoaders.begin`."""
+        self._owner.begin(self)
+
+    def next_batch(self, *, within_epoch: bool = False) -> T:
+        """See `Cursor`. With ``within_epoch``, it raises StopIteration at the end of an epoch."""
+        batch: T = self._owner.take(self, within_epoch=within_epoch)
+        return batch
+
+    def close(self) -> None:
+        """See `RecordedLoaders.close`."""
+        self._owner.close(self)
 
     @property
     def is_read_by_trainer(self) -> bool:
@@ -87,7 +116,7 @@ class Reader(Generic[T]):
     @property
     def is_restartable(self) -> bool:
         """Whether the loader has no position of its own, which the script may have set."""
-        parts = inspection.parts_of(self.epochs.loader)
+        parts = loader_parts(self.epochs.loader)
         return not any(isinstance(x, Iterator) or inspection.has_state(x) for x in parts)
 
     @property

@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
+from learner_client.data.cursor import loader_parts
 from learner_client.data.loaders import inspection
 from learner_client.data.loaders.epochs import Epochs
 from learner_client.data.record import EpochStart, Place
@@ -112,7 +113,7 @@ def recognize(
 
 def _may_be_same(epochs: Epochs[Any], start: EpochStart, place: Place) -> bool:
     """Whether a loader with other classes, lengths or seeds is worth a look at its samples."""
-    if any(isinstance(x, Iterator) for x in inspection.parts_of(epochs.loader)[1:]):
+    if any(isinstance(x, Iterator) for x in loader_parts(epochs.loader)[1:]):
         return False  # A comparison would use up samples of an iterator.
     if start.seeds != epochs.seeds and 0 < start.length < place.num_samples + start.size:
         return False  # The epoch is over, and the script has seeded the next one.

@@ -25,7 +25,7 @@ from learner_client.checkpoint.registry import Extent, Registry
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.checkpoint.training_state import OBJECT_MARK, TrainingState
 from learner_client.core.progress import note_progress
-from learner_client.data.loaders.position import DataPosition
+from learner_client.data.position import DataPosition
 from learner_client.errors import some_of
 from learner_client.integrations.jax.mirrors import (
     ANCHORS,

@@ -22,7 +22,7 @@ from torch.utils.data import (
 
 from learner_client import UsageError, private_names
 from learner_client.automatic import guesses_among
-from learner_client.data.loaders.position import DataPosition, JoinResult
+from learner_client.data.position import DataPosition, JoinResult
 from learner_client.data.record import EncodedPosition, EpochStart
 from learner_client.data.sources import SourceMeter
 from learner_client.integrations.loading import FleetBatchSampler
@@ -52,14 +52,14 @@ class Process:
 
     def batches(self, loader, start=None):
         def read(reader):
-            self.position.begin(reader)
+            reader.begin()
             try:
                 while True:
-                    yield self.position.next_batch(reader)
+                    yield reader.next_batch()
             finally:
-                self.position.close(reader)
+                reader.close()
 
-        return read(self.position.add(loader, start, None))
+        return read(self.position.open(loader, start, None))
 
     def train(self, batches, num_steps):
         taken = []

@@ -5,7 +5,7 @@ import random
 from decoupled_diloco.protocol import MAX_LOADER_RECORD_BYTES
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.core.reports import LoaderNotes
-from learner_client.data.loaders.position import DataPosition
+from learner_client.data.position import DataPosition
 from learner_client.data.record import EncodedPosition
 from learner_client.sync.loader_notes import NoteSender, notes_from
 

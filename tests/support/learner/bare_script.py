@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest import mock
 
-from learner_client.data.loaders.position import DataPosition
+from learner_client.data.position import DataPosition
 from learner_client.options import LearnerOptions
 from learner_client.services.probe import LoopProbe
 from learner_client.services.schedule import GlobalSchedule

@@ -30,7 +30,7 @@ from decoupled_diloco.values.versions import Version, copy_digest
 from learner_client import DilocoError, Island, Learner, OptimizerState, RunSettings, UsageError
 from learner_client.checkpoint.transfer import IncomingTensors, OutgoingTensors
 from learner_client.core.progress import ProgressMeter
-from learner_client.data.loaders.position import DataPosition
+from learner_client.data.position import DataPosition
 from learner_client.integrations.loading import FleetBatchSampler
 from learner_client.island import transfers
 from learner_client.island.parameters import IslandParameters
