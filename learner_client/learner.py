@@ -267,7 +267,7 @@ class Learner(Participant):
     def data(self) -> LeasedData:
         """The samples to train on, in a run with ``data_mode = leases``."""
         _ = self._view
-        return self._root.exchange.data
+        return self._root.data
 
     @property
     def status(self) -> LearnerStatus:
@@ -277,7 +277,7 @@ class Learner(Participant):
     async def __aenter__(self) -> Self:
         """Joins like ``__enter__``, but runs the background work in the current event loop."""
         entered_at = time.perf_counter()
-        self._root.exchange.data.may_wait = False
+        self._root.data.may_wait = False
         try:
             await self._root.join_in_loop()
             self._begin(entered_at)

@@ -99,7 +99,7 @@ class Participant(ABC):
             f"rank {rank}" if rank else str(options.learner_id),
             0.0 if rank else options.client.step_timeout_s,
             may_idle=lambda: (
-                self.finished or (not rank and self._root.exchange.is_waiting_for_data)
+                self.finished or (not rank and self._root.exchange.connection.is_waiting_for_data)
             ),
             warn=lambda reason, message: self._script.warn(reason, message),  # noqa: PLW0108
         )
@@ -318,12 +318,14 @@ class Participant(ABC):
     def _step_session(self, step: Step, notes: Sequence[EncodedPosition]) -> None:
         if not self._has_checked_leases and self._position.is_fed_by_loader:
             self._check_leases()
-        self._root.step(*step, self._probe.signals(combine_ranks(self.local_step + 1, notes)))
+        session = self._root
+        loaders = combine_ranks(session.exchange.core.local_step + 1, notes)
+        session.step(*step, self._probe.signals(loaders))
 
     def _check_leases(self) -> None:
         """Warns if a loader feeds the training without taking the samples that the run leases."""
         self._has_checked_leases = True
-        if self.settings.data_mode == "leases" and not self._root.exchange.data.status.num_samples:
+        if self.settings.data_mode == "leases" and not self._root.data.status.num_samples:
             self._root.warn(
                 Reason.LEASES_UNUSED,
                 "the run leases its data, but the loader chooses its own samples, so data may "
@@ -698,7 +700,7 @@ class Participant(ABC):
             SystemExit: see ``exit_on_sigterm``.
         """
         if self._session is not None:
-            self._session.exchange.warnings.keep_for_leave()
+            self._session.exchange.connection.warnings.keep_for_leave()
         # After SIGTERM, all ranks raise at the same step boundary.
         is_stop = kind in (None, SystemExit, StopIteration) and termination.is_requested()
         # A run without an end can only ever be stopped, unless the script wants a final model.
@@ -729,7 +731,7 @@ class Participant(ABC):
 
     def _note_failure(self) -> None:
         """Makes the learner report the leased samples on which the script has raised."""
-        self._root.exchange.data.has_failed = lambda: True
+        self._root.data.has_failed = lambda: True
 
     def close(self, reason: str = "done", timeout_s: float = CLOSE_S) -> None:
         """Leaves the run and stops the background thread within ``timeout_s``. Idempotent.

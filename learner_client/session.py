@@ -29,7 +29,7 @@ from learner_client.monitoring.overhead import OverheadMeter
 from learner_client.monitoring.status import LearnerStatus, not_joined, status_of
 from learner_client.options import LearnerOptions
 from learner_client.state.grants import Grant
-from learner_client.state.view import View, count_not_final, grant_of, view_of
+from learner_client.state.view import View, count_not_final, grant_of, is_finished, view_of
 from learner_client.step.waiting import PATIENCE_S, catch_up_patiently
 from learner_client.sync import join_wait
 from learner_client.sync.buffer_sync import Fetched
@@ -58,6 +58,7 @@ class Session:
     Attributes:
         parameters: as given.
         exchange: shared with the background thread.
+        data: the leased samples.
         states: saves and restores.
         metrics: the Prometheus collector.
         module: the model, or rank 0's part of it; None for other ``Parameters``.
@@ -91,6 +92,7 @@ class Session:
         )
         self.parameters = parameters
         self.exchange = components.exchange
+        self.data = components.data
         self.states = components.states
         self.metrics = components.metrics
         self.module = components.module
@@ -108,8 +110,8 @@ class Session:
         if isinstance(worker := self._open_worker(), Worker):
             worker.start_thread()
         with self._joining():
-            patience = self.exchange.join_progress, self._join_timeout_s
-            join_wait.wait_for(self.exchange.synced, *patience)
+            patience = self.exchange.connection.join_progress, self._join_timeout_s
+            join_wait.wait_for(self.exchange.connection.synced, *patience)
             self._begin(join_wait.wait_for(self._buffers.fetch(), *patience))
         if isinstance(worker, Worker):
             self._monitor.progress.start(self._stepped_at)
@@ -119,8 +121,8 @@ class Session:
         if isinstance(worker := self._open_worker(), Worker):
             self._task = asyncio.get_running_loop().create_task(worker.run())
         with self._joining():
-            patience = self.exchange.join_progress, self._join_timeout_s
-            await join_wait.await_for(self.exchange.synced, *patience)
+            patience = self.exchange.connection.join_progress, self._join_timeout_s
+            await join_wait.await_for(self.exchange.connection.synced, *patience)
             self._begin(await join_wait.await_for(self._buffers.fetch(), *patience))
 
     def _open_worker(self) -> Worker | LocalRun:
@@ -171,8 +173,8 @@ class Session:
         began = time.perf_counter()
         if num_tokens < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_tokens is {num_tokens}; at least 0")
-        if self.exchange.failure is not None:
-            raise self.exchange.failure
+        if self.exchange.connection.failure is not None:
+            raise self.exchange.connection.failure
         self.exchange.record_signals(signals)
         self.states.before_step()
         self._check_model()
@@ -181,7 +183,7 @@ class Session:
         if isinstance(worker, LocalRun):
             worker.publish_due(num_tokens)
 
-        progress = self.exchange.data.trained(num_samples)
+        progress = self.data.trained(num_samples)
         is_captured = self._boundary.cross(num_tokens, progress, self.states.capture_for_snapshot)
         if is_captured and isinstance(worker, Worker):
             worker.on_checkpoint_captured()
@@ -189,7 +191,7 @@ class Session:
         if has_diverged:
             self.states.repair()
             self._buffers.repair()
-        self._buffers.after_step(num_tokens, is_finished=self.view.finished)
+        self._buffers.after_step(num_tokens, is_finished=is_finished(self.exchange))
         self.states.after_step()
         self._report(num_tokens, loss, progress, began)
 
@@ -224,8 +226,8 @@ class Session:
         """Writes updates as they arrive, until the model is current. False after a timeout."""
 
         def is_synced(is_caught_up: bool) -> bool:
-            if self.exchange.failure is not None:
-                raise self.exchange.failure
+            if self.exchange.connection.failure is not None:
+                raise self.exchange.connection.failure
             is_current = not count_not_final(self.exchange) if self.view.finished else is_caught_up
             return is_current and self.view.global_step >= global_step
 
@@ -302,12 +304,12 @@ class Session:
 
     def warn(self, reason: Reason, message: str) -> None:
         """Logs a warning and sends it at once. Any thread may call it."""
-        self.exchange.warn(reason, message)
+        self.exchange.connection.warn(reason, message)
         self._wake()
 
     def drain(self) -> None:
         """Asks the loop to end, because of SIGTERM. Any thread may call it."""
-        self.exchange.on_event(Event.DRAIN, "drain", "SIGTERM")
+        self.exchange.connection.on_event(Event.DRAIN, "drain", "SIGTERM")
 
     def discard_progress(self) -> None:
         """Stops all pushes of the local progress. The next boundary restores the published copy."""

@@ -14,7 +14,9 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from learner_client.checkpoint.finder import RunFacts
 from learner_client.checkpoint.registry import Registry
+from learner_client.checkpoint.snapshots import SnapshotExchange
 from learner_client.checkpoint.training_state import TrainingState
+from learner_client.data.leased_data import LeasedData
 from learner_client.model.module_buffers import buffers_of
 from learner_client.model.observers import WeightObserver
 from learner_client.model.parameters import KnowsModel, Parameters
@@ -58,6 +60,7 @@ class Components:
     Attributes:
         name: the learner's id.
         exchange: shared with the background thread.
+        data: the leased samples.
         boundary: writes updates into the model, and copies fragments out of it.
         divergence: asks for a restore after NaN steps.
         buffers: shares the persistent buffers.
@@ -114,15 +117,19 @@ class Components:
             idle_seconds=process.idle_seconds,
             is_paused=process.is_paused,
         )
+        self.data = data = _create_leased_data(exchange)
+        snapshots = SnapshotExchange()
         self._carrier = carrier_of(parameters)
-        self.metrics = LearnerCollector(name, exchange, meter, security)
+        self.metrics = LearnerCollector(name, exchange, meter, security, lambda: data.status.wait_s)
         self._is_metrics_public = security.insecure or client.is_page_open
 
         self._parameters = parameters
         self.model = parameters if isinstance(parameters, KnowsModel) else None
         wrapped = [x for each in module_parameters_in(parameters) for x in each.observers]
         self.observers = wrapped if self.model is None else self.model.observers
-        self.boundary = Boundary(name, self._carrier, exchange, self.observers)
+        self.boundary = Boundary(
+            name, self._carrier, exchange, self.observers, data=data, snapshots=snapshots
+        )
         self.divergence = DivergenceGuard(name, exchange)
         buffers = buffers_of(parameters, options.merged_buffers or ())
         shared = None if options.is_local else buffers
@@ -130,7 +137,12 @@ class Components:
         self.module = None if buffers is None else buffers.module
         state_options = _state_options(options, registry, training_state)
         self.states = StateManager(
-            name, exchange, registry, state_options, self.boundary.saved_state
+            name,
+            exchange,
+            registry,
+            state_options,
+            snapshots=snapshots,
+            resume_point=self.boundary.saved_state,
         )
 
         if not options.is_local:
@@ -162,6 +174,7 @@ class Components:
         self.frozen = frozen = () if self.model is None else self.model.frozen_tensors()
         if (settings := self._options.settings) is not None:
             self.states.restore(RunFacts())
+            self.data.begin(settings)
             return LocalRun(self.exchange, self._carrier, settings, self.states.saved, frozen)
         assert self.search is not None, "a learner of a fleet"
         self.buffers.copy_initial()
@@ -173,6 +186,7 @@ class Components:
         )
         return Worker(
             exchange=self.exchange,
+            data=self.data,
             carrier=self._carrier,
             identity=identity,
             search=self.search,
@@ -180,6 +194,18 @@ class Components:
             states=self.states,
             buffers=self.buffers,
         )
+
+
+def _create_leased_data(exchange: Exchange) -> LeasedData:
+    connection = exchange.connection
+    data = LeasedData(
+        is_over=lambda: connection.is_final or exchange.run_progress.is_complete,
+        failure=lambda: connection.failure,
+        on_wait=connection.on_data_wait,
+        warn=connection.warn,
+    )
+    data.on_hand_out = exchange.trace.handed_out
+    return data
 
 
 def _state_options(

@@ -111,14 +111,14 @@ class SimulatedLearner(Process):
             await learner.__aenter__()  # never left: a simulated learner does not say goodbye
             self._has_entered = True
             self.data = learner.data if environment.settings.data_mode == "leases" else None
-            while exchange.failure is None:
+            while exchange.connection.failure is None:
                 slowdown = self.slowdown if self.scheduler.now < self.slow_until else 1.0
                 await asyncio.sleep(self.step_s * rng.uniform(0.9, 1.1) * slowdown)
                 if environment.is_training and (self.data is None or self.data.take(_BATCH)):
                     model.train()
                     learner.step(num_tokens=num_tokens)
                     self.num_steps += 1
-            raise exchange.failure
+            raise exchange.connection.failure
         except DilocoError as error:
             if loop.is_alive:
                 if not self.is_hostile:

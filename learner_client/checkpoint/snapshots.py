@@ -127,6 +127,10 @@ class SnapshotExchange:
         self._missing: list[tuple[SnapshotName, str]] = []
         self._meter = ProgressMeter()
 
+    def keep_in(self, directory: SnapshotDirectory | None) -> None:
+        """Sets where this learner writes its checkpoints for snapshots, before it joins."""
+        self.directory = directory
+
     @property
     def records_parts(self) -> bool:
         """Whether this learner takes part in snapshots."""

@@ -82,7 +82,7 @@ def empty_loader_error() -> UsageError:
     )
 
 
-def parts_of(loader: object) -> list[Any]:
+def loader_parts(loader: object) -> list[Any]:
     """Returns a loader, its data set and its samplers, as far as it has them."""
     parts = [getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
     inner = getattr(parts[-1], "batch_sampler", None)  # Accelerate wraps the batch sampler.
@@ -92,12 +92,12 @@ def parts_of(loader: object) -> list[Any]:
 
 def set_epoch(loader: object, epoch: int) -> None:
     """Calls ``set_epoch`` on each part of a loader that has it."""
-    for part in parts_of(loader):
+    for part in loader_parts(loader):
         if method := getattr(part, "set_epoch", None):
             method(epoch)
 
 
 def epoch_of(loader: object) -> int:
     """Returns the epoch that a loader's sampler has been set to, if it shows that, or else 0."""
-    epochs = (getattr(x, "epoch", None) for x in parts_of(loader) if hasattr(x, "set_epoch"))
+    epochs = (getattr(x, "epoch", None) for x in loader_parts(loader) if hasattr(x, "set_epoch"))
     return next((x for x in epochs if type(x) is int), 0)

@@ -232,9 +232,7 @@ class Island(Participant):
             self._batch_groups = groups
             own_group = next(index for index, group in enumerate(groups) if ranks.rank in group)
             self.data_parallel = own_group, len(groups)
-            self.data = IslandData(
-                ranks, groups, lambda: self._root.exchange.data, self._share_state
-            )
+            self.data = IslandData(ranks, groups, lambda: self._root.data, self._share_state)
             if (own_state := inner_state or hooks.inner_state) is not None:
                 registry_arguments = (
                     module,

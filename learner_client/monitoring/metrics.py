@@ -13,7 +13,7 @@ import socket
 import socketserver
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from http import HTTPStatus
 from typing import Final
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
@@ -100,6 +100,7 @@ class LearnerCollector(Collector):
         exchange: the state that the learner's threads share.
         meter: measures the time inside ``learner.step``.
         security: provides the certificates' validity.
+        data_wait_s: returns the seconds that the training has waited for data leases.
     """
 
     def __init__(
@@ -108,11 +109,13 @@ class LearnerCollector(Collector):
         exchange: Exchange,
         meter: OverheadMeter,
         security: Security = PLAINTEXT,
+        data_wait_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self._learner_id = learner_id
         self._exchange = exchange
         self._meter = meter
         self._security = security
+        self._data_wait_s = data_wait_s
 
     def describe(self) -> Iterable[Metric]:
         """Returns metric names and types, without values."""
@@ -140,7 +143,7 @@ class LearnerCollector(Collector):
             sheet.put("diloco_learner_loss", counts.loss)
         sheet.put("diloco_learner_loop_seconds_total", meter.loop_s)
         sheet.put("diloco_learner_overhead_seconds_total", meter.inside_s)
-        for reason, seconds in (("join", meter.join_s), ("data", exchange.data.status.wait_s)):
+        for reason, seconds in (("join", meter.join_s), ("data", self._data_wait_s())):
             sheet.put("diloco_learner_sync_wait_seconds_total", seconds, reason=reason)
         sheet.put("diloco_learner_network_calls_total", num_calls())
         sheet.put("diloco_learner_training_thread_calls_total", meter.num_calls)

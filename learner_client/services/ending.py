@@ -55,7 +55,7 @@ class Ending:
         self._record(saved)
         is_ambiguous = has_script_ended and not session.view.finished
         # Under `async with`, the leave is still on its way, and many learners share the output.
-        is_known = session.exchange.farewell is not None or self._adopted is not None
+        is_known = session.exchange.connection.farewell is not None or self._adopted is not None
         if is_ambiguous and is_known and _LOG.getEffectiveLevel() == logging.WARNING:
             # The sites end with different models, so a script without a log needs this line too.
             sys.stderr.write(f"{saved.describe()}\n")
@@ -103,7 +103,7 @@ class Ending:
             is_current = self._adopted == session.exchange.core.versions
             is_final = is_current and not count_not_final(session.exchange)
             return Finality.FINAL if is_final else Finality.BEHIND
-        farewell = session.exchange.farewell
+        farewell = session.exchange.connection.farewell
         if farewell is None:
             return Finality.OPEN
         if list(farewell.clock.known_global_steps) != held:

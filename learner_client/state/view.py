@@ -39,11 +39,10 @@ def grant_of(exchange: Exchange) -> Grant:
 def view_of(exchange: Exchange) -> View:
     """Returns the present state. Raises as `grant_of`."""
     grant = grant_of(exchange)
-    state = exchange.connection.state
     progress = exchange.run_progress
     return View(
-        finished=state is State.FINISHED or progress.is_complete,
-        draining=state is State.DRAINING,
+        finished=is_finished(exchange),
+        draining=exchange.connection.state is State.DRAINING,
         global_step=progress.global_step,
         progress=progress,
         local_step=exchange.core.local_step,
@@ -51,6 +50,11 @@ def view_of(exchange: Exchange) -> View:
         incarnation=grant.incarnation,
         settings=grant.settings,
     )
+
+
+def is_finished(exchange: Exchange) -> bool:
+    """Whether the run is complete."""
+    return exchange.connection.state is State.FINISHED or exchange.run_progress.is_complete
 
 
 def count_not_final(exchange: Exchange) -> int:

@@ -11,7 +11,9 @@ from torch import Tensor
 from decoupled_diloco.layout import Fragment, Layout
 from decoupled_diloco.settings import RunSettings
 from learner_client.checkpoint.saved_state import ResumePoint, SnapshotCut
+from learner_client.checkpoint.snapshots import SnapshotExchange
 from learner_client.checkpoint.training_state import TrainingState
+from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases.values import LeaseProgress, SavedLeases
 from learner_client.model.captures import Capture
 from learner_client.model.forked_workers import BufferGuard
@@ -42,6 +44,8 @@ class Boundary:
         model: reads and writes the fragments.
         exchange: shared with the background thread.
         observers: they may veto the copies.
+        data: the leases, which a snapshot saves.
+        snapshots: says when a snapshot is due.
     """
 
     def __init__(
@@ -50,11 +54,16 @@ class Boundary:
         model: ModelAccess,
         exchange: Exchange,
         observers: Sequence[WeightObserver],
+        *,
+        data: LeasedData,
+        snapshots: SnapshotExchange,
     ) -> None:
         self._learner_id = learner_id
         self._model = model
         self._exchange = exchange
         self._observers = observers
+        self._data = data
+        self._snapshots = snapshots
         self._buffers = BufferGuard()
         self._cut: SnapshotCut | None = None
 
@@ -79,13 +88,13 @@ class Boundary:
         """
         updates = self._exchange.count_step(num_tokens)
         # Read this after taking the updates. A cut's marker always precedes updates beyond it.
-        name = self._exchange.snapshots.due
+        name = self._snapshots.due
         is_captured = False
         if name is not None and capture is not None:
-            is_beyond = self._exchange.snapshots.is_beyond
+            is_beyond = self._snapshots.is_beyond
             beyond = [update for update in updates if is_beyond(update.version)]
             self._write_or_void([u for u in updates if not is_beyond(u.version)], progress)
-            if self._exchange.snapshots.are_confirmed(self._exchange.core.versions):
+            if self._snapshots.are_confirmed(self._exchange.core.versions):
                 is_captured = self._record(SnapshotCut(name=name, num_tokens=num_tokens), capture)
             self.write(beyond)
         else:
@@ -114,6 +123,7 @@ class Boundary:
             fragment = self._layout().fragments[update.fragment]
             pushed = self._exchange.merged_copy(update.fragment, update.version)
             self._model.write(fragment, update.vector, pushed)
+            self._snapshots.applied(update.version)
             self._exchange.on_update_applied(update, None if pushed is None else pushed.stamp)
 
     def copy_due(self) -> None:
@@ -152,7 +162,7 @@ class Boundary:
         grant = self._exchange.grant
         if grant is None or grant.settings.data_mode != "leases":
             return None
-        return self._exchange.data.saved(grant.incarnation)
+        return self._data.saved(grant.incarnation)
 
     def catch_up(self, until: Callable[[bool], bool], timeout_s: float) -> bool:
         """Writes updates as they arrive, and returns whether ``until`` became true in time.
@@ -194,13 +204,13 @@ class Boundary:
             loss=None,
             step_s=0.0,
             overhead_s=0.0,
-            progress=self._exchange.data.progress,
+            progress=self._data.progress,
         )
 
     def _record(self, cut: SnapshotCut, capture: Callable[[], TrainingState]) -> bool:
         self._cut = cut
         try:
-            return self._exchange.snapshots.capture(self._learner_id, cut.name, capture)
+            return self._snapshots.capture(self._learner_id, cut.name, capture)
         finally:
             self._cut = None
 

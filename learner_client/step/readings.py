@@ -20,9 +20,9 @@ class LateNumber:
         """
         earlier = self._copy
         self._copy = None
-        if isinstance(value, Tensor):
+        if isinstance(value, Tensor) and value.requires_grad:
             value = value.detach()
-        if isinstance(value, Tensor) and has_streams(value.device) and value.numel() == 1:
+        if isinstance(value, Tensor) and _is_read_late(value):
             whole = value.full_tensor() if hasattr(value, "full_tensor") else value
             self._copy = LateCopy([whole])
         elif value is not None:
@@ -46,3 +46,7 @@ class StepReadings:
         known = self._tokens.read(tokens)
         # A float, such as the sum of a mask, would fail in the report and look like an outage.
         return int(tokens if known is None else known), self._loss.read(loss)
+
+
+def _is_read_late(value: Tensor) -> bool:
+    return not value.is_cpu and has_streams(value.device) and value.numel() == 1

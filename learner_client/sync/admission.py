@@ -59,7 +59,7 @@ class Admission:
         self._export_names = link.identity.export_names
         self._tokenizer_to_pack = link.identity.tokenizer
         if saved is not None and saved.leases is not None:
-            link.exchange.data.restore(saved.leases)
+            link.data.restore(saved.leases)
         self._request_id = f"{link.runtime.rng.getrandbits(128):032x}"
 
     async def relay(self, calls: Transport) -> None:
@@ -119,6 +119,8 @@ class Admission:
         if link.exchange.layout is None:
             begin_exchange(link.exchange, layout, grant.settings, self._saved)
         link.exchange.trace.is_wanted = response.wants_trace
+        link.snapshots.joined(grant.term, grant.snapshot)
+        link.data.begin(grant.settings, grant.sources)
         link.exchange.on_joined(grant)
         return grant
 
@@ -179,7 +181,7 @@ class Admission:
         )
         # Only a new run reads the export names, which may include megabytes of a tokenizer.
         has_run_advanced = last_grant is not None and any(x.global_step for x in held.values())
-        leases = link.exchange.data.list_claims()
+        leases = link.data.list_claims()
         previous, snapshot = self._find_predecessor(has_leases=bool(leases))
         fingerprints = dict(link.identity.fingerprints)
         # It has its own field, because an earlier release refuses any difference in fingerprints.
@@ -207,10 +209,10 @@ class Admission:
             leases=unnamed_leases_to(leases),  # For a leader of an earlier release.
             source_leases=source_leases_to(leases),
             knows_sources=True,
-            data_length=link.exchange.data.length,
+            data_length=link.data.length,
             snapshot=snapshot,
             shard=None if last_grant is None else last_grant.shard,
-            records_parts=link.exchange.snapshots.records_parts,
+            records_parts=link.snapshots.records_parts,
             run_uid="" if last_grant is None else last_grant.origin.run_uid,
         )
 

@@ -291,7 +291,7 @@ class BufferSync:
         if self._drift is not None and (names := self._drift.compare(full_sync, fetched.tensors)):
             self._drift = None
             patterns = sorted({_pattern_for(name) for name in names})
-            self._exchange.warn(
+            self._exchange.connection.warn(
                 Reason.STATE_NOT_MERGED,
                 f"the buffers {some_of(names)} have drifted apart between the learners, and the "
                 f"final model will get only one learner's; to average them, add {patterns} to "
@@ -385,7 +385,9 @@ class BufferSync:
                 self._is_closed = True
             while self._fetches:
                 stopped = DilocoError(Reason.UNAVAILABLE, "the learner has stopped")
-                self._fetches.popleft().future.set_exception(self._exchange.failure or stopped)
+                self._fetches.popleft().future.set_exception(
+                    self._exchange.connection.failure or stopped
+                )
 
     async def flush(self, link: LearnerLink) -> None:
         """Before leaving: gives a pending offer a moment to arrive."""

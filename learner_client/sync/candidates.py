@@ -61,6 +61,6 @@ class Candidates:
                 digest = carrier.digest(fragment, values)
                 self.by_fragment[fragment.index] = Version.guess(digest), values
                 # Keeps the join from timing out.
-                self._link.exchange.join_progress.reach("candidate", fragment.index)
+                self._link.exchange.connection.join_progress.reach("candidate", fragment.index)
             _, candidate_values = self.by_fragment[fragment.index]
             return candidate_values

@@ -38,11 +38,11 @@ async def follow(link: LearnerLink, search: LeaderSearch) -> None:
     name = link.identity.learner_id
     reminder = Reminder(link.runtime.clock)
     seed: pb.SeedProgress | None = pb.SeedProgress()  # None once the leader reports no seed.
-    search.loads.on_advance = exchange.join_progress.advance
+    search.loads.on_advance = exchange.connection.join_progress.advance
     while link.runtime.has_time:  # A scripted runtime has no timeout to restart.
         num_chunks_before = link.routes.num_chunks
         await link.runtime.sleep(_FOLLOW_S)
-        if exchange.synced.done():
+        if exchange.connection.synced.done():
             return
         if exchange.layout is None:  # Not admitted yet.
             continue
@@ -57,7 +57,7 @@ async def follow(link: LearnerLink, search: LeaderSearch) -> None:
                 search.loads.observe(search.leadership.current, error)
             # ``learner_id`` names the seeding learner, and ``mark`` changes as it advances.
             if seed is not None and seed.learner_id and seed.mark != before.mark:
-                exchange.join_progress.advance()
+                exchange.connection.join_progress.advance()
         if not reminder.is_due():
             continue
         if seed is None:

@@ -56,15 +56,13 @@ class Leaser:
                 if request.returned:  # It asked for nothing.
                     continue
                 if not self._accept(request, response):
-                    self._link.exchange.data.waits(
-                        "a step report; this learner holds too many leases"
-                    )
+                    self._link.data.waits("a step report; this learner holds too many leases")
                     await self._link.runtime.sleep(_REFUSED_PAUSE_S)
             await self.wanted.wait()
 
     def _make_request(self, grant: Grant) -> synchronizer_pb2.LeaseDataRequest | None:
         """Returns a request that gives back unused leases, or else asks for more, or else None."""
-        data = self._link.exchange.data
+        data = self._link.data
         returned = data.drop_idle_reserves()
         wishes = {} if returned else data.list_wishes()
         if not (returned or wishes):
@@ -94,13 +92,13 @@ class Leaser:
         runtime = self._link.runtime
         backoff = Backoff(most_s=1.0)
         while True:
-            self._link.exchange.data.on_requested()
+            self._link.data.on_requested()
             try:
                 return await self._link.transport.lease_data(request)
             except DilocoError as error:
                 if error.reason not in _RETRIED:
                     raise
-                self._link.exchange.data.waits(f"the synchronizer, {error.reason}: {error.message}")
+                self._link.data.waits(f"the synchronizer, {error.reason}: {error.message}")
                 await runtime.sleep(backoff.failed(runtime.rng.random()))
 
     def _accept(
@@ -113,7 +111,7 @@ class Leaser:
         The leader also returns its record of each source. If that corrects the learner's
         description, it counts as new even without a lease.
         """
-        data = self._link.exchange.data
+        data = self._link.data
         if response.granted:
             asked = [x.source for x in request.wishes]
             recorded = [x.source for x in response.granted]

@@ -6,7 +6,9 @@ from dataclasses import dataclass, field
 
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
+from learner_client.checkpoint.snapshots import SnapshotExchange
 from learner_client.core.reports import Signals, StepReport
+from learner_client.data.leased_data import LeasedData
 from learner_client.state.exchange import Exchange
 from learner_client.sync.carrier import AnyCarrier
 from learner_client.sync.lease_messages import places_to
@@ -46,6 +48,8 @@ class LearnerLink:
 
     identity: Identity
     exchange: Exchange
+    data: LeasedData
+    snapshots: SnapshotExchange
     carrier: AnyCarrier
     transport: Transport
     routes: Routes
@@ -61,8 +65,8 @@ class LearnerLink:
             term=core.term,
             own_step=core.local_step,
             known_global_steps=core.known_global_steps,
-            snapshot=self.exchange.snapshots.recorded,
-            checkpoint_progress=self.exchange.snapshots.progress,
+            snapshot=self.snapshots.recorded,
+            checkpoint_progress=self.snapshots.progress,
         )
 
     def encode_report(self, report: StepReport) -> synchronizer_pb2.InnerStep:

@@ -91,8 +91,8 @@ class LocalRun:
         )
         if saved is None or not saved.copies:
             self.publish_all()
-        exchange.on_caught_up()
-        exchange.on_all_fragments_held()
+        exchange.on_caught_up(confirm=lambda _: None)  # A local run has no snapshots.
+        exchange.connection.on_all_fragments_held()
 
     def publish_due(self, num_tokens: int) -> None:
         """Publishes one fragment for each global step that falls within this inner step.
@@ -123,7 +123,7 @@ class LocalRun:
 
     def stop(self, reason: str) -> None:
         """Ends the run."""
-        self._exchange.on_event(Event.LEAVE, "left", reason)
+        self._exchange.connection.on_event(Event.LEAVE, "left", reason)
 
     def _publish(self, index: int, global_step: int) -> None:
         fragment = self._layout.fragments[index]

@@ -383,12 +383,12 @@ class Pusher:
                 failure = error
                 offset = _parse_resume_offset(error, len(payload))
                 self._last_error = str(error)
-                self._link.exchange.record_failure(error)
+                self._link.exchange.connection.record_failure(error)
             else:
                 self._last_error = ""
-                self._link.exchange.snapshots.observe(response.clock)
+                self._link.snapshots.observe(response.clock)
                 if response.outcome != synchronizer_pb2.PUSH_OUTCOME_RESUME:
-                    self._link.exchange.count_bytes(up=len(payload))
+                    self._link.exchange.counts.count_bytes(up=len(payload))
                     return response
                 if header.is_relayed and response.shard_addresses:
                     # The site's relay has failed, so the leader wants the push directly.

@@ -117,7 +117,7 @@ class Recoverer:
         if failure is not None:
             self._log_failure(failure)
         if self._all_fragments_held.is_set():
-            self._link.exchange.on_all_fragments_held()
+            self._link.exchange.connection.on_all_fragments_held()
 
     async def _catch_up(self) -> None:
         """Waits until every fragment is held, and measures the link by their download."""
@@ -172,7 +172,7 @@ class Recoverer:
         """Returns None once the state is restored, or the last error if recovery failed."""
         failure = DilocoError(Reason.NO_DONOR, "no attempt is left")
         while self._num_attempts < RECOVERY_ATTEMPTS:
-            self._link.exchange.record_wait(
+            self._link.exchange.connection.record_wait(
                 "recovering",
                 "waiting for the inner state of a peer, "
                 f"attempt {self._num_attempts + 1} of {RECOVERY_ATTEMPTS}",
@@ -229,13 +229,13 @@ class Recoverer:
         for fragment in layout.fragments:
             if (vector := self._watcher.vector(fragment.index)) is not None:
                 await link.runtime.offload(partial(link.carrier.write, fragment, vector))
-                link.exchange.join_progress.advance()
+                link.exchange.connection.join_progress.advance()
 
     async def _restore(self, state: NotedTensors) -> None:
         """Restores a peer's state. Every failure is raised as a ``DilocoError``."""
 
         def restore() -> None:
-            with self._link.exchange.join_progress.tracking():
+            with self._link.exchange.connection.join_progress.tracking():
                 self._registry.take(state)
 
         writing = self._writing_weights
@@ -280,7 +280,7 @@ class Recoverer:
                     ) from None
                 if response is None:
                     break
-                link.exchange.join_progress.advance()
+                link.exchange.connection.join_progress.advance()
                 kind = response.WhichOneof("kind")
                 if kind == "waiting":  # A keep-alive.
                     continue

@@ -43,7 +43,7 @@ from learner_client.checkpoint.periodic import PeriodicWriter
 from learner_client.checkpoint.rank_files import checkpoint_id_of
 from learner_client.checkpoint.registry import Registry, num_steps_in
 from learner_client.checkpoint.saved_state import ResumePoint
-from learner_client.checkpoint.snapshots import SnapshotDirectory
+from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExchange
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.settings import RECOVER_MODES
 from learner_client.core.origin import Origin
@@ -122,6 +122,8 @@ class StateManager:
         exchange: Exchange,
         registry: Registry | None,
         options: StateOptions,
+        *,
+        snapshots: SnapshotExchange,
         resume_point: Callable[[], ResumePoint],
     ) -> None:
         options.check(registry)
@@ -130,11 +132,12 @@ class StateManager:
         self._options = options
         self._registry = registry
         self._resume_point = resume_point
-        if not isinstance(snapshots := options.snapshots, SnapshotDirectory):
-            snapshots = SnapshotDirectory(snapshots) if snapshots else None
-        exchange.keep_snapshots_in(snapshots)
+        if not isinstance(directory := options.snapshots, SnapshotDirectory):
+            directory = SnapshotDirectory(directory) if directory else None
+        self.snapshots = snapshots
+        snapshots.keep_in(directory)
         folder = None if options.recover == "params" else options.checkpoints
-        has_files = folder or options.resume_from or (snapshots and not options.training_state)
+        has_files = folder or options.resume_from or (directory and not options.training_state)
         self._finder: Finder | None = None
         if registry is not None and registry.can_save and has_files:
             self._finder = Finder(learner_id, folder, options.resume_from)
@@ -202,12 +205,12 @@ class StateManager:
             self._demote_trainer_state()
         if (finder := self._finder) is None:
             return
-        snapshots = self._exchange.snapshots
+        snapshots = self.snapshots
         if snapshots.directory is None and run.snapshots_url:
             try:
-                self._exchange.keep_snapshots_in(SnapshotDirectory(Url(run.snapshots_url)))
+                snapshots.keep_in(SnapshotDirectory(Url(run.snapshots_url)))
             except UsageError as error:
-                self._exchange.warn(Reason.SNAPSHOT_FAILED, error.message)
+                self._exchange.connection.warn(Reason.SNAPSHOT_FAILED, error.message)
         patience_s = min(_OUTAGE_S, (self._options.join_timeout_s or math.inf) / 2)
         finder.locate(run, may_retry=waited_s < patience_s)
         paths = finder.candidates(snapshots.directory) if self._loaded_offer is None else {}
@@ -217,7 +220,7 @@ class StateManager:
             if source not in paths:  # No remaining file beats what the optimizer holds.
                 break
             with (
-                self._exchange.join_progress.tracking(),
+                self._exchange.connection.join_progress.tracking(),
                 finder.noting_failure(is_required=source is Source.GIVEN),  # ``resume_from``
             ):
                 self._load_if_best(source, finder.read(source, paths.pop(source)))
@@ -252,7 +255,7 @@ class StateManager:
         # date would overwrite its unmerged training.
         least_step = 0 if self.saved is None else _newest_step(self.saved.versions)
         try:
-            with self._exchange.join_progress.tracking():
+            with self._exchange.connection.join_progress.tracking():
                 found = finder.read(Source.OWN, path)
                 if found is not None and _newest_step(found.saved.versions) >= least_step:
                     self._required_registry.restore(found.main, path, extent="published")
@@ -325,7 +328,7 @@ class StateManager:
                 lambda offer: self._choose_source(offer, published=watcher.versions),
                 self._num_inner_bytes,
             )
-            link.exchange.hold_training_until(self._recoverer.may_train)
+            link.exchange.connection.hold_training_until(self._recoverer.may_train)
 
     async def recover(self, grant: Grant) -> None:
         """Asks a peer for its state, if that is still needed. Raises as `Recoverer.run`."""
@@ -361,7 +364,7 @@ class StateManager:
             if not is_finished:
                 self._warn_if_state_is_lost()
         if saved is not None and origin.run_uid and saved.origin.is_foreign_to(origin):
-            exchange.warn(
+            exchange.connection.warn(
                 Reason.RUN_MISMATCH,
                 "the state that the script loaded was saved in another run; unless that is "
                 "intended, give each run its own checkpoint folder",
@@ -376,7 +379,7 @@ class StateManager:
                 path,
                 self._capture,
                 every_s=self._options.checkpoint_every_s,
-                warn=lambda cause: exchange.warn(Reason.CHECKPOINT_FAILED, cause),
+                warn=lambda cause: exchange.connection.warn(Reason.CHECKPOINT_FAILED, cause),
                 waited_s=lambda: self._required_registry.copier.waited_s,
                 stop_timeout_s=self._options.stop_timeout_s or math.inf,
             )
@@ -403,7 +406,7 @@ class StateManager:
         if finder is not None and not is_left_to_script:
             if self._snapshot_read is None:
                 pool = thread_pool(1, "checkpoint")
-                directory = self._exchange.snapshots.directory
+                directory = self.snapshots.directory
                 self._snapshot_read = pool.submit(finder.read_restored, origin, directory)
                 self._snapshot_read_for = origin
                 pool.shutdown(wait=False)
@@ -422,7 +425,7 @@ class StateManager:
 
     def capture_for_snapshot(self) -> TrainingState:
         """Copies the state for the snapshot whose cut the step boundary has reached."""
-        directory = self._exchange.snapshots.directory
+        directory = self.snapshots.directory
         cut = self._resume_point().cut
         assert directory is not None, "the learner takes part in snapshots"
         assert cut is not None, "called by the boundary"
@@ -444,10 +447,10 @@ class StateManager:
         donor = self._donor
         self._last_complete_step = exchange.core.counters.totals.num_steps
         for warning in () if self._registry is None else self._registry.check_step():
-            exchange.warn(Reason.FRESH_STATE, warning)
-        if exchange.snapshots.holds_copy or self._is_state_discarded:
+            exchange.connection.warn(Reason.FRESH_STATE, warning)
+        if self.snapshots.holds_copy or self._is_state_discarded:
             if donor is not None:
-                donor.postpone(exchange.snapshots.progress)
+                donor.postpone(self.snapshots.progress)
             return
         if self._writer is not None and not self._is_memory_checked:
             self._check_memory()
@@ -474,13 +477,13 @@ class StateManager:
         if (
             self._writer is None
             or last_step is None
-            or exchange.failure
+            or exchange.connection.failure
             or self._is_state_discarded
         ):
             return
         if self._required_registry.can_capture:  # An island's other ranks may be gone.
             # Host memory holds one copy, so those of a snapshot and a donation go first.
-            exchange.snapshots.write(self._learner_id)
+            self.snapshots.write(self._learner_id)
             if self._donor is not None:
                 self._donor.drop_copy()
             # Ctrl-C may have interrupted a step boundary, and left a fragment half written.
@@ -543,7 +546,7 @@ class StateManager:
         """
         self._is_memory_checked = True
         if shortage := memory_shortage(self._required_registry.copy_needs(self._merged_names)):
-            self._exchange.warn(Reason.MEMORY_TOO_SMALL, shortage)
+            self._exchange.connection.warn(Reason.MEMORY_TOO_SMALL, shortage)
 
     def _capture(self, target: Location, keep: str, may_overlap: bool = False) -> TrainingState:
         """Copies the state and the resume point to the host, for the file ``target``.
@@ -576,7 +579,7 @@ class StateManager:
         """Warns of unreadable checkpoints even if another source served, as the fault may recur."""
         for failure in finder.failures:
             if failure.reason in (Reason.CORRUPT, Reason.STORAGE_FAILED):
-                self._exchange.warn(
+                self._exchange.connection.warn(
                     Reason.CHECKPOINT_FAILED, f"a checkpoint could not be used: {failure.message}"
                 )
 
@@ -618,7 +621,7 @@ class StateManager:
                 f"no peer gave its state, and {folder} has no checkpoint of this learner; check "
                 "that the folder outlives restarts, or lower checkpoint_every_s"
             )
-        self._exchange.warn(
+        self._exchange.connection.warn(
             Reason.FRESH_STATE,
             f"starting at global step {core.global_step} with fresh optimizer state; {why}",
         )
@@ -627,7 +630,7 @@ class StateManager:
         """Warns once of each problem in saving or restoring the script's further objects."""
         for problem in sorted(self._required_registry.objects.problems - self._reported_problems):
             self._reported_problems.add(problem)
-            self._exchange.warn(reason, problem)
+            self._exchange.connection.warn(reason, problem)
 
 
 def _newest_step(versions: Mapping[int, Version]) -> int:

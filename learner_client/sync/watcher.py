@@ -6,8 +6,8 @@ the learner fetches from the synchronizer's shards. Each result is verified by i
 is offered to the training thread. After any damage, the watch begins again from the verified
 versions.
 
-The watcher runs in the background event loop, and computes in threads. ``exchange.synced`` is done
-once training may start.
+The watcher runs in the background event loop, and computes in threads. The connection's ``synced``
+is done once training may start.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class Watcher:
         assert exchange.layout is not None, "joined"
         # The request lists the digests of local weights, so that equal ones are not downloaded.
         for fragment in exchange.layout.fragments:
-            if fragment.index not in self._held and not exchange.synced.done():
+            if fragment.index not in self._held and not exchange.connection.synced.done():
                 await self._candidates.read(fragment)
         while True:
             try:
@@ -131,7 +131,7 @@ class Watcher:
             self._held.pop(int(fragment), None)
             self._candidates.drop(int(fragment))
             if error.reason is Reason.DIGEST_MISMATCH:
-                self._link.exchange.on_digest_mismatch()
+                self._link.exchange.counts.on_digest_mismatch()
                 _LOG.error("%s: %s", learner_id, error)
             else:
                 _LOG.warning("%s: %s", learner_id, error)
@@ -174,7 +174,7 @@ class Watcher:
             stream = fetches.read_ahead(skip_outdated(stream))
         async with contextlib.aclosing(stream) as responses:
             async for response in responses:
-                link.exchange.on_connected()
+                link.exchange.connection.on_connected()
                 kind = response.WhichOneof("kind")
                 if kind == "header":
                     # The clock comes first. It may announce a snapshot that precedes this update.
@@ -192,14 +192,14 @@ class Watcher:
                     is_caught_up = True
                 if is_caught_up and not skipped:
                     self._maybe_outdated.clear()
-                    link.exchange.on_caught_up()
-                if not link.exchange.synced.done() or kind == "caught_up":
+                    link.exchange.on_caught_up(link.snapshots.confirm)
+                if not link.exchange.connection.synced.done() or kind == "caught_up":
                     self._allow_training_if_complete(layout.num_fragments)
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream of updates")
 
     def _observe_clock(self, clock: Clock) -> None:
         """Takes a new snapshot, the run's tokens and its end from the leader's clock."""
-        self._link.exchange.snapshots.observe(clock)
+        self._link.snapshots.observe(clock)
         self._run_tokens = clock.num_tokens
         if clock.is_final:
             self._link.exchange.on_last_step(clock.own_step)
@@ -271,7 +271,8 @@ class Watcher:
         self._held[index] = (result, vector)
         self._candidates.drop(index)
         self._maybe_outdated.discard(index)
-        exchange.count_bytes(down=num_bytes)
+        exchange.counts.count_bytes(down=num_bytes)
+        self._link.snapshots.confirm({index: result})
         exchange.offer(
             Update(fragment=index, version=result, vector=vector, num_tokens=self._run_tokens)
         )
@@ -279,10 +280,10 @@ class Watcher:
 
     def _allow_training_if_complete(self, num_fragments: int) -> None:
         if not self._maybe_outdated and len(self._held) == num_fragments:
-            self._link.exchange.on_all_fragments_held()
+            self._link.exchange.connection.on_all_fragments_held()
 
     def _report_missing(self, num_fragments: int) -> None:
-        if len(self._held) < num_fragments and not self._link.exchange.synced.done():
-            self._link.exchange.record_wait(
+        if len(self._held) < num_fragments and not self._link.exchange.connection.synced.done():
+            self._link.exchange.connection.record_wait(
                 "first_parameters", "waiting for the published parameters of the run"
             )

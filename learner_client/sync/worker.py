@@ -31,6 +31,7 @@ from learner_client.checkpoint.snapshots import write_checkpoints
 from learner_client.core.connection import Event, State, left_out
 from learner_client.core.learner_core import PullRequest
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
+from learner_client.data.leased_data import LeasedData
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
 from learner_client.sync import join_wait
@@ -63,6 +64,7 @@ class Worker:
 
     Args:
         exchange: shared with the training thread.
+        data: the leased samples.
         carrier: moves the fragments between the model and the wire.
         identity: the learner's identity.
         search: finds the leader.
@@ -75,6 +77,7 @@ class Worker:
         self,
         *,
         exchange: Exchange,
+        data: LeasedData,
         carrier: AnyCarrier,
         identity: Identity,
         search: LeaderSearch,
@@ -83,6 +86,8 @@ class Worker:
         buffers: BufferSync | None = None,
     ) -> None:
         self._exchange = exchange
+        self._data = data
+        self._snapshots = states.snapshots
         self._carrier = carrier
         self._identity = identity
         self._search = search
@@ -165,13 +170,15 @@ class Worker:
         link = LearnerLink(
             identity=self._identity,
             exchange=self._exchange,
+            data=self._data,
+            snapshots=self._snapshots,
             carrier=self._carrier,
             transport=self._search.transport,
             routes=Routes(
                 self._identity.learner_id,
                 self._search.transport,
                 self._search.dial,
-                self._exchange.join_progress,
+                self._exchange.connection.join_progress,
             ),
             runtime=self._runtime,
         )
@@ -180,7 +187,7 @@ class Worker:
         stop = self._loop.create_task(self._stop.wait())
         checkpoints = self._loop.create_task(
             write_checkpoints(
-                link.exchange.snapshots,
+                link.snapshots,
                 self._identity.learner_id,
                 self._checkpoint_captured,
                 link.runtime,
@@ -196,7 +203,7 @@ class Worker:
             await self._leave(link)
             await link.routes.aclose()
             await link.transport.aclose()
-            self._exchange.on_worker_ended()
+            self._exchange.connection.on_worker_ended()
 
     async def _serve(self, link: LearnerLink) -> None:
         """Restores a checkpoint and stays connected. A permanent error goes to the next step."""
@@ -205,10 +212,10 @@ class Worker:
                 await self._restore(link)
             await self._stay_connected(link)
         except DilocoError as error:
-            self._exchange.fail(error)
+            self._exchange.connection.fail(error)
         except Exception as error:
             _LOG.exception("%s: the background work failed", self._identity.learner_id)
-            self._exchange.fail(
+            self._exchange.connection.fail(
                 DilocoError(Reason.INTERNAL, f"{type(error).__name__}: {error}; see the log")
             )
 
@@ -229,7 +236,7 @@ class Worker:
             except DilocoError as caught:
                 if is_fatal(error := self._search.on_error(caught)):
                     raise error from None
-                self._exchange.on_disconnected(error)
+                self._exchange.connection.on_disconnected(error)
                 await self._back_off()
 
     async def _back_off(self) -> None:
@@ -253,7 +260,7 @@ class Worker:
         self._states.connect(link, watcher)
         grant = None
         leaser = Leaser(link)
-        self._exchange.data.on_want = lambda: self._call_soon(leaser.wanted.set)
+        self._data.on_want = lambda: self._call_soon(leaser.wanted.set)
         try:
             while self._exchange.connection.state not in _ENDED:
                 try:
@@ -264,14 +271,15 @@ class Worker:
                 except DilocoError as caught:
                     error = search.on_error(caught)
                     if error.reason is Reason.LEASE_LOST:
+                        self._data.lost()
                         self._exchange.on_leases_lost()
                     if is_fatal(error):
-                        self._exchange.fail(error)
+                        self._exchange.connection.fail(error)
                         return
-                    if error.reason in REJOIN or not self._exchange.synced.done():
+                    if error.reason in REJOIN or not self._exchange.connection.synced.done():
                         grant = None  # Joins again, as after any error before training has begun.
                     if error.reason not in REJOIN:
-                        self._exchange.on_disconnected(error)
+                        self._exchange.connection.on_disconnected(error)
                     await self._back_off()
         finally:
             await self._states.disconnect()
@@ -332,8 +340,8 @@ class Worker:
             vector = await watcher.read_seed(fragment)
             if not await pusher.seed(fragment.index, vector, grant):
                 break
-            self._exchange.join_progress.reach("seed", fragment.index)
-        self._exchange.on_event(Event.SEEDED)
+            self._exchange.connection.join_progress.reach("seed", fragment.index)
+        self._exchange.connection.on_event(Event.SEEDED)
 
     async def _run_report_stream(self, link: LearnerLink, grant: Grant, pusher: Pusher) -> None:
         """Runs the bidirectional report stream."""
@@ -344,7 +352,7 @@ class Worker:
                 try:
                     async for response in responses:
                         self._backoff.succeeded()
-                        self._exchange.on_connected()
+                        self._exchange.connection.on_connected()
                         self._on_response(response, grant, pusher)
                 finally:
                     # A transport may ask for one more request after the call has ended.
@@ -365,12 +373,12 @@ class Worker:
         elif kind == "schedule":
             self._on_schedule(response.schedule, pusher)
         elif kind == "drain":
-            self._exchange.on_event(Event.DRAIN, "drain", response.drain.reason)
+            self._exchange.connection.on_event(Event.DRAIN, "drain", response.drain.reason)
         elif kind == "stop":
             self._exchange.on_last_step(response.stop.global_step)
-            self._exchange.on_event(Event.STOP, "complete", response.stop.reason)
+            self._exchange.connection.on_event(Event.STOP, "complete", response.stop.reason)
         elif kind == "snapshot":
-            self._exchange.snapshots.on_notice(
+            self._snapshots.on_notice(
                 grant.term, response.snapshot.global_step, over=response.snapshot.over
             )
         elif kind == "quarantine":
@@ -381,7 +389,7 @@ class Worker:
             )
             # An empty reason ends a quarantine, but must not clear any other wait.
             if notice.reason or self._exchange.connection.reason == Reason.QUARANTINED:
-                self._exchange.record_wait(*left_out(notice.reason, notice.seconds))
+                self._exchange.connection.record_wait(*left_out(notice.reason, notice.seconds))
         elif kind == "traced":  # The leader has received this learner's log for replays.
             self._exchange.trace.acknowledged(response.traced)
         elif kind == "donate":
@@ -480,17 +488,17 @@ class Worker:
         """Yields the queued notices, the snapshots that lack this learner, and the warnings."""
         while self._notices:
             yield self._notices.popleft()
-        for name, reason in self._exchange.snapshots.take_missing():
+        for name, reason in self._snapshots.take_missing():
             if name.term == grant.term:
                 missing = synchronizer_pb2.PartMissing(global_step=name.global_step, reason=reason)
                 yield synchronizer_pb2.ReportRequest(part_missing=missing)
         # A learner that is about to leave keeps its warnings for the ``Leave`` request.
-        if grant.accepts_warnings and not self._exchange.warnings.are_kept:
+        if grant.accepts_warnings and not self._exchange.connection.warnings.are_kept:
             for warning in self._take_warnings():
                 yield synchronizer_pb2.ReportRequest(warning=warning)
 
     def _take_warnings(self) -> Iterator[synchronizer_pb2.LearnerWarning]:
-        for code, message in self._exchange.warnings.take():
+        for code, message in self._exchange.connection.warnings.take():
             yield synchronizer_pb2.LearnerWarning(reason=code, message=message)
 
     async def _leave(self, link: LearnerLink) -> None:
@@ -498,7 +506,7 @@ class Worker:
         grant = self._exchange.grant
         state = self._exchange.connection.state
         if grant is not None and state not in (State.FENCED, State.REFUSED):
-            data = self._exchange.data
+            data = self._data
             failed_on = data.list_failures()  # The untrained samples of a script that has raised.
             request = synchronizer_pb2.LeaveRequest(
                 learner_id=self._identity.learner_id,
@@ -512,8 +520,8 @@ class Worker:
             )
             with contextlib.suppress(DilocoError, TimeoutError):
                 async with self._runtime.limit(_LEAVE_S):
-                    self._exchange.on_left(await link.transport.leave(request))
-        self._exchange.on_event(Event.LEAVE, "left", self._stop_reason)
+                    self._exchange.connection.on_left(await link.transport.leave(request))
+        self._exchange.connection.on_event(Event.LEAVE, "left", self._stop_reason)
 
 
 async def _wait_for(future: asyncio.Future[None]) -> None:

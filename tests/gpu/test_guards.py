@@ -14,7 +14,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 from benchmarks.harness import standin
 from learner_client import Island, Learner, OptimizerState, UsageError
 from learner_client.automatic.stale_weights import ReplacementCheck
-from learner_client.state.exchange import Exchange
+from learner_client.state.connection import SharedConnection
 from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.integration
@@ -60,7 +60,7 @@ def load_stale_weights(address, is_sharded):
         learner.adopt_published()
         return [local(x).mean().item() for x in model.parameters()]
 
-    with mock.patch.object(Exchange, "warn") as warn, learner:
+    with mock.patch.object(SharedConnection, "warn") as warn, learner:
         stale = [local(x).clone() for x in model.parameters()]
         train(16)
         before = heights()

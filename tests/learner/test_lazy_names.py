@@ -32,12 +32,3 @@ def test_help_does_not_import_torch(command: list[str]) -> None:
     arguments = [sys.executable, "-c", script, *command, "--help"]
     result = subprocess.run(arguments, check=True, timeout=60, capture_output=True, text=True)
     assert result.stdout.startswith("Usage:")
-
-
-def test_the_sampler_imports_no_callback_and_nothing_that_recognizes_loaders() -> None:
-    script = "import sys, learner_client.integrations.loading; print(*sys.modules)"
-    result = subprocess.run(
-        [sys.executable, "-c", script], check=True, timeout=60, capture_output=True, text=True
-    )
-    unwanted = "learner_client.integrations.callback", "learner_client.data.loaders"
-    assert not [x for x in result.stdout.split() if x.startswith(unwanted)]

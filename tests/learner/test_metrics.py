@@ -21,6 +21,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.telemetry.metrics import BUILD_INFO, Kind
 from learner_client import Learner, serve_metrics
 from learner_client.config.settings import LearnerSettings
+from learner_client.data.leased_data import LeasedData
 from learner_client.monitoring.metrics import TABLE, LearnerCollector
 from learner_client.monitoring.overhead import OverheadMeter
 from learner_client.state.exchange import Exchange
@@ -137,10 +138,13 @@ def test_nothing_is_served_unless_an_address_is_given():
 
 
 def test_a_wait_for_data_is_counted_while_it_lasts():
-    exchange, stop = Exchange(NAME), threading.Event()
-    exchange.data.begin(make_settings(data_mode="leases", data_length=20, data_lease_length=4))
-    collector = LearnerCollector(NAME, exchange, OverheadMeter())
-    thread = threading.Thread(target=lambda: exchange.data.batch(1, give_up=stop.is_set))
+    data = LeasedData(is_over=lambda: False, failure=lambda: None, on_wait=lambda _: None)
+    stop = threading.Event()
+    data.begin(make_settings(data_mode="leases", data_length=20, data_lease_length=4))
+    collector = LearnerCollector(
+        NAME, Exchange(NAME), OverheadMeter(), data_wait_s=lambda: data.status.wait_s
+    )
+    thread = threading.Thread(target=lambda: data.batch(1, give_up=stop.is_set))
     with serve_metrics("127.0.0.1:0", collector) as port:
         thread.start()
         try:

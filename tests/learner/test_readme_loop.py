@@ -89,7 +89,7 @@ def test_the_snapshot_example_constructs_a_learner(monkeypatch):
     names = {"model": model, "optimizer": optimizer, "num_batches": 7}
     exec(block, names)
     assert isinstance(names["learner"], Learner)
-    assert names["learner"]._session.exchange.snapshots.records_parts
+    assert names["learner"]._session.states.snapshots.records_parts
 
 
 def test_the_script_of_the_tutorial_trains_to_the_end_of_its_schedule(tmp_path, monkeypatch):

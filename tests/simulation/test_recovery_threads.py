@@ -106,7 +106,7 @@ async def pass_time(fleet: Fleet, new: Trainee, *, awaits_notice: bool) -> None:
     """Skips a third of the limit, and waits for the messages that are due in that time."""
     core = fleet.engine.core
     recoveries = core._recoveries._recoveries.values()
-    keep_alives = new.learner._session.exchange.join_progress
+    keep_alives = new.learner._session.exchange.connection.join_progress
     fleet.skip(LIMIT_S / 3)
     now, count = fleet.engine.deps.clock(), keep_alives.count
     await until(lambda: all(x.last_seen_at >= now for x in core.state.roster.live()))

@@ -119,7 +119,7 @@ async def test_a_notice_starts_a_capture_and_the_marker_returns_after_the_write(
         monkeypatch.undo()
         learner._session._worker.on_checkpoint_captured()  # type: ignore[union-attr]
         await until(lambda: part(tmp_path, 4).exists())
-        await until(lambda: learner._session.exchange.snapshots.recorded == 4)
+        await until(lambda: learner._session.states.snapshots.recorded == 4)
         assert await reported_snapshot(service, model, learner) == 4
         assert saved_at(tmp_path, 4).local_step == 1, "of the boundary after the report"
 
@@ -145,7 +145,7 @@ async def test_a_capture_waits_until_a_new_leader_has_confirmed_or_replaced_each
         service.hold_watches_until.set()
         await until(lambda: exchange.is_caught_up)
         await reported_snapshot(service, model, learner)
-        await until(lambda: exchange.snapshots.recorded == 4)
+        await until(lambda: learner._session.states.snapshots.recorded == 4)
     saved = saved_state_from(load_training_state(part(tmp_path, 4, term=2)).learner)
     assert saved.versions == {p: version for p, (version, _) in service.published.items()}
 
@@ -155,7 +155,7 @@ async def test_a_snapshot_that_ends_before_the_boundary_is_not_captured(tmp_path
     async with with_snapshots(service, model, tmp_path) as learner:
         await notice(service, learner, 4)
         service.send_to(NAME, snapshot=pb.SnapshotNotice(global_step=4, over=True))
-        await until(lambda: learner._session.exchange.snapshots.due is None)
+        await until(lambda: learner._session.states.snapshots.due is None)
         assert await reported_snapshot(service, model, learner) == 0
     assert parts_in(tmp_path) == []
 
@@ -285,18 +285,18 @@ async def test_directory_and_state_go_together() -> None:
 async def test_clocks_report_progress_until_the_checkpoint_is_written(tmp_path, monkeypatch):
     service, model = ScriptedSynchronizer(make_settings()), make_model()
     async with with_snapshots(service, model, tmp_path) as learner:
-        exchange, counts = learner._session.exchange.snapshots, []
+        snapshots, counts = learner._session.states.snapshots, []
 
         def write_watched(path, slices):
-            write_slices(path, (counts.append(exchange.progress) or x for x in slices))
+            write_slices(path, (counts.append(snapshots.progress) or x for x in slices))
 
         monkeypatch.setattr("learner_client.checkpoint.training_state.write_slices", write_watched)
         await notice(service, learner, 1)
         with monkeypatch.context() as patch:
-            patch.setattr(exchange, "write", lambda _learner_id: None)
+            patch.setattr(snapshots, "write", lambda _learner_id: None)
             assert await reported_snapshot(service, model, learner) == 0
         assert service.steps[-1].clock.checkpoint_progress > len(model.state_dict())
-        exchange.write(NAME)
+        snapshots.write(NAME)
         assert len(counts) > len(model.state_dict())
         assert counts == sorted(set(counts))
         assert await reported_snapshot(service, model, learner) == 1

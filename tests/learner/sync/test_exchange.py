@@ -144,13 +144,13 @@ def test_an_update_that_changes_nothing_still_moves_the_version():
 
 def test_a_failure_ends_the_wait_for_the_initial_parameters():
     exchange = Exchange("learner-0")
-    exchange.fail(DilocoError(Reason.NO_SHARD_LEFT, "full"))
+    exchange.connection.fail(DilocoError(Reason.NO_SHARD_LEFT, "full"))
     with pytest.raises(DilocoError, match="full"):
-        exchange.synced.result(0)
+        exchange.connection.synced.result(0)
     ended = Exchange("learner-1")
-    ended.on_worker_ended()
+    ended.connection.on_worker_ended()
     with pytest.raises(DilocoError, match=r"^UNAVAILABLE.*ended.*parameters"):
-        ended.synced.result(0)
+        ended.connection.synced.result(0)
 
 
 @pytest.mark.parametrize("then", ["half a minute passes", "it was connected"])
@@ -159,12 +159,12 @@ def test_missing_synchronizer_is_a_warning_only_after_the_start(then, caplog, mo
     now = [0.0]
     monkeypatch.setattr(logs, "time", SimpleNamespace(monotonic=lambda: now[0]))
     exchange, away = Exchange("a"), DilocoError(Reason.UNAVAILABLE, "connection refused")
-    exchange.on_disconnected(away)
+    exchange.connection.on_disconnected(away)
     assert [record.levelname for record in caplog.records] == ["INFO"]
     if then == "it was connected":
-        exchange.on_connected()
+        exchange.connection.on_connected()
     else:
         now[0] = 31.0
-    exchange.on_disconnected(away)
-    exchange.on_disconnected(away)
+    exchange.connection.on_disconnected(away)
+    exchange.connection.on_disconnected(away)
     assert [record.levelname for record in caplog.records].count("WARNING") == 1

@@ -61,7 +61,9 @@ def test_join_outlasts_its_timeout_only_while_the_seed_of_another_advances(num_a
     async def main():
         clock, layout = asyncio.get_running_loop().time, SimpleNamespace(num_fragments=4)
         link = SimpleNamespace(
-            exchange=SimpleNamespace(synced=synced, join_progress=meter, layout=layout),
+            exchange=SimpleNamespace(
+                connection=SimpleNamespace(synced=synced, join_progress=meter), layout=layout
+            ),
             identity=SimpleNamespace(learner_id="a"),
             runtime=SimpleNamespace(has_time=True, clock=clock, sleep=asyncio.sleep),
             transport=SimpleNamespace(watch=watch),

@@ -126,7 +126,7 @@ def test_adopt_published_gets_the_final_model_or_warns(
 
         monkeypatch.setattr(session._boundary, "catch_up", pass_a_period)
         session.exchange.on_last_step(3)
-        session.exchange.on_event(Event.STOP, "complete")
+        session.exchange.connection.on_event(Event.STOP, "complete")
         assert learner.adopt_published(timeout_s) == 3
     warned = [x for x in caplog.messages if "NO_PROGRESS" in x]
     assert len(warned) == bool(num_missing)

@@ -102,7 +102,7 @@ def memory_warnings(kind: str, folder: str, room: float) -> list[str]:
     options = {"mode": "local", "settings": RunSettings(num_fragments=3, overlap=1)}
     with (
         mock.patch.object(machine, "memory_groups", return_value=[group]),
-        mock.patch("learner_client.state.exchange.Exchange.warn") as warn,
+        mock.patch("learner_client.state.connection.SharedConnection.warn") as warn,
         Island(model, optimizer, tokens_per_step=1, checkpoints=folder, **options),
     ):
         for _ in range(2):

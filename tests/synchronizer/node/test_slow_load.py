@@ -55,10 +55,10 @@ async def join_during_load(hub, reads):
     async with contextlib.AsyncExitStack() as stack:
         joining = asyncio.create_task(stack.enter_async_context(learner))
         for count in (1, 2):
-            before = session.exchange.join_progress.count
+            before = session.exchange.connection.join_progress.count
             reads.release()
             await until(lambda n=count: n in session._components.search.loads._highest.values())
-            assert session.exchange.join_progress.count > before
+            assert session.exchange.connection.join_progress.count > before
         reads.release(100)
         await joining
         assert learner.global_step == 1

@@ -1,0 +1,105 @@
+"""Holds a learner's copies of its fragments, and reuses their buffers.
+
+A capture's buffer is reused only once the capture has been replaced or dropped, no push reads it,
+and it is not retained for its update.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from decoupled_diloco.layout import Layout
+from learner_client.core.learner_core import LearnerCore, PullRequest
+from learner_client.core.retention import Retention
+from learner_client.model.buffer_pool import BufferPool
+from learner_client.model.captures import Capture, HostCapture
+
+
+class CaptureStore:
+    """The newest capture of each due fragment, and the pushed ones. `Exchange`'s lock guards it.
+
+    Args:
+        core: stamps the captures, and learns which ones may be pushed.
+        layout: gives the fragments' sizes.
+        is_divided: whether the values lie on the ranks of an island, and need no buffer here.
+
+    Attributes:
+        retained: the pushed captures that wait for their updates.
+    """
+
+    def __init__(self, core: LearnerCore, layout: Layout, *, is_divided: bool) -> None:
+        self.retained: Retention[Capture] = Retention()
+        self._core = core
+        self._layout = layout
+        self._is_divided = is_divided
+        self._newest: dict[int, Capture] = {}
+        self._overwritten_at_step = -1
+        # A due fragment needs two buffers: a new capture is filled before the old is dropped.
+        self._buffers = BufferPool(most=2 * len(core.due.now()))
+
+    def allocate(self, fragment: int, *, keeps_steps: bool) -> Capture:
+        """Returns an empty capture that is stamped with the current step."""
+        stamp = self._core.stamp(fragment)
+        if self._is_divided:
+            return Capture(stamp=stamp, may_be_kept=keeps_steps)
+        size = self._layout.fragments[fragment].num_elements
+        buffer = self._buffers.take(size)
+        vector = buffer if buffer.numel() == size else buffer.narrow(0, 0, size)
+        return HostCapture(stamp=stamp, buffer=buffer, vector=vector)
+
+    def put(self, capture: Capture) -> None:
+        """Makes a filled capture the one that pushes of its fragment read."""
+        self.drop(capture.stamp.fragment)
+        self._newest[capture.stamp.fragment] = capture
+        self._core.copied(capture.stamp)
+
+    def drop(self, fragment: int) -> None:
+        """Drops a fragment's newest capture, if it has one."""
+        if (capture := self._newest.pop(fragment, None)) is not None:
+            self._core.forget(fragment)
+            self.discard(capture)
+
+    def drop_all(self, but: Collection[int] = ()) -> None:
+        """Drops the newest capture of each fragment, except of those given."""
+        for fragment in self._newest.keys() - but:
+            self.drop(fragment)
+
+    def discard(self, capture: Capture) -> None:
+        """Gives up a capture that no further push will read."""
+        capture.is_current = False
+        self._recycle(capture)
+
+    def begin_push(self, pull: PullRequest, most_retained: int) -> Capture:
+        """Returns the capture for a pull, and retains it if there is room; see `release`."""
+        capture = self._newest[pull.fragment]
+        capture.num_readers += 1
+        self.drop_retained(pull.fragment)
+        is_after_reset = capture.stamp.local_step > self._overwritten_at_step
+        if len(self.retained) < most_retained and capture.may_be_kept and is_after_reset:
+            capture.num_readers += 1  # Keeps its buffer from being reused.
+            self.retained.add(pull.fragment, capture, term=pull.term, global_step=pull.global_step)
+        return capture
+
+    def release(self, capture: Capture) -> None:
+        """Ends one reader's use of a capture."""
+        capture.num_readers -= 1
+        self._recycle(capture)
+
+    def drop_retained(self, fragment: int) -> None:
+        """Releases a fragment's retained capture, if it has one."""
+        if (capture := self.retained.drop(fragment)) is not None:
+            self.release(capture)
+
+    def on_model_overwritten(self) -> None:
+        """Retains no capture up to this step, because ``now - pushed`` would include the reset."""
+        self._overwritten_at_step = self._core.local_step
+        for fragment in range(self._layout.num_fragments):
+            self.drop_retained(fragment)
+
+    def _recycle(self, capture: Capture) -> None:
+        """Returns a capture's buffer to the pool, if nothing can use it any more."""
+        is_unused = not capture.is_current and not capture.num_readers
+        # With ``wait`` set, a copy from the device is pending, and the thread of a cancelled push
+        # may yet complete it into this buffer.
+        if is_unused and isinstance(capture, HostCapture) and capture.wait is None:
+            self._buffers.give(capture.buffer)

@@ -1,0 +1,209 @@
+"""A learner's state in the run, as both threads see it, with its failure and its warnings."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.telemetry.logs import StartUp
+from decoupled_diloco.v1.synchronizer_pb2 import LeaveResponse
+from learner_client.core.connection import Change, Connection, Event, State
+from learner_client.core.progress import ProgressMeter
+from learner_client.state.totals import OfflineTime
+from learner_client.state.warnings import PendingWarnings
+
+_LOG = logging.getLogger("learner_client")
+
+_FAILED_STATES = (State.FENCED, State.REFUSED)
+_FINAL_STATES = (*_FAILED_STATES, State.FINISHED, State.DRAINING, State.LEFT)
+
+
+class SharedConnection:
+    """Guards the pure `Connection` with a lock, and logs its changes. Thread-safe.
+
+    Args:
+        learner_id: for log lines.
+        offline: measures the time without a synchronizer.
+        on_change: called with every change of state, outside the lock.
+
+    Attributes:
+        failure: the error that ends this process's training, if any.
+        warnings: those that the synchronizer has yet to receive.
+        synced: done once the learner holds every fragment, and training may start.
+        join_progress: advances while the initial parameters or a peer's state are transferred.
+        farewell: the leader's response to the leave, if one has arrived.
+        is_waiting_for_data: whether the training waits for a data lease.
+    """
+
+    def __init__(
+        self, learner_id: str, offline: OfflineTime, on_change: Callable[[Change], None] | None
+    ) -> None:
+        self.failure: DilocoError | None = None
+        self.warnings = PendingWarnings()
+        self.synced: Future[None] = Future()
+        self.join_progress = ProgressMeter()
+        self.farewell: LeaveResponse | None = None
+        self.is_waiting_for_data = False
+        self._lock = threading.Lock()
+        self._learner_id = learner_id
+        self._offline = offline
+        self._on_change = on_change
+        self._connection = Connection()
+        self._start_up = StartUp()
+        self._offline_log_level = logging.WARNING
+        self._may_train: Callable[[], bool] = lambda: True
+
+    @property
+    def state(self) -> State:
+        """The learner's state."""
+        return self._connection.state
+
+    @property
+    def online(self) -> bool:
+        """Whether the synchronizer is reachable."""
+        return self._connection.online
+
+    @property
+    def reason(self) -> str:
+        """The reason code of the last change, or empty."""
+        return self._connection.reason
+
+    @property
+    def detail(self) -> str:
+        """The message that belongs to `reason`."""
+        return self._connection.detail
+
+    @property
+    def last_failure(self) -> str:
+        """The last error of a call that was retried."""
+        return self._connection.last_failure
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the learner has ended its training, or has been told to."""
+        return self._connection.state in _FINAL_STATES
+
+    def on_event(self, event: Event, reason: str = "", detail: str = "") -> None:
+        """Applies an event to the connection's state."""
+        with self._lock:
+            change = self._connection.on_event(event, reason, detail)
+        self._notify(change)
+
+    def warn(self, reason: Reason, message: str) -> None:
+        """Logs a warning, and queues it for the run's status and report."""
+        _LOG.warning("%s: %s: %s", self._learner_id, reason, message)
+        self.warnings.add(reason, message)
+
+    def on_joined(self, *, is_seeding: bool) -> None:
+        """Records a successful join. The learner that seeds a new run uploads its weights next."""
+        with self._lock:
+            change = self._connection.on_event(Event.SEED_GRANTED if is_seeding else Event.JOINED)
+            came_online = self._connection.up()
+        self._notify(came_online or change)
+
+    def on_connected(self) -> None:
+        """Records that the synchronizer responded on a stream."""
+        if self._connection.online:
+            return
+        with self._lock:
+            change = self._connection.up()
+        self._start_up.end()
+        self._notify(change)
+
+    def on_disconnected(self, error: DilocoError) -> None:
+        """Records a lost connection or a transient error."""
+        with self._lock:
+            self._connection.on_event(Event.LOST)
+            change = self._connection.down(error.reason, error.message)
+        # While a fleet starts, a missing synchronizer is expected, and is logged at a low level.
+        level = self._start_up.level(error.reason)
+        if change is None and level > self._offline_log_level:
+            _LOG.log(level, "%s: still waiting for a synchronizer: %s", self._learner_id, error)
+        self._offline_log_level = level
+        self._notify(change, level)
+
+    def record_failure(self, error: DilocoError) -> None:
+        """Records the error of a call that will be retried, in case the join times out first."""
+        with self._lock:
+            self._connection.record_failure(error.reason, error.message)
+
+    def record_wait(self, reason: str, detail: str) -> None:
+        """Records what the learner is waiting for, and logs it once."""
+        with self._lock:
+            change = self._connection.waits(reason, detail)
+        self._notify(change)
+
+    def fail(self, error: DilocoError) -> None:
+        """Records a permanent error, which the next step raises."""
+        event = Event.FENCE if error.reason is Reason.FENCED else Event.REFUSE
+        with self._lock:
+            self.failure = error
+            change = self._connection.on_event(event, str(error.reason), error.message)
+        self._notify(change)
+        if not self.synced.done():
+            self.synced.set_exception(error)
+
+    def on_left(self, response: LeaveResponse) -> None:
+        """Records the leader's response to the leave."""
+        self.farewell = response
+
+    def on_worker_ended(self) -> None:
+        """Fails any wait for the initial parameters, because the background work has ended."""
+        if not self.synced.done():
+            self.synced.set_exception(
+                DilocoError(
+                    Reason.UNAVAILABLE,
+                    f"the connection ended before the parameters came: {self._connection.detail}",
+                )
+            )
+
+    def hold_training_until(self, may_train: Callable[[], bool]) -> None:
+        """Delays training until ``may_train`` returns True.
+
+        Only `on_all_fragments_held` asks it, so call that again once the answer has changed.
+        """
+        self._may_train = may_train
+
+    def on_all_fragments_held(self) -> None:
+        """Lets training start once every fragment is held, unless a recovery is still pending."""
+        if not self._may_train():
+            return
+        with self._lock:
+            change = self._connection.on_event(Event.SYNCED)
+        self._notify(change)
+        if not self.synced.done():
+            self.synced.set_result(None)
+
+    def on_data_wait(self, detail: str) -> None:
+        """Records why training waits for a data lease. An empty ``detail`` ends the wait."""
+        self.is_waiting_for_data = bool(detail)
+        if self._connection.online:
+            self.record_wait("data" if detail else "", detail)
+        elif detail:
+            _LOG.warning("%s: training is waiting for data: %s", self._learner_id, detail)
+
+    def _notify(self, change: Change | None, fault_level: int = logging.WARNING) -> None:
+        """Logs a state change, at ``fault_level`` if it is a fault, and calls ``on_change``.
+
+        A ``change`` of None means that an event has changed nothing.
+        """
+        if change is None:
+            return
+        self._offline.update(online=change.online)
+        is_cut_off = not change.online and change.state is not State.LEFT
+        is_fault = (
+            is_cut_off or change.reason == Reason.QUARANTINED or change.state in _FAILED_STATES
+        )
+        level = fault_level if is_fault else logging.INFO
+        mode = "online" if change.online else "offline"
+        text = f"{self._learner_id}: {change.state}, {mode}"
+        if change.reason:
+            text += f", {change.reason}: {change.detail}"
+        elif change.state is State.TRAINING and not change.online:
+            text += ", training continues"
+        _LOG.log(level, text)
+        if self._on_change is not None:
+            self._on_change(change)
