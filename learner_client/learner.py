@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.urls import Url
 from learner_client.automatic import guesses_among
 from learner_client.automatic.bases import UpdateGuess, attach_all
@@ -44,6 +45,7 @@ from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import ScriptWarning
 from learner_client.services.undeclared_copies import check_undeclared_copies
 from learner_client.session import Session, View
+from learner_client.state.view import grant_of
 from learner_client.transport.base import Transport
 from learner_client.transport.runtime import Runtime
 
@@ -309,6 +311,12 @@ class Learner(Participant):
     @property
     def _view(self) -> View:
         return self._root.view
+
+    @property
+    def _step_and_progress(self) -> tuple[int, RunProgress]:
+        exchange = self._root.exchange
+        grant_of(exchange)  # Raises before the join.
+        return exchange.core.local_step, exchange.run_progress
 
     def _call(self, name: str, work: Callable[[Session], T]) -> T:
         self._root.states.settle()

@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.endings import SCRIPT_ENDED
+from decoupled_diloco.values.endings import SCRIPT_ENDED, RunProgress
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.training_state import TrainingState
@@ -159,6 +159,12 @@ class Participant(ABC):
     def _view(self) -> View:
         """The session's state. Raises ``CONFIG_CONFLICT`` before the join."""
 
+    @property
+    def _step_and_progress(self) -> tuple[int, RunProgress]:
+        """The local step and the run's progress: the part of `_view` that every step reads."""
+        view = self._view
+        return view.local_step, view.progress
+
     @abstractmethod
     def _call(self, name: str, work: Callable[[Session], T]) -> T:
         """Runs ``work`` on the session, and returns its result, a JSON value, on every rank."""
@@ -296,7 +302,8 @@ class Participant(ABC):
         self._ending.on_changed()
         for guess in self._guesses:
             guess.before_step()
-        self._position.on_step(self.local_step + 1)
+        local_step, _ = self._step_and_progress
+        self._position.on_step(local_step + 1)
         is_terminated = self._send_step(step, self._position.encoded, self._script.take_unsent())
         self._follow_run()
         self._transfers.end_boundary()
@@ -310,8 +317,10 @@ class Participant(ABC):
 
     def _follow_run(self) -> None:
         """Moves the schedulers to the run's progress, which a replay needs too."""
-        progress = self._schedule.part_of(self._view.progress)
-        self._schedule.follow(self._schedule.step_at(progress))
+        _, whole = self._step_and_progress
+        progress = self._schedule.part_of(whole)
+        if self._schedule.has_schedulers:
+            self._schedule.follow(self._schedule.step_at(progress))
         if self._session is not None and progress.total_tokens:
             self._session.exchange.trace.progressed(progress.share)
 

@@ -152,6 +152,9 @@ class EncodedPosition(NamedTuple):
     places: str = "[]"
 
 
+_EMPTY: Final = EncodedPosition()
+
+
 class Record(NamedTuple):
     """The position of one rank after an inner step.
 
@@ -212,7 +215,7 @@ class RecordEncoder:
     def encode(self, record: Record) -> EncodedPosition:
         """Returns the record as JSON, without the loaders' ``state``."""
         if not (record.positions or record.sources or record.trainer):
-            return EncodedPosition()
+            return _EMPTY
         starts = [x.start for x in record.positions]
         if (starts, record.run_uid, record.shard) != self._starts_key:
             self._starts_key = starts, record.run_uid, record.shard
@@ -230,12 +233,10 @@ def _encode_starts(record: Record) -> str:
 
 def combine_ranks(local_step: int, by_rank: Sequence[EncodedPosition]) -> LoaderNotes | None:
     """Joins the positions of all ranks for a report to the leader; None if all are empty."""
+    if by_rank.count(_EMPTY) == len(by_rank):
+        return None
     starts, places = zip(*by_rank, strict=True)
-    return (
-        LoaderNotes(local_step, starts, places)
-        if any(x != EncodedPosition() for x in by_rank)
-        else None
-    )
+    return LoaderNotes(local_step, starts, places)
 
 
 def flag_skipped_data(places: str, at_snapshot: str) -> str:
