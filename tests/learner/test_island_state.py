@@ -45,12 +45,22 @@ def test_each_rank_takes_the_state_of_the_same_rank_of_a_peer(job, way):
     assert len(set(map(repr, job.run(cases.hand_over, way)))) == 4
 
 
+# Muon has a test above. Adafactor, L-BFGS and SparseAdam cannot step a sharded model.
+SHARDABLE = "ASGD Adadelta Adagrad Adam AdamW Adamax NAdam RAdam RMSprop Rprop SGD"
+
+
 @pytest.mark.release
-@pytest.mark.parametrize("layouts", ["fsdp to zero", "zero to hsdp", "fsdp to fsdp"])
-def test_steps_keep_their_length_after_a_peer_s_state_or_a_checkpoint(job, layouts, tmp_path):
+@pytest.mark.parametrize(
+    ("name", "layouts"),
+    [
+        *(("GroupAdam", x) for x in ("fsdp to zero", "zero to hsdp", "fsdp to fsdp")),
+        *((name, "fsdp to ddp") for name in SHARDABLE.split()),
+    ],
+)
+def test_steps_keep_their_length_after_a_peer_s_state_or_a_checkpoint(job, name, layouts, tmp_path):
     kinds = layouts.split(" to ")
-    ratios = job.run(cases.compare_steps_from_peer, *kinds)
-    ratios += job.run(cases.compare_steps_from_checkpoint, *kinds, str(tmp_path))
+    ratios = job.run(cases.compare_steps_from_peer, name, *kinds)
+    ratios += job.run(cases.compare_steps_from_checkpoint, name, *kinds, str(tmp_path))
     assert ratios == pytest.approx([1] * 8, rel=0.01)
 
 

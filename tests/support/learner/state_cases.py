@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import Replicate, Shard, distribute_tensor
+from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 from torch.utils.data import DataLoader, DistributedSampler
 
 from decoupled_diloco import machine
@@ -206,16 +206,18 @@ def read_data(folder: str, num_shares: int, num_steps: int) -> list[list[int]]:
     return batches
 
 
-def build_counting(kind: str):
-    """Returns a model and its `GroupAdam`, which "zero" divides among the ranks."""
+def build_optimized(kind: str, name: str = "GroupAdam"):
+    """Returns a model and its optimizer, which "zero" divides among the ranks."""
+    create = getattr(torch.optim, name, GroupAdam)
+    options = {"lr": 1e-3} | ({"momentum": 0.9} if name == "SGD" else {})
     model = cases.spread("ddp" if kind == "zero" else kind)
     if kind != "zero":
-        return model, GroupAdam(model.parameters())
+        return model, create(model.parameters(), **options)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # PyTorch's own use of torch.jit
         from torch.distributed.optim import ZeroRedundancyOptimizer
 
-    return model, ZeroRedundancyOptimizer(model.parameters(), GroupAdam, lr=1e-3)
+    return model, ZeroRedundancyOptimizer(model.parameters(), create, **options)
 
 
 def measure_steps(model, optimizer, num_steps: int) -> float:
@@ -230,24 +232,29 @@ def measure_steps(model, optimizer, num_steps: int) -> float:
     return float((read() - before).norm())
 
 
-def compare_steps_from_peer(giving: str, taking: str) -> float:
+def compare_steps_from_peer(name: str, giving: str, taking: str) -> float:
     """Returns the taker's next 100 steps as a multiple of its donor's, from equal weights."""
-    donor, taker = (cases.side_of(*build_counting(x), Ranks(240)) for x in (giving, taking))
+    donor, taker = (cases.side_of(*build_optimized(x, name), Ranks(240)) for x in (giving, taking))
     measure_steps(donor.model, donor.optimizer, 30)
-    measure_steps(taker.model, GroupAdam(taker.model.parameters()), 30)
+    with torch.no_grad():
+        for own, given in zip(taker.model.parameters(), donor.model.parameters(), strict=True):
+            values = torch.tensor(cases.whole(given))
+            if isinstance(own, DTensor):
+                values = distribute_tensor(values, own.device_mesh, own.placements)
+            own.copy_(values)
     cases.give_to(taker, cases.given_by(donor))
     cases.close_sides()
     found, expected = (measure_steps(x.model, x.optimizer, 100) for x in (taker, donor))
     return found / expected
 
 
-def compare_steps_from_checkpoint(saving: str, loading: str, folder: str) -> float:
+def compare_steps_from_checkpoint(name: str, saving: str, loading: str, folder: str) -> float:
     """Returns the 100 steps after a restart as a multiple of those without one."""
 
-    def run(kind: str, name: str, *phases: int) -> float:
-        model, optimizer = build_counting(kind)
+    def run(kind: str, run_name: str, *phases: int) -> float:
+        model, optimizer = build_optimized(kind, name)
         settings = RunSettings(num_fragments=3, overlap=1)
-        options = {"mode": "local", "settings": settings, "checkpoints": f"{folder}/{name}"}
+        options = {"mode": "local", "settings": settings, "checkpoints": f"{folder}/{run_name}"}
         with Island(model, optimizer, tokens_per_step=1, **options):
             return [measure_steps(model, optimizer, x) for x in phases][-1]
 
@@ -256,7 +263,7 @@ def compare_steps_from_checkpoint(saving: str, loading: str, folder: str) -> flo
 
 
 def hand_over_counts_by_rank() -> int:
-    donor, taker = (cases.side_of(*build_counting("fsdp"), Ranks(240)) for _ in range(2))
+    donor, taker = (cases.side_of(*build_optimized("fsdp"), Ranks(240)) for _ in range(2))
     cases.train(donor.model, donor.optimizer)
     donor.optimizer.param_groups[0]["step"] += dist.get_rank()
     cases.give_to(taker, cases.given_by(donor))
