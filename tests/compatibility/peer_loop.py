@@ -1,7 +1,8 @@
 """A script for both versions that records the optimizer state with which it starts, then steps.
 
-Arguments: the synchronizer's address and the learner's id. Only the learner ``first`` computes a
-state of its own, and no learner changes it afterwards.
+Arguments: the synchronizer's address, the learner's id, and perhaps ``counting`` for an optimizer
+that learns a value in its group. Only the learner ``first`` computes a state for its parameters,
+and no learner changes that afterwards.
 """
 
 import sys
@@ -14,14 +15,23 @@ from torch import nn
 
 from learner_client import Learner, OptimizerState
 
-address, learner_id = sys.argv[1:]
+
+class Counting(torch.optim.AdamW):
+    def step(self):
+        [group] = self.param_groups
+        group["count"] = group.get("count", 0) + 1
+        super().step()
+
+
+address, learner_id, *is_counting = sys.argv[1:]
 model = nn.Sequential(*(nn.Linear(300, 300) for _ in range(4)))  # Its state fills three chunks.
-optimizer = torch.optim.AdamW(model.parameters())
+optimizer = (Counting if is_counting else torch.optim.AdamW)(model.parameters())
 state = OptimizerState(model, optimizer)
 if learner_id == "first":
     for parameter in model.parameters():
         parameter.grad = torch.randn_like(parameter)
     optimizer.step()
+    optimizer.zero_grad()
 
 with Learner(
     model, address=address, learner_id=learner_id, inner_state=state, recover="peer"
@@ -29,6 +39,8 @@ with Learner(
     save_file(state.capture(), f"{learner_id}.safetensors")
     began_at = learner.global_step
     while True:
+        if is_counting:
+            optimizer.step()
         learner.step(num_tokens=1)
         if learner.global_step > began_at + 1:
             Path(f"{learner_id}.trained").touch()

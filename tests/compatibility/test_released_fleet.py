@@ -10,6 +10,7 @@ import pytest
 
 from tests.compatibility import stored
 from tests.compatibility.versions import OLDEST, ROOT, TODAY, Source, in_ci, releases_from
+from tests.support.messages import mentions
 
 pytestmark = pytest.mark.integration
 
@@ -74,26 +75,40 @@ def test_own_script_trains_one_model_under_both_versions(sources, synchronizer, 
     assert (run / "released.safetensors").read_bytes() == (run / "today.safetensors").read_bytes()
 
 
-@pytest.mark.parametrize(
-    "synchronizer", [pytest.param("released", marks=pytest.mark.release), "today"]
-)
-def test_optimizer_state_passes_between_the_versions_both_ways(sources, synchronizer, tmp_path):
+def pass_state_on(sources, synchronizer: str, folder: Path, *arguments: str) -> Path:
+    """Hands one optimizer state from a release to today's learner and back. Returns the run."""
     endless = SETTINGS.replace(f"total_global_steps = {GLOBAL_STEPS}", "total_global_steps = 0")
     alone = endless.replace("quorum = 2", "startup_wait_s = 0.0\nquorum = 1")
     alone = alone.replace("num_learners = 2", "num_learners = 3")
-    run = prepare(sources[synchronizer], tmp_path, alone.replace("interval = 4", "interval = 24"))
+    run = prepare(sources[synchronizer], folder, alone.replace("interval = 4", "interval = 24"))
     chain = {"first": "released", "second": "today", "third": "released"}
     with contextlib.ExitStack() as stack:
         address, _ = stack.enter_context(stored.serving(sources[synchronizer], run))
         donor = None
         for name, version in chain.items():
-            script = ("tests.compatibility.peer_loop", address, name)
+            script = ("tests.compatibility.peer_loop", address, name, *arguments)
             learner = stack.enter_context(sources[version].start(*script, log=run / name))
             learner.wait_until((run / f"{name}.trained").exists)
             if donor is not None:
                 donor.kill()
             donor = learner
     assert len({(run / f"{name}.safetensors").read_bytes() for name in chain}) == 1
+    return run
+
+
+@pytest.mark.parametrize(
+    "synchronizer", [pytest.param("released", marks=pytest.mark.release), "today"]
+)
+def test_optimizer_state_passes_between_the_versions_both_ways(sources, synchronizer, tmp_path):
+    run = pass_state_on(sources, synchronizer, tmp_path)
+    assert "FRESH_STATE" not in (run / "second").read_text()
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("sources", ["0.7.0"], indirect=True)
+def test_a_peer_that_sends_no_learned_group_values_causes_a_warning(sources, tmp_path):
+    run = pass_state_on(sources, "today", tmp_path, "counting")
+    assert mentions((run / "second").read_text(), "FRESH_STATE", "values count", "upgrade")
 
 
 @pytest.mark.parametrize(
