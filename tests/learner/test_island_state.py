@@ -45,8 +45,8 @@ def test_each_rank_takes_the_state_of_the_same_rank_of_a_peer(job, way):
     assert len(set(map(repr, job.run(cases.hand_over, way)))) == 4
 
 
-# Muon has a test above. Adafactor, L-BFGS and SparseAdam cannot step a sharded model.
-SHARDABLE = "ASGD Adadelta Adagrad Adam AdamW Adamax NAdam RAdam RMSprop Rprop SGD"
+# Muon has a test above. Adafactor, L-BFGS, Rprop and SparseAdam cannot step a sharded model.
+SHARDABLE = "ASGD Adadelta Adagrad Adam AdamW Adamax NAdam RAdam RMSprop SGD"
 
 
 @pytest.mark.release

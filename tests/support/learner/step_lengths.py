@@ -133,9 +133,13 @@ async def _train_past_snapshot(hub, trainee) -> list[float]:
     """Returns the lengths of the steps that follow the snapshot."""
     await train(trainee, NUM_EARLIER_STEPS)
     request = asyncio.ensure_future(hub.engine.snapshots.take("request"))
+    # Count from the capture. Writing may take hundreds of steps, in which RAdam's steps grow.
+    own = trainee.learner._session.states.snapshots
+    await train_until(trainee, lambda: own.holds_copy or own.recorded)
+    lengths = await train(trainee, NUM_COMPARED_STEPS)
     await train_until(trainee, lambda: hub.engine.snapshots.status().complete)
     await request
-    return await train(trainee, NUM_COMPARED_STEPS)
+    return lengths
 
 
 async def _from_snapshot(create, _way, folder):
