@@ -378,9 +378,9 @@ class Reason(StrEnum):
     Remedy: Give it the cores, memory or synchronizer shards that the message names.
     """
     FLATTENING_SLOWS = "FLATTENING_SLOWS"
-    """The learners keep pushing one direction, which flattening shortens.
+    """A new run has the default recipe, but its model looks pretrained or is mostly frozen.
 
-    Remedy: If the run fine-tunes a model, give `--recipe finetune`.
+    Remedy: Give `--recipe finetune`, or `--recipe fast` to confirm the default.
     """
     RELAY_LOST = "RELAY_LOST"
     """A site's relay is gone, so its link carries the traffic of every learner.

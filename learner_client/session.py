@@ -24,6 +24,7 @@ from learner_client.checkpoint.training_state import TrainingState
 from learner_client.core.connection import Event, State
 from learner_client.core.reports import Signals
 from learner_client.data.leases.values import LeaseProgress
+from learner_client.model import pretrained
 from learner_client.model.parameters import Parameters
 from learner_client.monitoring.overhead import OverheadMeter
 from learner_client.monitoring.status import LearnerStatus, not_joined, status_of
@@ -159,9 +160,18 @@ class Session:
                 "the run is complete, so this script trains nothing and gets the run's final "
                 "model; to train again, start a new run with an empty store"
             )
+        if self.grant.is_recipe_default and (advice := self._advise_on_recipe()):
+            self.warn(Reason.FLATTENING_SLOWS, advice)
         self._stepped_at = time.perf_counter()
         self._is_training = True
         self._monitor.journal.on_join(self.exchange)
+
+    def _advise_on_recipe(self) -> str:
+        if self.module is not None:
+            return pretrained.advise_on_module(self.module)
+        assert self.exchange.layout is not None, "joined"
+        vectors = {i: x for i, x in self.exchange.bases.items() if isinstance(x, torch.Tensor)}
+        return pretrained.advise_on_fragments(self.exchange.layout, vectors)
 
     # -- step --------------------------------------------------------------------------------
 

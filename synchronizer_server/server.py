@@ -177,6 +177,7 @@ class Server:
             has_room=partial(has_usual_memory, shards.views if shards else ())
             if self.choice is not None and self.choice.may_lengthen
             else None,
+            is_recipe_default=self.choice is not None and self.choice.is_recipe_default,
             check_snapshots=self._snapshot_folder.check_before_seed if settings.peers else None,
             max_parts=settings.max_parts,
             scratch=settings.store,

@@ -624,6 +624,7 @@ class JoinResponse(_message.Message):
     MAX_PARTS_FIELD_NUMBER: _builtins.int
     KNOWS_SOURCES_FIELD_NUMBER: _builtins.int
     SOURCES_FIELD_NUMBER: _builtins.int
+    IS_RECIPE_DEFAULT_FIELD_NUMBER: _builtins.int
     layout_fingerprint: _builtins.str
     """Fingerprint of the run's layout."""
     seed: _builtins.bool
@@ -646,6 +647,8 @@ class JoinResponse(_message.Message):
     """For the seed; see Pull."""
     knows_sources: _builtins.bool
     """True if the synchronizer reads LeaseDataRequest.wishes, as since release 0.7.0."""
+    is_recipe_default: _builtins.bool
+    """For the seed: true if the run has the recipe fast only because no operator has chosen one."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """Claim of leadership of the synchronizer that answers; its term is the current term."""
@@ -713,10 +716,11 @@ class JoinResponse(_message.Message):
         max_parts: _builtins.int = ...,
         knows_sources: _builtins.bool = ...,
         sources: _abc.Iterable[Global___DataSource] | None = ...,
+        is_recipe_default: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "loaders", b"loaders", "origin", b"origin", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "knows_sources", b"knows_sources", "layout_fingerprint", b"layout_fingerprint", "loaders", b"loaders", "local_step", b"local_step", "max_parts", b"max_parts", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "sources", b"sources", "wants_trace", b"wants_trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "is_recipe_default", b"is_recipe_default", "knows_sources", b"knows_sources", "layout_fingerprint", b"layout_fingerprint", "loaders", b"loaders", "local_step", b"local_step", "max_parts", b"max_parts", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "sources", b"sources", "wants_trace", b"wants_trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -145,7 +145,7 @@ class _Planner:
             *("--journal", str(self.files.metrics_of(name))),
             *trainer,
             *more,
-            *run_flags(self.resolved.run.value, self.resolved.left_open),
+            *run_flags(self.resolved.run.value, self.resolved.left_to_synchronizer),
         )
 
     def shards(self, replica: int, addresses: Sequence[str]) -> tuple[ProcessSpec, ...]:

@@ -312,6 +312,13 @@ class Resolved:
         others = (part.to_toml() for part in self.sections[1:])
         return "\n".join([self.run.to_toml(without=self.left_open), *others])
 
+    @property
+    def left_to_synchronizer(self) -> frozenset[str]:
+        """The run settings that its flags omit. It warns of a default recipe that seems unfit."""
+        of_recipe = frozenset({"recipe", *DECIDING})
+        is_default = bool(self.left_open) and of_recipe.isdisjoint(given_in(self.run))
+        return of_recipe if is_default else self.left_open
+
     def without_recipe(self) -> Resolved:
         """Leaves the recipe to a synchronizer whose store may hold a run that is unknown here."""
         left_open = frozenset({"recipe", *DECIDING}) - given_in(self.run)

@@ -89,6 +89,7 @@ class JoinHandler:
         origin: identity and history of the run. The first join of a new run adds the uid.
         parent: of a branch. Its data shards go on where they were, if possible under their ids.
         has_room: see `first_layout`.
+        is_recipe_default: whether the seeder should check that the recipe suits its model.
     """
 
     def __init__(
@@ -101,7 +102,9 @@ class JoinHandler:
         *,
         parent: Parent | None = None,
         has_room: RoomCheck | None = None,
+        is_recipe_default: bool = False,
     ) -> None:
+        self._is_recipe_default = is_recipe_default
         self._has_room = has_room
         self._inherited_shards = parent.shards if parent else {}
         self._inherited_steps = parent.local_steps if parent else {}
@@ -538,12 +541,14 @@ class JoinHandler:
         local_step = local_step or self._inherited_step(learner_id, learner.shard)
         if record is not None and state.settings.data_mode == "shards":
             local_step = max(local_step, record.local_step)  # Steps after the last round count.
+        is_seeder = state.seeder == (learner_id, incarnation)
         return pb.JoinResponse(
             claim=engine.claim(),
             incarnation=incarnation_to(incarnation),
             settings=settings_to_proto(settings_for_learners(state)),
             layout_fingerprint=engine.layout.fingerprint,
-            seed=state.seeder == (learner_id, incarnation),
+            seed=is_seeder,
+            is_recipe_default=is_seeder and self._is_recipe_default,
             shard=learner.shard,
             local_step=local_step,
             addresses=engine.deps.addresses,

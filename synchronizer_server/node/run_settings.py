@@ -81,6 +81,11 @@ class SettingsChoice:
         """Whether the first join may replace H and P, because they are the recipe's."""
         return has_short_interval(asdict(self.run)) and self.given.isdisjoint(LONG_INTERVAL)
 
+    @property
+    def is_recipe_default(self) -> bool:
+        """Whether the run has the recipe `FAST` although the operator has not asked for it."""
+        return self.run.recipe == FAST and "recipe" not in self.given
+
     def log(self) -> None:
         """Logs the notes. Call it once the store has accepted the settings."""
         for level, text in self.notes:

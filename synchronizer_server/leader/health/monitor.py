@@ -19,7 +19,6 @@ from synchronizer_server.core.health.shares import ShareJudge
 from synchronizer_server.core.health.stalls import StallDetector
 from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.health.flattening import FlatteningMonitor
 from synchronizer_server.leader.health.mistakes import MistakeMonitor
 from synchronizer_server.leader.health.peers import PeerMonitor
 
@@ -56,7 +55,6 @@ class HealthMonitor:
         self._mistakes = MistakeMonitor(self._state, self._warnings)
         self._shares = ShareJudge(self._state)
         self.peers = PeerMonitor(self._state, self._warnings, handle)
-        self._flattening: FlatteningMonitor | None = None
         self._journal = deps.journal
         self._diverged: set[str] = set()
         self._steps_left: dict[str, int | None] = {}
@@ -139,10 +137,6 @@ class HealthMonitor:
     def on_published(self, summary: fx.RoundSummary, layout: Layout, loss: float | None) -> None:
         """Takes a published round with its loss, and looks for a spike."""
         state = self._state
-        if self._flattening is None:
-            self._flattening = FlatteningMonitor(layout, state.settings, self._warnings)
-        samples = self.peers.samples_of(summary.global_step)
-        self._flattening.on_published(summary.global_step, summary.fragment, samples, loss)
         self.peers.on_published(summary, layout)
         self._mistakes.on_published()
         for name, message in self._shares.on_published(summary).items():

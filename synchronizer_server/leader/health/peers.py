@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.kernels import Coded, Floats, Sum, Vector
+from decoupled_diloco.kernels import Coded, Sum, Vector
 from decoupled_diloco.layout import Layout, Role
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
@@ -78,10 +78,6 @@ class PeerMonitor:
         """Keeps the sample of a push until its round is published."""
         if sample is not None:
             self._samples[key.global_step][key.learner_id] = sample
-
-    def samples_of(self, global_step: int) -> list[Floats]:
-        """Returns the samples of a round's pushes, until `on_published` has taken that round."""
-        return list(self._decode_samples(global_step).values())
 
     def on_published(self, summary: fx.RoundSummary, layout: Layout) -> None:
         """Takes a published round."""
@@ -155,19 +151,12 @@ class PeerMonitor:
         )
         return list(filter(math.isfinite, levels))
 
-    def _decode_samples(self, global_step: int) -> dict[str, Floats]:
-        """Decodes a round's samples once. Together they take less time than one at each push."""
-        samples = self._samples.get(global_step, {})
-        decoded = {
-            name: Sum(sample).dense() if isinstance(sample, Coded) else sample
-            for name, sample in samples.items()
-        }
-        samples.update(decoded)
-        return decoded
-
     def _pushes_of(self, summary: fx.RoundSummary) -> list[Push]:
-        samples = self._decode_samples(summary.global_step)
-        self._samples.pop(summary.global_step, None)
+        # Decoding a round's samples together takes less time than one at each push.
+        samples = {
+            name: Sum(sample).dense() if isinstance(sample, Coded) else sample
+            for name, sample in self._samples.pop(summary.global_step, {}).items()
+        }
         found = [
             (x, sample)
             for x in (summary.contributions if len(samples) > 1 else ())

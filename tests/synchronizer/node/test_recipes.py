@@ -29,6 +29,7 @@ from diloco_fleet.local.restore import begun_at
 from diloco_fleet.local.settings import resolve, resolve_resumed
 from diloco_fleet.run_files import RunFiles
 from synchronizer_server.leader.first_layout import first_layout
+from synchronizer_server.leader.status import status_message
 from synchronizer_server.node.run_settings import SettingsAdopted, choose_settings
 from synchronizer_server.replication import messages
 from synchronizer_server.store.paths import StorePaths
@@ -101,6 +102,9 @@ def test_every_way_to_begin_a_run_gives_the_same_recipe(given, expected, reason,
     for choice in (choose(tmp_path, **given), choose(tmp_path, listing(tmp_path, **given))):
         assert choice.run == expected
         assert choice.notes[0][1].startswith(reason)
+        assert choice.is_recipe_default == ("the default" in reason)
+    flags = run_flags(launched.run.value, launched.left_to_synchronizer)
+    assert {"--recipe", "--codec-up"}.isdisjoint(flags) == ("the default" in reason)
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda x: x.parent.name)
@@ -160,6 +164,25 @@ async def served(store, **flags):
         yield replica
     finally:
         await replica.stop_synchronizer()
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("flags", [{}, {"recipe": "fast"}], ids=["default", "asked for"])
+async def test_only_the_seeder_of_a_run_without_a_recipe_recommends_finetune(
+    flags, tmp_path, caplog
+):
+    model = nn.Sequential(nn.Linear(8, 64), nn.Linear(8, 8), nn.Linear(8, 8))
+    model[0].requires_grad_(False)
+    async with served(tmp_path, num_learners=1, **flags) as replica:
+        for _ in range(2):
+            learner = replica.learner(model, "a")
+            await asyncio.to_thread(learner.__enter__)
+            await asyncio.to_thread(learner.__exit__, None, None, None)
+        warnings = status_message(replica.engine, {}).warnings
+    advice = [x.message for x in warnings if x.reason == "FLATTENING_SLOWS"]
+    assert ["--recipe finetune" in x for x in advice] == ([] if flags else [True])
+    learner_lines = [x for x in caplog.records if x.name == "learner_client"]
+    assert sum("FLATTENING_SLOWS" in x.getMessage() for x in learner_lines) == len(advice)
 
 
 @pytest.mark.asyncio

@@ -1,0 +1,81 @@
+"""Tells a pretrained model from a fresh one by its weights, to recommend the recipe ``finetune``.
+
+The largest singular value of a random matrix is close to ``std * (sqrt(rows) + sqrt(columns))``,
+whatever the distribution of its elements. Training raises it above that edge. The *excess* of a
+matrix is its largest singular value divided by that edge.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+
+from decoupled_diloco.layout import Layout
+from learner_client.model.tensors import local_tensor
+
+_TRAINED_EXCESS: Final = 1.2
+"""Fresh models have a median excess of about 1, and public pretrained ones 1.4 or more."""
+_MIN_SIDE: Final = 64
+"""A narrower matrix has so few directions that flattening takes little from the strongest."""
+_MAX_SIDE: Final = 512
+_MAX_MATRICES: Final = 15
+
+_ADVICE: Final = (
+    "so this seems to be a fine-tuning. The default recipe is made for pre-training, and its "
+    "flattening can halve what a fine-tuning learns. Start or resume the run with --recipe "
+    "finetune, or give --recipe fast to confirm the default"
+)
+
+
+def advise_on_module(module: nn.Module) -> str:
+    """Returns a warning if a model is mostly frozen or looks pretrained, or else an empty text."""
+    parameters = list(module.parameters())
+    total = sum(x.numel() for x in parameters)
+    num_frozen = sum(x.numel() for x in parameters if not x.requires_grad)
+    if num_frozen > total / 2:
+        return f"{num_frozen / total:.0%} of the model is frozen, {_ADVICE}"
+    return _advise(local_tensor(x.detach()) for x in parameters if x.requires_grad)
+
+
+def advise_on_fragments(layout: Layout, vectors: Mapping[int, Tensor]) -> str:
+    """Like `advise_on_module`, for a model of which only the fp32 fragments are known."""
+    pieces: list[Tensor] = []
+    for index, vector in vectors.items():
+        described = layout.fragments[index].pieces
+        parts = vector.split_with_sizes([x.num_elements for x in described])
+        pieces += (part.view(x.shape) for x, part in zip(described, parts, strict=True))
+    return _advise(pieces)
+
+
+def measure_excess(weights: Iterable[Tensor]) -> float:
+    """Returns the median excess of some of the wide matrices among weights, or 0 without any."""
+    matrices = [x for x in weights if _is_wide(x)]
+    spacing = math.ceil(len(matrices) / _MAX_MATRICES) or 1
+    found = [excess for x in matrices[::spacing] if (excess := _excess_of(x))]
+    return statistics.median(found) if found else 0.0
+
+
+def _advise(weights: Iterable[Tensor]) -> str:
+    if measure_excess(weights) > _TRAINED_EXCESS:
+        return f"the initial weights look trained, {_ADVICE}"
+    return ""
+
+
+def _is_wide(weight: Tensor) -> bool:
+    is_plain = type(weight) is Tensor and weight.is_floating_point() and not weight.is_sparse
+    if not is_plain or weight.dim() <= 1:
+        return False
+    return min(weight.shape[0], math.prod(weight.shape[1:])) >= _MIN_SIDE
+
+
+def _excess_of(weight: Tensor) -> float:
+    """Returns the excess of a matrix's corner, or 0 if that is constant or not finite."""
+    corner = weight[:_MAX_SIDE].flatten(1)[:, :_MAX_SIDE].to("cpu", torch.float32)
+    corner = corner - corner.mean()
+    edge = float(corner.std()) * sum(map(math.sqrt, corner.shape))
+    return float(torch.linalg.matrix_norm(corner, 2)) / edge if 0 < edge < math.inf else 0.0
