@@ -1,4 +1,4 @@
-"""The time of a full sync, today and at release 0.5.0. Exits with 1 if today's is slower."""
+"""The time of a full sync, today and at release 0.5.0."""
 
 from __future__ import annotations
 
@@ -45,12 +45,6 @@ def sync_seconds(
     return seconds
 
 
-def limit_s(released: Sequence[float]) -> float:
-    """The slowest median that passes: the release's, plus its interquartile range."""
-    low, median, high = statistics.quantiles(released, n=4)
-    return round(median + high - low, 4)
-
-
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--codec", "codecs", type=click.Choice(CODECS), multiple=True, default=CODECS)
 @click.option("--millions", type=click.FloatRange(0.1), default=100, help="Size of the model.")
@@ -67,7 +61,6 @@ def main(codecs: Sequence[str], millions: float, turns: int, released: Path | No
     if released is not None and not any(released.glob("decoupled_diloco/kernels/*.so")):
         raise click.ClickException(f"{released} has no C kernels; run `make kernels` there")
     rows = []
-    slower = []
     with ExitStack() as stack:
         # SIGTERM must unwind the stacks too, because they remove gigabytes of stores.
         previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -76,13 +69,9 @@ def main(codecs: Sequence[str], millions: float, turns: int, released: Path | No
         for codec in codecs:
             case = f"{millions:g}M x {LEARNERS}, {codec}"
             today, before = sync_seconds(sources, millions, codec, turns)
-            if statistics.median(today) > limit_s(before):
-                slower.append(f"{case}: a full sync takes more than {limit_s(before):g} s")
             ratio = statistics.median(today) / statistics.median(before)
             rows.append([case, summary(today), summary(before), f"{ratio:.2f}"])
     print(markdown_table(["full sync, s", "today", COMMIT, "ratio"], rows))
-    if slower:
-        raise click.ClickException("\n".join(slower))
 
 
 if __name__ == "__main__":

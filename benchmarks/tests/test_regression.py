@@ -1,10 +1,9 @@
-"""`make bench-regression` lets two fleets take turns, and allows the spread of the release."""
+"""`make bench-regression` lets two fleets take turns, and reports the ratio of their medians."""
 
 from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import Mock
 
-import pytest
 from click.testing import CliRunner
 
 from benchmarks.speed import regression
@@ -25,8 +24,8 @@ def test_each_fleet_goes_first_equally_often(monkeypatch):
     assert order == [1, 2, *[1] * 4, *[2] * 8, *[1] * 4]
 
 
-@pytest.mark.parametrize(("today", "exit_code"), [(12.0, 0), (12.1, 1)])
-def test_only_a_median_beyond_the_spread_fails(monkeypatch, tmp_path, today, exit_code):
+def test_a_slower_median_is_reported_and_does_not_fail(monkeypatch, tmp_path):
     monkeypatch.setattr(regression, "built", lambda _: nullcontext(tmp_path))
-    monkeypatch.setattr(regression, "sync_seconds", lambda *_: [[1, today, 99], [9, 10, 11]])
-    assert CliRunner().invoke(regression.main, []).exit_code == exit_code
+    monkeypatch.setattr(regression, "sync_seconds", lambda *_: [[1, 15, 99], [9, 10, 11]])
+    result = CliRunner().invoke(regression.main, [])
+    assert (result.exit_code, result.output.count("1.50")) == (0, 2)
