@@ -393,7 +393,7 @@ class RunSettings:
 
     @property
     def unknown(self) -> frozenset[str]:
-        """The settings that hold their defaults because an older leader did not send them."""
+        """The settings that hold their defaults because a leader before 0.5.0 omits them."""
         return frozenset()
 
     @property

@@ -539,8 +539,8 @@ class Participant(ABC):
     def settings(self) -> RunSettings:
         """The run's settings, as received from the synchronizer.
 
-        An older leader sends only some. ``settings.unknown`` names the others, which hold their
-        defaults. Reading one of them logs a warning.
+        A leader before release 0.5.0 sends only some. ``settings.unknown`` names the others, which
+        hold their defaults. Reading one of them logs a warning.
         """
         return self._view.settings
 

@@ -127,7 +127,7 @@ def choose_workers(
     Args:
         matrices: the start, rows and columns of each matrix of a fragment.
         side: see `cut_into_bands`. Without it, each matrix stays at its home, where the shards of
-            earlier releases expect it.
+            releases before 0.7.0 expect it.
         ranges: the fragment's ranges.
     """
     bands = (band for matrix in matrices for band in cut_into_bands(*matrix, side))

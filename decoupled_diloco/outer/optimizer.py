@@ -124,7 +124,7 @@ class OuterOptimizer:
     cpu_ns: ClassVar[float] = 0.0
     """For the planner: its CPU time per parameter beyond Nesterov, as in `make bench-outer`."""
     released_log_key: ClassVar[str | None] = None
-    """The key under which earlier releases log its `numbers`. A new optimizer has none."""
+    """The key under which releases before 0.4.0 log its `numbers`. A new optimizer has none."""
 
     def __init_subclass__(cls) -> None:
         cls.released_log_key = cls.__dict__.get("released_log_key")  # a variant is logged by name

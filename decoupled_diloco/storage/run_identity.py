@@ -1,7 +1,7 @@
 """The uid of a run, which tells it from other runs with the same ``run_id``.
 
 The uid is part of the run's description. Every release copies that unchanged to standbys and keeps
-it across a restore, so the uid survives even a term that an earlier release leads.
+it across a restore, so the uid survives even a term that a release before 0.3.0 leads.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def new_uid() -> str:
 def uid_of(run_id: str, description: Mapping[str, object]) -> str:
     """Returns the uid of a described run.
 
-    A run that an earlier release began has none, and its standbys would refuse a changed
+    A run that began before release 0.3.0 has none, and its standbys would refuse a changed
     description. It gets a digest instead, on which all its stores and snapshots agree.
     """
     if UID_KEY in description:

@@ -148,7 +148,7 @@ class Summary:
 
         def fields_of(value: Any) -> dict[str, object]:  # noqa: ANN401 - any of the dataclasses
             fields = {x.name: getattr(value, x.name) for x in dataclasses.fields(value)}
-            # Earlier releases refuse a key that they do not know.
+            # Releases before 0.4.0 refuse the key "sites".
             return {name: x for name, x in fields.items() if x or name != "sites"}
 
         return json.dumps({"format": FORMAT, **fields_of(self)}, default=fields_of)

@@ -447,7 +447,7 @@ def resolve(
         implied["outer_optimizer"] = "isoloco"
         run = _load("run", sources, implied, replaced)
         notes = (*notes, 'run.outer_optimizer = "isoloco"  (for the shipped trainer)')
-    # The file of an earlier release has no recipe, and gives all the settings that decide it.
+    # A file from before release 0.6.0 has no recipe, and gives all the settings that decide it.
     is_stored = "outer_optimizer" in _read(stored, "run") and "recipe" not in sources.given("run")
     recipe = describe_recipe(run, begun or ({"recipe": run.value.recipe} if is_stored else {}))
     _check_together(fleet, run.value)

@@ -181,7 +181,7 @@ def _figures(report: Report) -> list[tuple[str, str]]:
 
 
 def _former_figures(report: Report) -> list[tuple[str, str]]:
-    """Returns the rows that programs read from the reports of earlier releases."""
+    """Returns the rows that programs read from the reports of releases up to 0.7.0."""
     rows = [("tokens", f"{report.tokens:,}"), ("window", _number(report.window_s, "s"))]
     if (work := report.work) is None:
         return rows
@@ -207,7 +207,7 @@ def _losses(report: Report) -> list[tuple[str, str]]:
 
 def _data(report: Report) -> list[tuple[str, str]]:
     merged = sum(x.merged for x in report.sources)
-    # Fixed shards have no ledger, and that of an older leader lacks the named sources.
+    # Fixed shards have no ledger, and before release 0.7.0 a ledger lacked the named sources.
     if report.sources and (report.data is None or report.data.leased < merged):
         counted = "trained" if _has_fixed_shards(report) else "merged"
         return [("data", f"{merged:,} samples {counted}; sources: {len(report.sources):,}")]

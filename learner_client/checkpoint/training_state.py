@@ -51,7 +51,7 @@ INDEX: Final = "index"
 
 _DIGEST: Final = "sha256"
 _NOTES_DIGEST: Final = "notes_sha256"
-"""The notes have a digest of their own, because earlier releases compute the first without them."""
+"""The notes have their own digest, because releases up to 0.7.0 compute the first without them."""
 _HEADER_BYTES: Final = 1024
 """The label lies within this many bytes of a file's start. Notes may follow it."""
 _LABEL: Final = re.compile(r'"(origin|global_step)":("(?:[^"\\]|\\.)*")')

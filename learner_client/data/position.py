@@ -163,7 +163,7 @@ class DataPosition:
         if "opening" in state:
             self.first_opening = Opening(*state["opening"])
         self._record_step = state.get("local_step", 0)
-        if "starts" not in state:  # An earlier release stored no record, at most a count.
+        if "starts" not in state:  # Releases up to 0.3.0 stored at most a count.
             self.bare_count = BareCount.read(state)
             return
         record = Record.read(EncodedPosition(state["starts"], state["places"]), self._record_step)

@@ -226,7 +226,7 @@ class RecordEncoder:
 
 
 def _encode_starts(record: Record) -> str:
-    # Earlier releases must be able to read the result, and they know a loader only by its text.
+    # Release 0.5.0 must be able to read the result, and it knows a loader only by its text.
     starts = arrange_starts((asdict(x.start), str(x.start.loader)) for x in record.positions)
     return json.dumps(starts | {"run_uid": record.run_uid, "shard": record.shard})
 

@@ -29,7 +29,7 @@ from learner_client.model.optimizers import is_partitioned, layers_of, parameter
 from learner_client.model.weight_copies import has_unknown_keys
 
 GROUPS: Final = "groups"
-"""The key of the notes that lists each `SavedGroup`. Earlier releases did not write it."""
+"""The key of the notes that lists each `SavedGroup`. It is new in release 0.8.0."""
 
 _OF_THE_SCRIPT: Final = frozenset({"params", "param_names", "lr", "initial_lr"})
 _COUNTERS: Final = ("step", "k")
@@ -123,7 +123,7 @@ class GroupValues:
         return restore
 
     def by_number(self) -> dict[str, dict[str, Any]]:
-        """Returns the learned plain values as earlier releases keep them in a checkpoint."""
+        """Returns the learned plain values as releases up to 0.7.0 keep them in a checkpoint."""
         return {
             number: {
                 key: group.values[key]

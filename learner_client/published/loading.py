@@ -161,7 +161,7 @@ def _check_parameters(
     unshared = {id(parameters[name]) for name in unshared_names if name in parameters}
     known = loaded.keys() | unshared
     extra = [name for name, parameter in parameters.items() if id(parameter) not in known]
-    # Stores of earlier releases do not list their frozen parameters.
+    # Stores of release 0.1.0 do not list their frozen parameters.
     if trainable := [name for name in extra if parameters[name].requires_grad]:
         raise _misfit(
             trainable[0], f"the run does not hold its trainable parameters {some_of(trainable)}"

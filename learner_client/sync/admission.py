@@ -141,8 +141,8 @@ class Admission:
     async def _adopt_run_prefixes(self) -> bool:
         """Adopts a wrapper's prefix, such as ``module.``, if the run's tensor names have one.
 
-        Only a run that an earlier release began has one. Returns whether it adopted any, in which
-        case a join that failed for its layout may now succeed.
+        Only a run that began before release 0.4.0 has one. Returns whether it adopted any, in
+        which case a join that failed for its layout may now succeed.
         """
         link = self._link
         if link.exchange.layout is not None:
@@ -284,7 +284,7 @@ def begin_exchange(
 def _check_saved(saved: ResumePoint, layout: Layout, settings: RunSettings) -> None:
     """Raises ``LAYOUT_MISMATCH`` unless a saved state has the fragments of ``layout``."""
     if saved.fingerprint != layout.fingerprint:
-        # An earlier release may have saved it under a wrapper's prefix, such as ``module.``.
+        # A release before 0.4.0 may have saved it under a wrapper's prefix, such as ``module.``.
         settings = settings.resolved(layout.strategy)
         layout = layout_matching(settings, layout.tensors, saved.fingerprint)
     sizes = {fragment.index: fragment.num_elements for fragment in layout.fragments}

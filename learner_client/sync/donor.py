@@ -191,7 +191,7 @@ class _Donation:
 
     async def open(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
         """Returns the messages, once the first one can be sent."""
-        # A leader of an earlier release takes no pending hello, so the stream waits for the copy.
+        # A leader of release 0.1.0 takes no pending hello, so the stream waits for the copy.
         if self.copied.done() or not self.donate.accepts_pending:
             await self._preparing
         return self._generate_messages()

@@ -164,7 +164,7 @@ class Observer:
 
     async def _watch(self) -> AsyncGenerator[Published, None]:
         """Yields the model at one global step, if the leader can pin it, and then newer ones."""
-        # A leader of an earlier release gives no cut, and streams the whole model instead.
+        # A leader before release 0.5.0 gives no cut, and streams the whole model instead.
         if (cut_clock := await self._while_leading(self._reader.read())) is not None:
             yield self._assemble_model(cut_clock)
         stager = UpdateStager(self._layout)

@@ -43,7 +43,7 @@ from learner_client.train.tokens.workers import OnProgress, parts_folder, run_ta
 
 PACKED: Final = 1
 INDEXED: Final = 2
-"""The format versions. Older learners read only the first."""
+"""The format versions. Releases before 0.3.0 read only the first."""
 INFO_FILE: Final = "corpus.json"
 
 _DEFAULT_SOURCE: Final = f"python-docs {platform.python_version()}"

@@ -120,7 +120,7 @@ class Merger:
         term: term of leadership, part of every new version.
         share: on a shard, its ranges, which then take the place of the fragments. Only the methods
             that are `Measuring` may be used for sums, and digests are those of the ranges.
-        warms_up: False to ignore `OuterOptimizer.vocabulary_warm_up`, as earlier releases did.
+        warms_up: False to ignore `OuterOptimizer.vocabulary_warm_up`, as before release 0.4.0.
     """
 
     def __init__(

@@ -72,7 +72,7 @@ class RunCurves:
             logger.error("the run's curves begin anew: %s", error.message)
             stored = Curves()
         kept = stored.until(self._first_step)
-        # An earlier release may have restored the snapshot, and then trained past its step again.
+        # A release before 0.6.0 may have restored the snapshot, and trained past its step again.
         if went_back is not None and stored.term < restored_term:
             kept = kept.until(SnapshotName.parse(went_back.snapshot).global_step)
         self.current = replace(kept, term=self.current.term, restored_term=restored_term)

@@ -457,7 +457,7 @@ class ShardedFragments:
 
     async def keep_only(self, versions: Collection[FragmentVersion]) -> None:
         """See `Fragments`."""
-        if self.support.keeps_cuts:  # A shard may have returned with an earlier release.
+        if self.support.keeps_cuts:  # A shard may have returned with a release before 0.5.0.
             await self.connected().keep_only(versions)
 
     def update_bytes(self, newest: Update) -> int:

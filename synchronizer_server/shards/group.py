@@ -284,7 +284,7 @@ class Group:
         ranges = (x for p in range(layout.num_fragments) for x in self.ranges(p))
         self.lateness.largest_range = max(x.num_elements for x in ranges)
         if may_skip_flattening(settings) and not self.can_flatten(settings):
-            # An older shard would flatten every round, or refuse the run. The step is the same.
+            # A shard before 0.6.0 would flatten every round, or refuse. The step is the same.
             settings = dataclasses.replace(settings, outer_optimizer="nesterov")
         runs = describe_run(
             description["layout"], {**dataclasses.asdict(settings), "trainer_json": ""}

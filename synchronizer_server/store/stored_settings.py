@@ -61,7 +61,7 @@ def stored_settings(store: Path, tape_dir: Path | None = None) -> dict[str, Any]
     """Returns the known `STORED` settings of the run in a store, by name.
 
     Only reads, and needs no lock. The result is empty until the run has its first record. A store
-    from an earlier release has no settings file. Its settings are read from the tape, or else
+    from release 0.1.0 has no settings file. Its settings are read from the tape, or else
     partly inferred from the newest record and the description, as are those of a restored snapshot.
 
     Args:

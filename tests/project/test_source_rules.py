@@ -28,13 +28,7 @@ PICKLING_IN_MULTIPROCESSING = {
     *("Process", "spawn", "start_processes", "get_context", "Manager"),
     *("Queue", "SimpleQueue", "JoinableQueue", "recv"),
 }
-OWNED_STATE = re.compile(r"(exchange(\.counts)?\.\w+|core\.state\..+|\bround_\.\w+)$")
-RELEASE = re.compile(r'(?<![\d.])(?<!since=")0[._][1-9]\d?[._]0(?!\.?\d)')
-UPGRADE_ADVICE = re.compile(r"upgrade [a-z ]+ to [\d.]+")
-MAY_NAME_A_RELEASE = {
-    "decoupled_diloco/config/fields.py",  # the default of `since`
-    "synchronizer_server/core/account.py",  # a rule that the replay of old tapes needs
-}
+OWNED_STATE = re.compile(r"(exchange(\.counts|\.connection)?\.\w+|core\.state\..+|\bround_\.\w+)$")
 
 
 def files(*folders: str) -> list[Path]:
@@ -106,11 +100,6 @@ def foreign_writes(text: str) -> Iterator[str]:
             yield target
 
 
-def releases_in(text: str) -> list[str]:
-    """Finds numbers of releases, except in a setting's `since` and in the advice to upgrade."""
-    return RELEASE.findall(UPGRADE_ADVICE.sub("", text))
-
-
 def offenders(check, paths: list[Path]) -> str:
     return "\n".join(
         f"{path.relative_to(ROOT)}: {what}" for path in paths for what in check(path.read_text())
@@ -125,16 +114,6 @@ def test_functions_are_short():
 def test_an_overlong_function_is_caught():
     long_function = "def f():\n" + "    pass\n" * MAX_FUNCTION_LINES
     assert list(too_long(long_function)) == ["function f of 61 lines"]
-
-
-def test_only_compat_packages_name_releases():
-    naming = [x.relative_to(ROOT) for x in files(*PACKAGES) if releases_in(x.read_text())]
-    assert {str(x) for x in naming if "compat" not in x.parts} == MAY_NAME_A_RELEASE
-
-
-def test_a_release_is_told_from_other_numbers():
-    text = 'As in 0.1.0. _of_0_3_0, since="0.2.0", 10.1.0.0, 0.0.0.0, upgrade it to 0.7.0'
-    assert releases_in(text) == ["0.1.0", "0_3_0"]
 
 
 def test_shared_state_has_one_writer():

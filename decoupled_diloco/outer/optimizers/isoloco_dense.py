@@ -16,5 +16,5 @@ class IsolocoDense(IsolocoWide):
 
     defaults: ClassVar = {}
     spares_lookup_tables = True
-    # `IsolocoWide` flattens the same bands, but must exchange whole matrices with older shards.
+    # `IsolocoWide` flattens the same bands, but exchanges whole matrices, as 0.6.0 did.
     band_side = MAX_SIDE

@@ -186,9 +186,8 @@ class RecordedLoaders:
         """Calls `Reader.try_match`, which may start the loader, if the position is eligible."""
         if reader.start == 0 and position.is_idle:
             return False  # It may be the parent run's position, which start=0 has discarded.
-        has_counts = (
-            self._position.loaded_record.sources is not None
-        )  # Earlier releases may store none.
+        # A record from before release 0.6.0 may have no counts.
+        has_counts = self._position.loaded_record.sources is not None
         if has_counts and reader.meter and self._position.sources.recorded(reader.meter) is None:
             return False  # The reader's source is new, so the position belongs to another.
         return reader.try_match(position, self.similarity, is_inherited=self._position.is_inherited)
@@ -252,7 +251,7 @@ class RecordedLoaders:
     def _resume_by_count(self, readers: Sequence[Reader[Any]], saved: BareCount) -> None:
         """Continues the first loader, and others of its length, without comparing any samples.
 
-        This serves checkpoints of an earlier release, which counted only that loader's batches.
+        This serves checkpoints of release 0.3.0, which counted only that loader's batches.
         """
         self._position.bare_count = None
         count = saved.num_batches + self._position.num_later_steps

@@ -15,7 +15,7 @@ from learner_client.train.sources.formats import Format
 from learner_client.train.sources.names import series_of
 
 SUMMARY_FILE: Final = "sources.json"
-"""Apart from ``corpus.json``, in which older learners refuse unknown keys."""
+"""Apart from ``corpus.json``, in which release 0.1.0 refuses unknown keys."""
 
 _ALWAYS_TOLERATED: Final = 10
 _REASONS_SHOWN: Final = 8

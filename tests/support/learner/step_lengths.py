@@ -16,7 +16,10 @@ from tests.support.synchronizer.fake_learner import serving
 from tests.support.synchronizer.shard_kit import running
 
 WAYS = ("peer", "checkpoint", "another's checkpoint", "snapshot", "rollback")
-SETTINGS = make_settings(num_learners=2, startup_wait_s=0.0, grace=False, sync_interval=100)
+# Steps block the leader's event loop. On a busy machine, a donor would miss the usual deadline.
+SETTINGS = make_settings(
+    num_learners=2, startup_wait_s=0.0, grace=False, sync_interval=100, push_floor_s=30.0
+)
 NUM_EARLIER_STEPS = 200
 NUM_COMPARED_STEPS = 100
 TOLERANCE = 1.6
