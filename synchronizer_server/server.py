@@ -160,6 +160,7 @@ class Server:
         scrubber = Scrubber(
             store.checks, reader=self._check_runner, writer=store_runner, report=self._report_damage
         )
+        is_open = self.choice is not None and self.choice.may_lengthen
         resources = Resources(
             store=store,
             membership=membership,
@@ -174,9 +175,7 @@ class Server:
             refusals=self._refusals,
             shards=(shards := self._shards(store, store_runner)),
             check_capacity=partial(check_capacity, settings, shards.views if shards else ()),
-            has_room=partial(has_usual_memory, shards.views if shards else ())
-            if self.choice is not None and self.choice.may_lengthen
-            else None,
+            has_room=partial(has_usual_memory, shards.views if shards else ()) if is_open else None,
             is_recipe_default=self.choice is not None and self.choice.is_recipe_default,
             check_snapshots=self._snapshot_folder.check_before_seed if settings.peers else None,
             max_parts=settings.max_parts,
