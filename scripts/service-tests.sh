@@ -32,4 +32,5 @@ nginx -v
 
 PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 OMP_NUM_THREADS=1 "$PYTHON" -m pytest -p timeout -p asyncio \
     -p hypothesispytest -q tests/synchronizer/membership tests/learner/transport/test_nginx.py \
+    tests/learner/transport/test_http_proxy.py \
     tests/extras/test_extras_s3.py tests/extras/test_extras_kept_state.py "$@"

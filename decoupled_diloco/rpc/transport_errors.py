@@ -9,10 +9,13 @@ from decoupled_diloco.errors import Reason
 
 DEAD_CONNECTION: Final = "dead_connection"
 """The detail ``cause`` of an error whose connection no longer answers pings or packets."""
+NO_TUNNEL: Final = "no_tunnel"
+"""The detail ``cause`` of an error in which an outbound HTTP proxy has refused the connection."""
 
 _GUIDE: Final = "see docs/proxies.md"
 _SIZE: Final = "client_max_body_size 0"
 _HTTP_STATUS: Final = re.compile(r"Received http2 header with status: (\d{3})")
+_TUNNEL_STATUS: Final = re.compile(r"HTTP proxy returned response code (\d{3})")
 _PING_TIMEOUT: Final = re.compile(r"ping timeout|keepalive (watchdog )?timeout", re.IGNORECASE)
 _TCP_TIMEOUT: Final = re.compile(r"(recv|send)msg: ?Connection timed out")
 _RESET: Final = re.compile(r"RST_STREAM with error code 2\b")
@@ -26,6 +29,10 @@ _BY_HTTP_STATUS: Final = {
     "503": "it cannot reach the synchronizer",
     "504": "it gave up on the synchronizer; check that it runs, and raise the proxy's timeouts "
     "(nginx: grpc_read_timeout)",
+}
+_BY_TUNNEL_STATUS: Final = {
+    "403": "it forbids this host or port; many proxies allow only port 443",
+    "407": "it needs a password; set https_proxy=http://USER:PASSWORD@HOST:PORT",
 }
 
 
@@ -49,6 +56,10 @@ def explain_transport_error(text: str) -> Explanation | None:
         why = _BY_HTTP_STATUS.get(found[1], "its log gives the reason")
         message = f"a proxy answered with HTTP status {found[1]}: {why}; {_GUIDE}"
         return Explanation("proxy", message, Reason.OVERSIZED if found[1] == "413" else None)
+    if found := _TUNNEL_STATUS.search(text):
+        why = _BY_TUNNEL_STATUS.get(found[1], "check that it reaches the synchronizer")
+        message = f"this site's HTTP proxy refused the tunnel with status {found[1]}: {why}"
+        return Explanation(NO_TUNNEL, f"{message}; {_GUIDE}")
     if "http1.x server" in text:
         return Explanation(
             "proxy",

@@ -14,6 +14,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import NUMPY_REMEDY, this_platform
 from decoupled_diloco.protocol import UNNEGOTIATED, ours
 from decoupled_diloco.rpc.channel import is_loopback, parse_address
+from decoupled_diloco.rpc.transport_errors import NO_TUNNEL
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import TIMEOUT_S
 from decoupled_diloco.security.identity import Role
@@ -86,6 +87,8 @@ def explain(client: Client, error: DilocoError, *, expected: str) -> Finding:
         return failed(Check.VERSIONS, error, "install the fleet's release")
     if error.reason in {*REFUSALS, Reason.CONFIG_CONFLICT}:
         return failed(Check.TLS, error, _ISSUE)
+    if error.details.get("cause") == NO_TUNNEL:  # A direct connection would say nothing of that.
+        return failed(Check.ADDRESS, error, "ask the proxy's administrator")
     # gRPC reports all of the following as UNAVAILABLE.
     try:
         socket.create_connection(address, TIMEOUT_S).close()
