@@ -11,7 +11,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.counts import MAX_COUNT
 
 UNNAMED: Final = ""
-"""The name of a run's first unnamed source, which is the only one that every learner knows."""
+"""The name of the *default source*: a run's first data without a name, which all learners know."""
 
 BY_LENGTH: Final = "unnamed-"
 """Followed by a length, it names other data for which a script has given no name."""
@@ -47,7 +47,7 @@ class DataSource:
 
     Attributes:
         name: identifies it in the run.
-        length: samples per epoch; 0 for endless data, which only the unnamed source can have.
+        length: samples per epoch; 0 for endless data, which only the default source can have.
         seed: its shuffle seed in decimal, because a seed may exceed 64 bits; empty for none.
         block_size: the consecutive samples that its shuffle keeps close together; 0 for none.
         open_blocks: the number of blocks whose samples are mixed at a time; 0 without blocks.
@@ -63,6 +63,14 @@ class DataSource:
     def details(self) -> dict[str, Any]:
         """The fields after the seed that are set, by name. Release 0.7.0 knows none of them."""
         return {x.name: value for x in fields(self)[3:] if (value := getattr(self, x.name))}
+
+    @property
+    def leases_end_with_epoch(self) -> bool:
+        """Whether a lease counts within its epoch, which is so only in the default source.
+
+        The others count through all epochs, so one lease can fill a large batch from a small one.
+        """
+        return self.name == UNNAMED
 
     @property
     def has_plain_order(self) -> bool:

@@ -84,4 +84,4 @@ def _find_offsets(text: bytes) -> dict[str, int]:
     names = text.decode("ascii").split(" ")
     if not len(set(names)) == len(names) <= MAX_SOURCES:
         raise ValueError(f"the data places name a source twice, or more than {MAX_SOURCES}")
-    return {name: index * _NUMBER.size for index, name in enumerate(names)}
+    return {name: index * _NUMBER.size for index, name in enumerate(names) if name}

@@ -1,6 +1,6 @@
 """Accounts for leased data, using only the leaders' journals.
 
-The line of each round lists the merged ranges of the unnamed source. Named sources may be too many
+The line of each round lists the merged ranges of the default source. Named sources may be too many
 for that, so the leader checks their ranges itself, and journals the sums with its account.
 """
 
@@ -84,26 +84,26 @@ class _NamedSums(NamedTuple):
         return abs(self.issued - (self.merged - self.twice) - self.open)
 
 
-def add_named_sources(unnamed: DataLedger | None, metrics: RunMetrics) -> DataLedger | None:
-    """Returns the ledger of all sources. A fault counts in whichever term it occurred."""
+def add_named_sources(ledger: DataLedger | None, metrics: RunMetrics) -> DataLedger | None:
+    """Adds them to the default source's ledger. A fault counts in whichever term it occurred."""
     by_term: dict[int, _NamedSums] = {}
     for process in filter(is_synchronizer, metrics.marks):
         for mark in metrics.marks_of(process, "account"):
             with contextlib.suppress(KeyError, TypeError, ValueError, OverflowError):
                 sums = (int(mark.values["named_data"][name]) for name in _NamedSums._fields)
                 by_term[int(mark.values["term"])] = _NamedSums(*sums)
-    if unnamed is None or not by_term:
-        return unnamed
+    if ledger is None or not by_term:
+        return ledger
     last = by_term[max(by_term)]
     return replace(
-        unnamed,
+        ledger,
         passes=None,
-        leased=unnamed.leased + last.issued,
-        merged=unnamed.merged + last.merged,
-        open=unnamed.open + last.open,
-        returned=unnamed.returned + last.returned,
-        twice=unnamed.twice + sum(x.twice for x in by_term.values()),
-        skipped=unnamed.skipped + max(x.skipped for x in by_term.values()),
+        leased=ledger.leased + last.issued,
+        merged=ledger.merged + last.merged,
+        open=ledger.open + last.open,
+        returned=ledger.returned + last.returned,
+        twice=ledger.twice + sum(x.twice for x in by_term.values()),
+        skipped=ledger.skipped + max(x.skipped for x in by_term.values()),
     )
 
 

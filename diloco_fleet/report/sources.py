@@ -15,7 +15,7 @@ class SourceFigures:
     """The account of one source.
 
     Attributes:
-        name: empty for the unnamed source.
+        name: empty for the default source.
         merged: samples that are merged, skipped by a restore or set aside; with fixed shards,
             all that were trained.
         share: their share of those of all sources.

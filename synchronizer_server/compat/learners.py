@@ -50,7 +50,7 @@ def schedule_warning(request: JoinRequest, settings: RunSettings) -> str:
     )
 
 
-def check_unnamed_suffices(unnamed: DataSource, names: Iterable[str]) -> None:
+def check_default_suffices(unnamed: DataSource, names: Iterable[str]) -> None:
     """Raises PROTOCOL_MISMATCH unless a learner can train on the unnamed source alone.
 
     It can if the other ``names`` are only those of nameless data with other lengths. One site with

@@ -175,7 +175,7 @@ class DataRequested(Event):
     Attributes:
         data_length: the samples per epoch that its script declares; 0 for endless data.
         wishes: the leases that it asks for. Each gets one `GrantData`. Without any, it asks for
-            one lease of the unnamed source.
+            one lease of the default source.
     """
 
     learner_id: str

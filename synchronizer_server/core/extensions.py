@@ -36,7 +36,7 @@ class Extensions:
     """The extensions of one record.
 
     Attributes:
-        seed, trained: those of the unnamed source; see `SourceRecord`.
+        seed, trained: those of the default source; see `SourceRecord`.
         sources: the named sources.
         merged_to: by learner id, the places up to which its leases of them are merged. The leases
             in ``sources`` may lag behind these.

@@ -226,13 +226,13 @@ class CoreState:
 
     @property
     def is_data_length_open(self) -> bool:
-        """True while a script may declare the length of the unnamed source.
+        """True while a script may declare the length of the default source.
 
         The leases fix it once one is held or merged. Those of a branch's parent do not.
         """
         if self.data is None or self.settings.data_length:
             return False
-        if any(holder.leases for holder in self.data.unnamed.holders.values()):
+        if any(holder.leases for holder in self.data.default.holders.values()):
             return False
         return not (self.data.totals.issued and self.account.num_merged)
 

@@ -12,8 +12,8 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.data_sources import DataSource, check_num_sources, is_nameless
 from synchronizer_server.compat.learners import (
+    check_default_suffices,
     check_plain_orders,
-    check_unnamed_suffices,
     second_source_error,
 )
 from synchronizer_server.core import effects as fx
@@ -37,7 +37,7 @@ def lease_data(
     Args:
         engine: the leader.
         request: a learner's wishes, or the leases that it gives back.
-        older_ids: the learners that know only the unnamed source.
+        older_ids: the learners that know only the default source.
 
     Raises:
         DilocoError: CONFIG_CONFLICT if the run uses fixed shards, or for further nameless data
@@ -173,7 +173,7 @@ def check_sources(state: CoreState, stated: Iterable[DataSource], *, knows_sourc
     if state.data is None:
         return
     if not knows_sources:
-        check_unnamed_suffices(state.data.unnamed.source, state.data.sources)
+        check_default_suffices(state.data.default.source, state.data.sources)
     if new := [x.name for x in stated if x.name not in state.data.sources]:
         check_num_sources([*state.data.sources, *new])
 

@@ -28,13 +28,13 @@ from decoupled_diloco.storage.run_identity import UID_KEY, Parent, new_uid
 from decoupled_diloco.storage.store_format import EXPORT_NAMES_KEY
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import RunOrigin
-from decoupled_diloco.values.data_sources import UNNAMED
 from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from decoupled_diloco.values.nodes import describe_shrinkage
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.compat.learners import release_of, schedule_warning
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.compat.single_source import list_claims
 from synchronizer_server.core.data.records import DataLease, SourceClaims
 from synchronizer_server.core.length import RunLength
 from synchronizer_server.core.roster import LearnerState
@@ -121,7 +121,7 @@ class JoinHandler:
         self.labels: dict[str, dict[str, str]] = {}
         self.releases: dict[str, str] = {}
         self.without_sources: set[str] = set()
-        """The ids whose newest process knows only the unnamed source."""
+        """The ids whose newest process knows only the default source."""
 
     async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
         """Admits a learner. A repeated request gets the same incarnation again.
@@ -183,17 +183,15 @@ class JoinHandler:
             self._engine.health.on_warning(request.learner_id, reason, warning.message)
         if request.reason == SCRIPT_ENDED:
             self._ended[request.learner_id] = incarnation
-        failed = {x.source.name: x.leases for x in source_claims_from(request.failed_on_sources)}
-        if request.failed_on:
-            failed.setdefault(UNNAMED, leases_from(request.failed_on))
-        for name, leases in failed.items():
+        by_source = source_claims_from(request.failed_on_sources)
+        for failed in list_claims(by_source, leases_from(request.failed_on)):
             self._engine.handle(
                 ev.DataFailed(
                     learner_id=request.learner_id,
                     incarnation=incarnation,
-                    ranges=tuple(x.where for x in leases),
+                    ranges=tuple(x.where for x in failed.leases),
                     num_steps=request.failed_after_steps,
-                    source=name,
+                    source=failed.source.name,
                 )
             )
         self._engine.handle(

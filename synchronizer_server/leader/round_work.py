@@ -348,7 +348,7 @@ def _site_totals(sites: Sites) -> dict[str, object]:
 
 
 def _data(summary: fx.RoundSummary) -> dict[str, object]:
-    """Returns a journal entry's fields for the unnamed source: totals and newly merged ranges."""
+    """Returns a journal entry's fields for the default source: totals and newly merged ranges."""
     if summary.data_totals is None:
         return {}
     fields = {**dataclasses.asdict(summary.data_totals), "ranges": []}

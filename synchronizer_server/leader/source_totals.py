@@ -10,7 +10,7 @@ from typing import Final
 import zstandard
 
 from decoupled_diloco.values.counts import MAX_COUNT
-from decoupled_diloco.values.data_sources import MAX_SOURCES, UNNAMED, DataSource
+from decoupled_diloco.values.data_sources import MAX_SOURCES, DataSource
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataTotals
 from synchronizer_server.core.state import CoreState
@@ -45,7 +45,7 @@ def describe_sources(
     rows = {name: (x.length, x.merged, x.returned) for name, x in totals.items()}
     if leases is None:
         return {"sources": rows}
-    named = [x for name, x in totals.items() if name != UNNAMED]
+    named = [x for name, x in totals.items() if name != leases.default.source.name]
     sums = {
         "issued": sum(x.issued for x in named),
         "merged": sum(x.merged for x in named),

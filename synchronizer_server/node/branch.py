@@ -29,8 +29,8 @@ from decoupled_diloco.storage.run_identity import (
 )
 from decoupled_diloco.storage.snapshots import MANIFEST, USED_SUFFIX, SnapshotName
 from decoupled_diloco.storage.store_format import RUN_FILE, record_name
-from decoupled_diloco.values.data_sources import UNNAMED
 from decoupled_diloco.values.urls import Url
+from synchronizer_server.core.compat.single_source import drop_default_source
 from synchronizer_server.core.data.records import DataRecord
 from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.records import RoundRecord
@@ -121,8 +121,7 @@ def with_own_data(
         return record
     extensions = Extensions(unknown=record.extensions.unknown)
     if settings.data_mode == "leases":  # The named sources continue.
-        agree = {name: x for name, x in record.extensions.seeds_agree.items() if name != UNNAMED}
-        extensions = dataclasses.replace(record.extensions, seed="", trained=(), seeds_agree=agree)
+        extensions = drop_default_source(record.extensions)
     data = DataRecord(went_back=record.data.went_back)
     return dataclasses.replace(record, data=data, leases=(), extensions=extensions)
 

@@ -6,10 +6,11 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from decoupled_diloco.values.data_sources import UNNAMED, DataSource
+from decoupled_diloco.values.data_sources import DataSource
 from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.core.compat.single_source import list_wishes, source_of_length
 from synchronizer_server.core.data.leases import DataLeases
-from synchronizer_server.core.data.records import DataLease, LeaseWish, SourceClaims
+from synchronizer_server.core.data.records import DataLease, SourceClaims
 from synchronizer_server.core.effects import GrantData
 from synchronizer_server.core.events import (
     DataFailed,
@@ -47,7 +48,7 @@ class DataDispatcher:
         if isinstance(event, DataReturned):
             leases.take_back(event.learner_id, event.incarnation, event.sources)
             return
-        for wish in event.wishes or [LeaseWish(DataSource(UNNAMED, event.data_length))]:
+        for wish in list_wishes(event.wishes, event.data_length):
             name = wish.source.name
             leases.seeds.before_wish(wish)
             self._declare(leases, wish.source)
@@ -65,8 +66,8 @@ class DataDispatcher:
             )
 
     def _declare(self, leases: DataLeases, source: DataSource) -> None:
-        """Records a script's source. The unnamed one takes its length if the run has none yet."""
-        is_other = source.name == UNNAMED and source.length != leases.length
+        """Records a script's source. The default one takes its length if the run has none yet."""
+        is_other = source.leases_end_with_epoch and source.length != leases.length
         if is_other and self.state.is_data_length_open:
             leases.begin_anew(source)
         leases.declare(source)
@@ -78,7 +79,7 @@ class DataDispatcher:
             return
         if 0 < max((x.where.stop for x in event.claims), default=0) <= event.data_length:
             # The leader that granted these leases has died before it recorded their length.
-            self._declare(state.data, DataSource(UNNAMED, event.data_length))
+            self._declare(state.data, source_of_length(event.data_length))
         state.data.joined(
             event.learner_id,
             event.incarnation,

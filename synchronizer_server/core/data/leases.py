@@ -1,6 +1,6 @@
 """Data leases: ranges of the training data that are assigned to incarnations.
 
-A run has one unnamed source and any number of named ones. Each has its own epochs, lease ids and
+A run has one default source and any number of named ones. Each has its own epochs, lease ids and
 limits; see `source`. A learner keeps or loses its leases in all of them together, because one step
 trains on several.
 
@@ -36,8 +36,14 @@ from decoupled_diloco.values.data_sources import (
 )
 from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.core.compat.single_source import (
+    Places,
+    list_claims,
+    load_sources,
+    store_sources,
+)
 from synchronizer_server.core.coverage import Coverage
-from synchronizer_server.core.data.marks import Marks, Places
+from synchronizer_server.core.data.marks import Marks
 from synchronizer_server.core.data.records import (
     DataLease,
     DataRange,
@@ -50,7 +56,6 @@ from synchronizer_server.core.data.records import (
 from synchronizer_server.core.data.returning import Returning
 from synchronizer_server.core.data.seeds import Seeds
 from synchronizer_server.core.data.source import SourceLeases
-from synchronizer_server.core.data.source_record import SourceRecord
 from synchronizer_server.core.extensions import Extensions
 
 MAX_UNTRAINED_LEASES: Final = 512
@@ -69,7 +74,7 @@ class DataLeases:
     """All data leases of a run.
 
     Args:
-        length: samples per epoch of the unnamed source; 0 for endless data.
+        length: samples per epoch of the default source; 0 for endless data.
         lease_length: the least number of samples in its usual leases.
         record: its state to resume from; a new run by default.
         leases: the leases of that record.
@@ -78,7 +83,7 @@ class DataLeases:
     Attributes:
         returning: learners expected to resume from a restored snapshot.
         seeds: decides which shuffle seed each source has.
-        sources: by name, with the unnamed one first.
+        sources: by name, with the default one first.
     """
 
     def __init__(
@@ -97,13 +102,8 @@ class DataLeases:
         self._lost: dict[str, Incarnation] = dict(record.lost)
         self.returning = Returning(record.went_back)
         self.seeds = Seeds(extensions.seeds_agree)
-        unnamed = SourceRecord(
-            source=DataSource(UNNAMED, length, extensions.seed),
-            data=record,
-            leases=tuple(leases),
-            trained=extensions.trained,
-        )
-        self.sources = {x.source.name: SourceLeases(x) for x in (unnamed, *extensions.sources)}
+        stored = load_sources(record, leases, extensions)
+        self.sources = {x.source.name: SourceLeases(x) for x in stored}
         self._marks = {
             learner_id: Marks(holder.incarnation)
             for source in self.sources.values()
@@ -130,7 +130,7 @@ class DataLeases:
         self, learner_id: str, places: PackedPlaces, names: Iterable[str], *, is_merged: bool
     ) -> None:
         for name in names:
-            if name != UNNAMED and (place := places.find(name)):
+            if place := places.find(name):
                 self.sources[name].settle(learner_id, place, is_merged=is_merged)
 
     # -- handing out -----------------------------------------------------------------------------
@@ -144,7 +144,7 @@ class DataLeases:
 
     def begin_anew(self, source: DataSource) -> None:
         """Begins a source at its first sample. No learner may hold a lease under its name."""
-        self.sources[source.name] = _new_source(source)
+        self.sources[source.name] = SourceLeases.begin(source)
         self.seeds.forget(source.name)
 
     def grant(
@@ -174,7 +174,7 @@ class DataLeases:
             return None
         above = num_open - _USUAL_LEASES
         doublings = above // _DOUBLED_EVERY + 1 if above >= 0 else 0
-        least = self._lease_length if name == UNNAMED else 1
+        least = self._lease_length if source.source.leases_end_with_epoch else 1
         length = max(min(num_samples, MAX_LEASE_SAMPLES), least) << doublings
         # Many short returned ranges could reach the limit before they fill one large batch.
         is_crowded = num_samples > 0 and holder.num_untrained >= _CROWDED_LEASES
@@ -209,12 +209,12 @@ class DataLeases:
         marks = self._marks_of(learner_id, incarnation)
         if marks is None or not marks.is_new(local_step):
             return
-        holder = self.unnamed.holders.get(learner_id)
+        holder = self.default.holders.get(learner_id)
         place = (lease_id, position)
-        if holder and place >= (marks.newest.unnamed or place) and holder.move_to(lease_id):
+        if holder and place >= (marks.newest.default or place) and holder.move_to(lease_id):
             marks.add(local_step, Places(place, named))
         elif named is not None:
-            marks.add(local_step, Places(marks.newest.unnamed, named))
+            marks.add(local_step, Places(marks.newest.default, named))
 
     def failed(
         self,
@@ -239,15 +239,15 @@ class DataLeases:
             num_fragments: P.
 
         Returns:
-            The ranges of the unnamed source that are merged from now on, and those of any source
+            The ranges of the default source that are merged from now on, and those of any source
             that are `SetAside` with this round.
         """
         listed: list[DataRange] = []
         for learner_id in sorted(self.holders()):
             runs = self._marks[learner_id].settle(coverage_of(learner_id), num_fragments)
             for is_merged, places in runs:
-                if places.unnamed is not None:
-                    listed += self.unnamed.settle(learner_id, places.unnamed, is_merged=is_merged)
+                if places.default is not None:
+                    listed += self.default.settle(learner_id, places.default, is_merged=is_merged)
                 if places.named is not None and is_merged:
                     self._merged_to[learner_id] = places.named
                 elif places.named is not None:
@@ -377,10 +377,10 @@ class DataLeases:
         if self._lost.get(learner_id) == previous:
             return "it was silent for too long or held too much unmerged data"
         longest = max(self._lease_length, MAX_LEASE_SAMPLES if sources else 0) << _MOST_DOUBLED
-        for claimed in sources or [SourceClaims(self.unnamed.source, tuple(claims))]:
+        for claimed in list_claims(sources, claims):
             name = claimed.source.name
-            source = self.sources.get(name) or _new_source(claimed.source)
-            if name != UNNAMED and not source.source.has_order_of(claimed.source):
+            source = self.sources.get(name) or SourceLeases.begin(claimed.source)
+            if name and not source.source.has_order_of(claimed.source):
                 return f"{describe_source(name)} has another length or order"
             why = source.why_lost(
                 learner_id,
@@ -418,7 +418,7 @@ class DataLeases:
             return self.free_leases(learner_id)
         for claimed in sources:
             self.declare(claimed.source)  # Its leader may have died before it recorded the source.
-        by_name = {x.source.name: x.leases for x in sources} or {UNNAMED: tuple(claims)}
+        by_name = {x.source.name: x.leases for x in list_claims(sources, claims)}
         self._catch_up_learner(learner_id)
         num_returned = 0
         for name, source in self.sources.items():
@@ -436,8 +436,8 @@ class DataLeases:
     # -- queries -----------------------------------------------------------------------------------
 
     @property
-    def unnamed(self) -> SourceLeases:
-        """The unnamed source."""
+    def default(self) -> SourceLeases:
+        """The default source. Each round settles it at once, and lists its merged ranges."""
         return self.sources[UNNAMED]
 
     @property
@@ -447,57 +447,48 @@ class DataLeases:
 
     @property
     def length(self) -> int:
-        """Samples per epoch of the unnamed source; 0 for endless data."""
-        return self.unnamed.source.length
+        """Samples per epoch of the default source; 0 for endless data."""
+        return self.default.source.length
 
     @property
     def record(self) -> DataRecord:
         """The field ``data`` of a round record."""
-        return replace(self.unnamed.data, lost=dict(self._lost), went_back=self.returning.record)
+        return replace(self.default.data, lost=dict(self._lost), went_back=self.returning.record)
 
     @property
     def leases(self) -> tuple[LeaseRecord, ...]:
         """The field ``leases`` of a round record."""
-        return self.unnamed.leases
+        return self.default.leases
 
     def extend(self, extensions: Extensions) -> Extensions:
         """Returns a round record's extensions with the present state of the sources."""
-        named = tuple(x.record for name, x in self.sources.items() if name != UNNAMED)
         return replace(
-            extensions,
-            seed=self.unnamed.source.seed,
-            trained=self.unnamed.trained,
-            sources=named,
+            store_sources(extensions, (x.record for x in self.sources.values())),
             merged_to=dict(self._merged_to),
             seeds_agree=dict(self.seeds.agree),
         )
 
     @property
     def totals(self) -> DataTotals:
-        """The totals of the unnamed source, in samples."""
-        return self.unnamed.count_totals({})
+        """The totals of the default source, in samples."""
+        return self.default.count_totals({})
 
     def totals_by_source(self) -> dict[str, DataTotals]:
-        """Returns the totals by name. Beside named sources, an unused unnamed one is left out."""
+        """Returns the totals by name. Beside named sources, an unused default one is left out."""
         totals = {
             name: source.count_totals(self._merged_to) for name, source in self.sources.items()
         }
-        if self.has_named and not totals[UNNAMED].merged:
-            del totals[UNNAMED]
+        if self.has_named and not self.totals.merged:
+            del totals[self.default.source.name]
         return totals
 
     def positions(self) -> Mapping[str, tuple[int, int]]:
-        """By learner id: the last reported position in the unnamed source, and its lease's end."""
+        """By learner id: the last reported position in the default source, and its lease's end."""
         found = {}
-        for learner_id, holder in self.unnamed.holders.items():
+        for learner_id, holder in self.default.holders.items():
             if not holder.leases:
                 continue
-            lease_id, position = self._marks[learner_id].newest.unnamed or (0, 0)
+            lease_id, position = self._marks[learner_id].newest.default or (0, 0)
             in_use = holder.leases.get(lease_id) or next(iter(holder.leases.values()))
             found[learner_id] = (min(max(position, in_use.start), in_use.stop), in_use.stop)
         return found
-
-
-def _new_source(source: DataSource) -> SourceLeases:
-    data = DataRecord(length=source.length if source.name == UNNAMED else 0)
-    return SourceLeases(SourceRecord(source=source, data=data))

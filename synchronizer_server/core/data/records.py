@@ -174,7 +174,7 @@ class MarkRecord:
 
     Attributes:
         local_step: the step.
-        lease_id: the lease in use of the unnamed source.
+        lease_id: the lease in use of the default source.
         position: the first untrained position in it.
         has_reached: whether every step since the mark before has reached a fragment.
         named: the places in the named sources, if it has any.
@@ -207,7 +207,7 @@ class WentBack:
 class DataRecord:
     """The state of one source's data.
 
-    That of the unnamed source also has the run's ``lost`` and ``went_back``. With fixed shards,
+    The default source's state also has the run's ``lost`` and ``went_back``. With fixed shards,
     only ``went_back`` is used.
 
     Attributes:

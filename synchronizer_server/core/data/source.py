@@ -1,8 +1,4 @@
-"""The leases of one data source. Each of its samples is free, on lease or merged.
-
-A lease of the unnamed source ends with its epoch. A named source numbers its positions through all
-epochs instead, like endless data, so one lease can fill a large batch from a small source.
-"""
+"""The leases of one data source. Each of its samples is free, on lease or merged."""
 
 from __future__ import annotations
 
@@ -12,7 +8,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Final
 
-from decoupled_diloco.values.data_sources import UNNAMED
+from decoupled_diloco.values.data_sources import DataSource
 from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.free_ranges import FreeRanges, overlapping
@@ -46,7 +42,7 @@ class SourceLeases:
         source: its name, length and seed.
         holders: by learner id.
         num_merged_twice: samples of a named source that this leader has merged again, which is a
-            fault. The report finds those of the unnamed source in the journal's ranges.
+            fault. The report finds those of the default source in the journal's ranges.
     """
 
     def __init__(self, record: SourceRecord) -> None:
@@ -72,6 +68,12 @@ class SourceLeases:
         self._unmerged = FreeRanges(
             data.length, epoch=data.epoch, position=data.position, returned=(*data.returned, *held)
         )
+
+    @classmethod
+    def begin(cls, source: DataSource) -> SourceLeases:
+        """Returns the account of a source of which nothing has been leased."""
+        data = DataRecord(length=source.length if source.leases_end_with_epoch else 0)
+        return cls(SourceRecord(source=source, data=data))
 
     # -- handing out -----------------------------------------------------------------------------
 
@@ -153,7 +155,7 @@ class SourceLeases:
             return []
         bad = [x for suspect in self._suspects.bad for x in self._free.common(suspect)]
         self.skip(bad)
-        if self.source.name == UNNAMED:
+        if self.source.leases_end_with_epoch:
             return [SetAside(x.epoch, x.start, x.stop) for x in bad]
         return [self._locate(x) for x in bad]
 
@@ -173,7 +175,7 @@ class SourceLeases:
         self._record = None
         for done in ranges:
             self._num_merged += done.num_samples
-            if self.source.name != UNNAMED:
+            if not self.source.leases_end_with_epoch:
                 num_new = sum(x.num_samples for x in self._unmerged.common(done))
                 self.num_merged_twice += done.num_samples - num_new
                 self._unmerged.carve(done)

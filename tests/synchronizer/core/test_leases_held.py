@@ -134,7 +134,7 @@ def test_samples_of_discarded_work_are_known_as_trained_until_they_are_merged():
         leases.reported("a", ONE, local_step=step, lease_id=grant(leases, "a").lease_id, position=4)
         coverage.on_merged(0, 1, step)
         leases.settle(lambda _: coverage, 1)
-        assert leases.unnamed.trained == trained
+        assert leases.default.trained == trained
 
 
 def test_short_returned_ranges_do_not_keep_a_large_batch_from_being_filled():

@@ -1,0 +1,1 @@
+"""Converts the older forms that reach the core itself, because tapes record its inputs so."""
