@@ -61,7 +61,7 @@ class Reason(StrEnum):
     DATA_MISMATCH = "DATA_MISMATCH"
     """A learner's corpus, fingerprint or tokenizer is not the run's.
 
-    A tokenizer that an integration detected gives a warning, and the others are refused.
+    A source's samples or a detected tokenizer give a warning, and the others are refused.
 
     Remedy: Drain the learner that is wrong, and correct it.
     """
@@ -181,7 +181,7 @@ class Reason(StrEnum):
     LEASE_LOST = "LEASE_LOST"
     """The learner's data leases went to others, so it reloads the model and joins again."""
     DATA_SET_ASIDE = "DATA_SET_ASIDE"
-    """Scripts kept failing on a few leased samples, which this pass now leaves out.
+    """Scripts kept failing on a few leased samples, which the run now leaves out.
 
     Remedy: Repair the record, or skip it in the script.
     """
@@ -286,9 +286,9 @@ class Reason(StrEnum):
     Remedy: Correct them, or pass `branch_progress`.
     """
     SOURCES_UNNAMED = "SOURCES_UNNAMED"
-    """The run has several data sets that only their lengths tell apart.
+    """Only their lengths tell some data sets apart, or a new name restarts one.
 
-    Remedy: Give `FleetBatchSampler` their names, and every learner the same data.
+    Remedy: Name them, perhaps by `Source(was_unnamed=True)`, and give every learner the same data.
     """
     LEASES_UNUSED = "LEASES_UNUSED"
     """The run leases its data, but a loader chooses its own samples.

@@ -205,6 +205,7 @@ def _create_leased_data(exchange: Exchange) -> LeasedData:
         warn=connection.warn,
     )
     data.on_hand_out = exchange.trace.handed_out
+    data.run_share = lambda: exchange.run_progress.share
     return data
 
 

@@ -15,6 +15,11 @@ def source_to(source: DataSource) -> pb.DataSource:
         seed=source.seed,
         block_size=source.block_size,
         open_blocks=source.open_blocks,
+        growth=[pb.SourceGrowth(position=at, length=length) for at, length in source.growth],
+        given_name=source.given_name,
+        fingerprint=source.fingerprint,
+        set_aside=[pb.DataLease(start=start, stop=stop) for start, stop in source.set_aside],
+        may_grow=source.may_grow,
     )
 
 
@@ -26,6 +31,11 @@ def source_from(message: pb.DataSource) -> DataSource:
         seed=message.seed,
         block_size=message.block_size,
         open_blocks=message.open_blocks,
+        growth=tuple((x.position, x.length) for x in message.growth),
+        given_name=message.given_name,
+        fingerprint=message.fingerprint,
+        set_aside=tuple((x.start, x.stop) for x in message.set_aside),
+        may_grow=message.may_grow,
     )
     try:
         return source.check()

@@ -505,16 +505,37 @@ class DataSource(_message.Message):
     SEED_FIELD_NUMBER: _builtins.int
     BLOCK_SIZE_FIELD_NUMBER: _builtins.int
     OPEN_BLOCKS_FIELD_NUMBER: _builtins.int
+    GROWTH_FIELD_NUMBER: _builtins.int
+    GIVEN_NAME_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    SET_ASIDE_FIELD_NUMBER: _builtins.int
+    MAY_GROW_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name; empty for the unnamed source, which is the only one before release 0.7.0."""
     length: _builtins.int
-    """Samples per epoch; 0 for endless data."""
+    """Samples per epoch; 0 for endless data. After growth, leases go on counting by the first length."""
     seed: _builtins.str
     """The shuffle seed in decimal; empty for none."""
     block_size: _builtins.int
     """The consecutive samples that its shuffle keeps close together; 0 for a full shuffle."""
     open_blocks: _builtins.int
     """With a block_size, the number of blocks whose samples are mixed at a time."""
+    given_name: _builtins.str
+    """The name that scripts have since given to data without one."""
+    fingerprint: _builtins.str
+    """A kind, a colon and a hash of the data. Learners compare those of the same kind."""
+    may_grow: _builtins.bool
+    """In a wish: a greater length than the recorded one means that samples were appended."""
+    @_builtins.property
+    def growth(self) -> _containers.RepeatedCompositeFieldContainer[Global___SourceGrowth]:
+        """Each time that samples were appended to it, in order."""
+
+    @_builtins.property
+    def set_aside(self) -> _containers.RepeatedCompositeFieldContainer[Global___DataLease]:
+        """The latest positions that were set aside as bad records, counted through all epochs. Only start
+        and stop are set.
+        """
+
     def __init__(
         self,
         *,
@@ -523,14 +544,45 @@ class DataSource(_message.Message):
         seed: _builtins.str = ...,
         block_size: _builtins.int = ...,
         open_blocks: _builtins.int = ...,
+        growth: _abc.Iterable[Global___SourceGrowth] | None = ...,
+        given_name: _builtins.str = ...,
+        fingerprint: _builtins.str = ...,
+        set_aside: _abc.Iterable[Global___DataLease] | None = ...,
+        may_grow: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_size", b"block_size", "length", b"length", "name", b"name", "open_blocks", b"open_blocks", "seed", b"seed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_size", b"block_size", "fingerprint", b"fingerprint", "given_name", b"given_name", "growth", b"growth", "length", b"length", "may_grow", b"may_grow", "name", b"name", "open_blocks", b"open_blocks", "seed", b"seed", "set_aside", b"set_aside"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DataSource: _TypeAlias = DataSource  # noqa: Y015
+
+@_typing.final
+class SourceGrowth(_message.Message):
+    """A time at which samples were appended to a source."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POSITION_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    position: _builtins.int
+    """The first position, counted through all epochs, that may hold one of the new samples."""
+    length: _builtins.int
+    """The source's length until then."""
+    def __init__(
+        self,
+        *,
+        position: _builtins.int = ...,
+        length: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["length", b"length", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SourceGrowth: _TypeAlias = SourceGrowth  # noqa: Y015
 
 @_typing.final
 class SourceLeases(_message.Message):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
+from itertools import pairwise
 from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
@@ -23,6 +24,9 @@ MAX_LEASE_SAMPLES: Final = 1 << 26
 """The longest lease that a learner can ask for."""
 
 MAX_OPEN_BLOCKS: Final = 1 << 16
+MAX_GROWTHS: Final = 256
+MAX_SET_ASIDE: Final = 256
+_MAX_FINGERPRINT_CHARACTERS: Final = 64
 
 WITHHELD_LENGTH: Final = MAX_COUNT
 """The length under which release 0.7.0 finds a stored source whose order it does not know.
@@ -45,12 +49,21 @@ LeasePlaces = Mapping[str, tuple[int, ...]]
 class DataSource:
     """One data set with its own order and epochs.
 
+    Its *positions* count the samples of that order through all epochs.
+
     Attributes:
         name: identifies it in the run.
         length: samples per epoch; 0 for endless data, which only the default source can have.
         seed: its shuffle seed in decimal, because a seed may exceed 64 bits; empty for none.
         block_size: the consecutive samples that its shuffle keeps close together; 0 for none.
         open_blocks: the number of blocks whose samples are mixed at a time; 0 without blocks.
+        growth: for each time that samples were appended, the first position that no learner had
+            leased, and the length until then. Earlier positions keep their samples.
+        given_name: the name that scripts have since given to nameless data.
+        fingerprint: a kind, a colon and a hash that tell the data from other data of its length.
+        set_aside: the start and stop of the latest positions that were given up as bad records.
+        may_grow: whether a script declares that its data only ever grows at the end. The run does
+            not record this.
     """
 
     name: str
@@ -58,6 +71,40 @@ class DataSource:
     seed: str = ""
     block_size: int = 0
     open_blocks: int = 0
+    growth: tuple[tuple[int, int], ...] = ()
+    given_name: str = ""
+    fingerprint: str = ""
+    set_aside: tuple[tuple[int, int], ...] = ()
+    may_grow: bool = False
+
+    @property
+    def lengths(self) -> list[int]:
+        """All lengths that it has had, in order."""
+        return [*(length for _, length in self.growth), self.length]
+
+    @property
+    def first_length(self) -> int:
+        """Its first length. Leases that end with an epoch go on counting in epochs of this size."""
+        return self.growth[0][1] if self.growth else self.length
+
+    def find_epoch(self, stop: int) -> tuple[int, int]:
+        """Returns the epoch of the position before ``stop``, and the position after that epoch.
+
+        Appended samples lengthen the epoch in which they came.
+        """
+        epoch = 0
+        end = 0
+        length = 0
+        stops = [*(position for position, _ in self.growth), stop]
+        for until, longer in zip(stops, self.lengths, strict=True):
+            end += longer - length
+            length = longer
+            num_epochs = max(-((end - min(until, stop)) // length), 0)
+            epoch += num_epochs
+            end += num_epochs * length
+            if stop < until:
+                break
+        return epoch, end
 
     @property
     def details(self) -> dict[str, Any]:
@@ -75,7 +122,7 @@ class DataSource:
     @property
     def has_plain_order(self) -> bool:
         """Whether its name, length and seed alone determine its order."""
-        return not self.block_size
+        return not (self.block_size or self.growth)
 
     def has_order_of(self, other: DataSource) -> bool:
         """Whether each position holds the same sample in both, given the same name and seed."""
@@ -83,7 +130,17 @@ class DataSource:
             self.length == other.length
             and self.block_size == other.block_size
             and self.open_blocks == other.open_blocks
+            and self.growth == other.growth
         )
+
+    def find_growth_from(self, earlier: DataSource) -> int | None:
+        """Returns the position at which it outgrew another source, or None if it never was that."""
+        count = len(earlier.growth)
+        if count >= len(self.growth):
+            return None
+        position, length = self.growth[count]
+        then = replace(self, length=length, growth=self.growth[:count])
+        return position if then.has_order_of(earlier) else None
 
     def check(self) -> DataSource:
         """Returns a received or stored source. Raises ``ValueError`` if it is invalid."""
@@ -94,6 +151,18 @@ class DataSource:
         has_blocks = 0 < self.block_size <= MAX_COUNT and 0 < self.open_blocks <= MAX_OPEN_BLOCKS
         if (self.block_size or self.open_blocks) and not has_blocks:
             raise ValueError(f"{self.open_blocks} open blocks of {self.block_size} samples")
+        if self.given_name and not SOURCE_NAME.fullmatch(self.given_name):
+            raise ValueError(f"a data source is given the name {self.given_name[:80]!r}")
+        if len(self.fingerprint) > _MAX_FINGERPRINT_CHARACTERS:
+            raise ValueError("the fingerprint of a data source is too long")
+        if len(self.growth) > MAX_GROWTHS or len(self.set_aside) > MAX_SET_ASIDE:
+            raise ValueError("a data source lists too many growths or bad records")
+        positions = [0, *(position for position, _ in self.growth), MAX_COUNT]
+        is_growing = all(a < b for a, b in pairwise([0, *self.lengths]))
+        if self.growth and not (is_growing and positions == sorted(positions)):
+            raise ValueError("the growth of a data source is out of order")
+        if not all(0 < stop - start <= MAX_LEASE_SAMPLES for start, stop in self.set_aside):
+            raise ValueError("the bad records of a data source are no ranges of a lease")
         return self
 
     @property

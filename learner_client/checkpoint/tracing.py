@@ -120,14 +120,14 @@ class Tracer:
         """Records that the whole model was reset to the last applied published copies."""
         self._note(pb.TraceEntry(discard=True))
 
-    def handed_out(self, samples: Iterable[tuple[int, int]]) -> None:
-        """Records leased (epoch, position) samples. Call it from one thread at a time."""
-        for epoch, position in samples:
-            if (epoch, position) != self._next_sample:
-                place = pb.LeasePlace(epoch=epoch, position=position, num_before=self._num_samples)
+    def handed_out(self, runs: Iterable[tuple[int, range]]) -> None:
+        """Records leased positions, each run with its epoch. Call it from one thread at a time."""
+        for epoch, run in runs:
+            if (epoch, run.start) != self._next_sample:
+                place = pb.LeasePlace(epoch=epoch, position=run.start, num_before=self._num_samples)
                 self._note(pb.TraceEntry(lease=place))
-            self._next_sample = epoch, position + 1
-            self._num_samples += 1
+            self._next_sample = epoch, run.stop
+            self._num_samples += len(run)
 
     def _note(self, entry: pb.TraceEntry) -> None:
         with self._lock:

@@ -18,13 +18,14 @@ counts them at each step, oldest first. The learner's background thread sends th
 `list_wishes` to the leader, and passes the answer to `on_granted`. The leader leases again whatever
 is not merged, so a sample must never count as trained too early.
 
-A leader of an earlier release (``leader_has_sources`` is False) leases only the unnamed source, in
+A leader of an earlier release (``leader_has_sources`` is False) leases only the default source, in
 ranges of a fixed length.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from collections import Counter
@@ -36,18 +37,18 @@ from torch.utils.data import get_worker_info
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.data_sources import UNNAMED, DataSource, describe_source, is_nameless
+from decoupled_diloco.values.data_sources import DataSource, describe_source, is_nameless
 from decoupled_diloco.values.versions import Incarnation
+from learner_client.compat.leases import pop_default_place
 from learner_client.data.leases.prefetching import Prefetch, calling_iterator
 from learner_client.data.leases.queue import LeaseQueue
+from learner_client.data.leases.samples import Index as Index  # noqa: PLC0414 - a released path
+from learner_client.data.leases.samples import Run
 from learner_client.data.leases.sources import LeasedSources
 from learner_client.data.leases.values import Lease, LeaseProgress, SavedLeases
-from learner_client.data.mixture import Mixture
+from learner_client.data.mixture import Mixture, check_same_length
 from learner_client.data.order import epoch_order as epoch_order  # noqa: PLC0414 - a released path
 from learner_client.private_names import Warn, log_warning
-
-Index = tuple[int, int]
-"""The epoch, counted from 0, and a sample's index within it."""
 
 _PLANNED_LEASES: Final = 512
 """The unmerged leases that a learner plans for, which is half of what it can remember."""
@@ -93,6 +94,13 @@ def check_not_in_worker() -> None:
         )
 
 
+def _count_by_queue(samples: list[LeaseQueue]) -> Mapping[LeaseQueue, int]:
+    """Counts samples by their queue. Most batches have only one, for which `Counter` is slow."""
+    if samples and samples.count(samples[0]) == len(samples):
+        return {samples[0]: len(samples)}
+    return Counter(samples)
+
+
 class LeasedData:
     """Hands out the samples of a learner's data leases. Get it from ``learner.data``.
 
@@ -106,11 +114,12 @@ class LeasedData:
 
     Attributes:
         on_want: called when another lease is needed.
-        on_hand_out: called with the unnamed source's (epoch, position) pairs that are handed out.
+        on_hand_out: called with the default source's positions that are handed out.
+        run_share: returns the part of the run's budget that is used up, from 0 to 1.
         has_failed: returns True if the script has raised an exception of its own.
         num_steps: the inner steps of this process.
         ignores_epochs: whether the script is known never to stop at the end of an epoch. Only then
-            may its reserve reach into later ones.
+            may the reserve of a single source reach into later ones.
         may_wait: False if the script shares the event loop that fetches the leases. The first ones
             are then fetched at the join, before it could declare a length.
     """
@@ -128,7 +137,8 @@ class LeasedData:
         self._failure = failure
         self._on_wait = on_wait
         self.on_want: Callable[[], None] = lambda: None
-        self.on_hand_out: Callable[[list[Index]], None] = lambda _: None
+        self.on_hand_out: Callable[[list[Run]], None] = lambda _: None
+        self.run_share: Callable[[], float] = lambda: 0.0
         self.has_failed: Callable[[], bool] = lambda: False
         self.num_steps = 0
         self.ignores_epochs = False
@@ -138,7 +148,10 @@ class LeasedData:
         self._largest_batch = 0
         self._last_step_samples = 0
         self._last_draw_step = 0
+        self._first_blend: tuple[int, float] | None = None
+        """`num_steps` and `run_share` at the first batch of a mixture."""
         self._sources = LeasedSources(warn)
+        self._default = self._sources.default
         self._untrained: list[LeaseQueue] = []
         """The queue of each sample that is handed out and not trained, oldest first."""
         self._prefetch: Prefetch | None = None
@@ -206,7 +219,7 @@ class LeasedData:
                     return taken
                 if give_up is not None and give_up():
                     return None
-                if give_up is None and self._sources.has_named:
+                if give_up is None and (mixture is not None or self._sources.has_named):
                     self._check_may_block()
                 with self._lock:
                     if self._waits_since is None:
@@ -234,19 +247,27 @@ class LeasedData:
                 another length in the run.
         """
         self._check_usable()
+        steps_past_epoch = self._count_steps_past_epoch(mixture)
+        is_shuffled = mixture is not None or shuffle_seed is not None
         with self._lock:
-            drawn, offsets = self._plan_batch(num_samples, length, shuffle_seed, mixture)
+            if mixture is None:
+                shortest = self._compute_min_lease_length(num_samples)
+                queues = [self._sources.find_by_length(length, shuffle_seed, shortest)]
+                self._update_demand(num_samples, {queues[0]: 1.0}, steps_past_epoch)
+                drawn = queues * num_samples
+            else:
+                queues = self._sources.find_named(mixture.sources)
+                shares = dict(zip(queues, mixture.shares, strict=True))
+                self._update_demand(num_samples, shares, steps_past_epoch)
+                numbers = mixture.choose(sum(x.num_handed for x in queues), num_samples)
+                drawn = list(map(queues.__getitem__, numbers))
             self._follow_loader(calling_iterator())
-            counts = Counter(drawn)
-            for queue, count in counts.items():
-                queue.per_batch = max(queue.per_batch, count)
-            is_ready = all(
-                queue.num_ahead >= count and not self._awaits_seed(queue)
-                for queue, count in counts.items()
-            )
+            counts = _count_by_queue(drawn)
+            is_ready = self._check_ready(counts)
             if is_ready and mixture is None:
                 self._sources.on_drawn_by_length(drawn[0])
-            positions = self._hand_out(drawn, counts) if is_ready else None
+            runs = self._hand_out(drawn, counts) if is_ready else {}
+            finders = {queue: queue.find_samples(is_shuffled=is_shuffled) for queue in runs}
             was_ready = not self._current_wait
             has_changed = is_ready != was_ready
             if was_ready and not is_ready:
@@ -256,16 +277,18 @@ class LeasedData:
             self._on_wait(waits_for)
         if self.wants:
             self.on_want()
-        if positions is None:
+        if not is_ready:
             return None
         # Computing an epoch's shuffle may take seconds, so it must not hold the lock that
         # heartbeats need.
-        is_shuffled = mixture is not None or shuffle_seed is not None
+        if mixture is None:
+            return finders[queues[0]].find(runs[queues[0]])
         samples = {
-            queue: queue.shuffle(pairs, offsets[queue]) if is_shuffled else iter(pairs)
-            for queue, pairs in positions.items()
+            queue: iter(finders[queue].find(runs[queue], offset))
+            for queue, offset in zip(queues, mixture.offsets, strict=True)
+            if queue in runs
         }
-        return [next(samples[queue]) for queue in drawn]
+        return list(map(next, map(samples.__getitem__, drawn)))
 
     def take_back(self) -> None:
         """Lets all untrained samples be handed out again, because their reader has dropped them."""
@@ -312,25 +335,42 @@ class LeasedData:
                 "draw the batches in a thread",
             )
 
-    def _plan_batch(
-        self, num_samples: int, length: int, shuffle_seed: int | None, mixture: Mixture | None
-    ) -> tuple[list[LeaseQueue], dict[LeaseQueue, int]]:
-        """Returns the queue of each sample of a batch, and each queue's offset in the mixture.
+    def _count_steps_past_epoch(self, mixture: Mixture | None) -> float | None:
+        """Returns the `LeaseQueue.steps_past_epoch` of a batch's sources.
 
-        It also updates the queues' demand, but hands out nothing.
+        A script cannot stop a mixture at the end of an epoch, so only the end of the run counts.
         """
+        if self.ignores_epochs:
+            return math.inf
         if mixture is None:
-            queue = self._sources.find_by_length(
-                length, shuffle_seed, self._compute_min_lease_length(num_samples)
-            )
-            self._update_demand(num_samples, {queue: 1.0})
-            return [queue] * num_samples, {queue: 0}
-        queues = self._sources.find_named(mixture.sources)
-        self._update_demand(num_samples, dict(zip(queues, mixture.shares, strict=True)))
-        numbers = mixture.choose(sum(x.num_handed for x in queues), num_samples)
-        return [queues[i] for i in numbers], dict(zip(queues, mixture.offsets, strict=True))
+            return 0.0
+        if not self._settings.has_end:
+            return None
+        share = self.run_share()
+        self._first_blend = self._first_blend or (self.num_steps, share)
+        first_step, first_share = self._first_blend
+        if share <= first_share:
+            return 0.0
+        return (self.num_steps - first_step) * (1 - share) / (share - first_share)
 
-    def _update_demand(self, num_samples: int, shares: Mapping[LeaseQueue, float]) -> None:
+    def _check_ready(self, counts: Mapping[LeaseQueue, int]) -> bool:
+        """Returns whether the queues can hand out so many samples now.
+
+        Raises:
+            UsageError: CONFIG_CONFLICT if a source has grown, and its earlier leases are used up.
+        """
+        is_ready = True
+        for queue, count in counts.items():
+            queue.per_batch = max(queue.per_batch, count)
+            if queue.is_outgrown and not queue.has_old_samples(count):
+                check_same_length(queue.declared, queue.source.length)
+            if queue.num_ahead < count or self._awaits_answer(queue):
+                is_ready = False
+        return is_ready
+
+    def _update_demand(
+        self, num_samples: int, shares: Mapping[LeaseQueue, float], steps_past_epoch: float | None
+    ) -> None:
         """Sets the samples that each queue expects per batch and step, which size its leases."""
         self._check_size(num_samples, shares)
         self._largest_batch = max(self._largest_batch, num_samples)
@@ -340,6 +380,7 @@ class LeasedData:
             if share:
                 queue.wanted_at = self.num_steps
             queue.share = share
+            queue.steps_past_epoch = steps_past_epoch
             queue.per_batch = share * self._largest_batch
             queue.per_step = share * per_step
 
@@ -362,9 +403,9 @@ class LeasedData:
                 "data_lease_length, or upgrade it to 0.7.0 or later",
             )
         for queue, share in shares.items():
-            if 0 < queue.length < share * lease_length:
+            if 0 < queue.source.length < share * lease_length:
                 message = (
-                    f"batches of {num_samples} pass over the {queue.length} samples of "
+                    f"batches of {num_samples} pass over the {queue.source.length} samples of "
                     f"{describe_source(queue.name)} more than {_PLANNED_LEASES // 2} times in each "
                     "sync; use more data, or a lower batch size or weight"
                 )
@@ -373,13 +414,15 @@ class LeasedData:
                     raise UsageError(Reason.CONFIG_CONFLICT, message)
                 self._sources.warn_once(Reason.SOURCE_REPEATS, queue.name, message)
 
-    def _awaits_seed(self, queue: LeaseQueue) -> bool:
-        """Whether the first batch must wait until the leader has answered the script's seed.
+    def _awaits_answer(self, queue: LeaseQueue) -> bool:
+        """Whether the next batch must wait until the leader has answered a seed or a growth.
 
         Leases may arrive before the script states a seed. Another learner may have recorded a
         different one, and shuffling with the script's would then train the wrong samples.
         """
-        is_unconfirmed = bool(queue.own_seed) and not (queue.run_seed or queue.num_handed)
+        if queue.awaits_growth:
+            return True
+        is_unconfirmed = bool(queue.declared.seed) and not (queue.run_seed or queue.num_handed)
         return is_unconfirmed and self.may_wait and self._sources.leader_has_sources
 
     def _follow_loader(self, iterator: object | None) -> None:
@@ -397,20 +440,20 @@ class LeasedData:
     def _take_back(self, num_samples: int) -> None:
         """Lets the newest samples be handed out again, as far as they are untrained."""
         first = max(len(self._untrained) - num_samples, 0)
-        for queue, count in Counter(self._untrained[first:]).items():
+        for queue, count in _count_by_queue(self._untrained[first:]).items():
             queue.take_back(count)
         del self._untrained[first:]
 
     def _hand_out(
         self, drawn: list[LeaseQueue], counts: Mapping[LeaseQueue, int]
-    ) -> dict[LeaseQueue, list[Index]]:
-        positions = {queue: queue.hand_out(count) for queue, count in counts.items()}
+    ) -> dict[LeaseQueue, list[Run]]:
+        runs = {queue: queue.hand_out(count) for queue, count in counts.items()}
         self._untrained += drawn
         self._num_samples += len(drawn)
         if self._prefetch is not None:
             self._prefetch.add(len(drawn))
-        self.on_hand_out(positions.get(self._sources.unnamed, []))
-        return positions
+        self.on_hand_out(runs.get(self._default, []))
+        return runs
 
     # -- called at the step boundary -------------------------------------------------------------
 
@@ -438,7 +481,7 @@ class LeasedData:
 
     def _make_progress(self, is_lost: bool) -> LeaseProgress:
         places = {name: at for name, x in self._sources.queues.items() if (at := x.place)}
-        lease_id, position = places.pop(UNNAMED, (0, 0))  # Lease ids begin at 1.
+        lease_id, position = pop_default_place(places)
         return LeaseProgress(
             lease_id=lease_id, position=position, is_lost=is_lost, named=places or None
         )
@@ -447,13 +490,13 @@ class LeasedData:
         """Returns the leases to store in a snapshot. Prefetched samples count as untrained."""
         with self._lock:
             queues = self._sources.queues.values()
-            named = {x.source: x.save(incarnation) for x in queues if x.name != UNNAMED}
-            return replace(self._sources.unnamed.save(incarnation), named=named)
+            named = {x.source: x.save(incarnation) for x in queues if x is not self._default}
+            return replace(self._default.save(incarnation), named=named)
 
     def restore(self, saved: SavedLeases) -> None:
         """Restores the leases of a snapshot. Call it before the learner joins."""
         with self._lock:
-            self._sources.unnamed.restore(saved)
+            self._default.restore(saved)
             for source, own in saved.named.items():
                 # The script may have changed the seed of nameless data since the snapshot.
                 seed = "" if is_nameless(source.name) else source.seed
@@ -481,7 +524,7 @@ class LeasedData:
             )
         self._last_step_samples = num_trained
         is_lost = False
-        for queue, count in Counter(self._untrained[:num_trained]).items():
+        for queue, count in _count_by_queue(self._untrained[:num_trained]).items():
             is_lost |= queue.count_trained(count)
         del self._untrained[:num_trained]
         return is_lost
@@ -497,8 +540,8 @@ class LeasedData:
 
     @property
     def length(self) -> int:
-        """The unnamed source's samples per epoch; 0 until the run or the script states them."""
-        return self._sources.unnamed.length
+        """The default source's first length; 0 until the run or the script states one."""
+        return self._default.source.first_length
 
     @property
     def wants(self) -> bool:
@@ -510,7 +553,7 @@ class LeasedData:
         """Returns the queues that hold a reserve, but had no share in the batches of some syncs."""
         since = self._last_draw_step - _IDLE_SYNCS * self._settings.sync_interval
         idle = (x for x in self._sources.queues.values() if x.wanted_at < since and x.has_reserve)
-        return [x for x in idle if x.name != UNNAMED or not self._should_lease_unasked()]
+        return [x for x in idle if x is not self._default or not self._should_lease_unasked()]
 
     def drop_idle_reserves(self) -> dict[DataSource, list[Lease]]:
         """Removes and returns the reserves of the sources that the script no longer reads.
@@ -526,36 +569,36 @@ class LeasedData:
         num_sources = sources.count
         if not self._is_leased:
             return
-        for queue in sources.queues.values() if sources.leader_has_sources else [sources.unnamed]:
-            if queue.share or (queue.name == UNNAMED and self._should_lease_unasked()):
-                is_low = queue.runs_low(num_sources, ignores_epochs=self.ignores_epochs)
-                if is_low or self._awaits_seed(queue):
+        for queue in sources.queues.values() if sources.leader_has_sources else [self._default]:
+            is_default = queue is self._default
+            if queue.is_outgrown:
+                continue  # Further leases might hold samples that the script lacks.
+            if queue.share or (is_default and self._should_lease_unasked()):
+                if queue.runs_low(num_sources) or self._awaits_answer(queue):
                     yield queue
-            elif queue.name != UNNAMED and not queue.is_recorded:
+            elif queue.awaits_growth or not (is_default or queue.is_recorded):
                 yield queue  # Its weight is still 0, but recording it now shows conflicts early.
 
     def _should_lease_unasked(self) -> bool:
-        """Whether to lease the unnamed source before the script has asked for it."""
+        """Whether to lease the default source before the script has asked for it."""
         # The first lease fixes the run's length for good, so wait until the length is known. A
         # script that cannot wait for leases needs them in advance regardless.
-        is_length_known = bool(self.length or self._sources.unnamed.is_recorded)
-        return not self.may_wait or (is_length_known and not self._sources.has_named)
+        sources = self._sources
+        return not self.may_wait or (sources.is_default_taken and not sources.has_named)
 
     def list_wishes(self) -> dict[DataSource, int]:
         """Returns the sources that need another lease, each with the length to ask for."""
         with self._lock:
             num_sources = self._sources.count
             return {
-                queue.source: queue.choose_length(
-                    self._settings, num_sources, ignores_epochs=self.ignores_epochs
-                )
+                queue.make_wish(): queue.choose_length(self._settings, num_sources)
                 for queue in self._find_queues_to_refill()
             }
 
     def find_script_seed(self, name: str) -> str:
         """Returns the shuffle seed that the script has given for nameless data, or else nothing."""
         with self._lock:
-            return self._sources.queues[name].own_seed if is_nameless(name) else ""
+            return self._sources.queues[name].declared.seed if is_nameless(name) else ""
 
     def on_requested(self) -> None:
         """Notes that a request for leases is sent now."""
@@ -565,9 +608,9 @@ class LeasedData:
 
     @property
     def claims(self) -> list[Lease]:
-        """The unnamed source's leases that may still have unmerged samples, in order."""
+        """The default source's leases that may still have unmerged samples, in order."""
         with self._lock:
-            return self._sources.unnamed.claims
+            return self._default.claims
 
     def list_claims(self) -> dict[DataSource, list[Lease]]:
         """Returns the `claims` of every source that has any."""
@@ -575,8 +618,8 @@ class LeasedData:
             return {x.source: own for x in self._sources.queues.values() if (own := x.claims)}
 
     def failed_on(self) -> list[Lease]:
-        """Returns the `list_failures` of the unnamed source."""
-        return self.list_failures().get(self._sources.unnamed.source, [])
+        """Returns the `list_failures` of the default source."""
+        return self.list_failures().get(self._default.source, [])
 
     def list_failures(self) -> dict[DataSource, list[Lease]]:
         """Returns the samples that the script was given and did not train on, if it has failed."""
@@ -586,7 +629,7 @@ class LeasedData:
         return parts if parts and self.has_failed() else {}
 
     def offer(self, lease: Lease, length: int | None = None) -> None:
-        """Adds a lease of the unnamed source, with the run's ``length`` if it has stated that.
+        """Adds a lease of the default source, with the run's ``length`` if it has stated that.
 
         This is the answer of a leader of an earlier release. A current one leads to `on_granted`.
 
@@ -595,7 +638,7 @@ class LeasedData:
         """
         length = self._settings.data_length if length is None else length
         self.on_requested()  # Records a round trip of 0, as that leader ignores requested lengths.
-        self.on_granted({DataSource(UNNAMED, length): [lease]})
+        self.on_granted({DataSource(self._default.name, length): [lease]})
 
     def on_granted(self, granted: Mapping[DataSource, Sequence[Lease]]) -> None:
         """Applies the leader's answer: sources as the run has recorded them, with new leases.
@@ -605,9 +648,7 @@ class LeasedData:
         """
         with self._lock:
             for source, leases in granted.items():
-                queue = self._sources.queues[source.name]
-                queue.adopt(source)
-                queue.on_answered()
+                queue = self._sources.on_answered(source)
                 for lease in leases:
                     queue.add(lease)
                 self._num_leases += len(leases)

@@ -20,6 +20,7 @@ import numpy as np
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import (
+    MAX_GROWTHS,
     MAX_OPEN_BLOCKS,
     MAX_SOURCES,
     SOURCE_NAME,
@@ -27,6 +28,7 @@ from decoupled_diloco.values.data_sources import (
     DataSource,
     describe_source,
 )
+from learner_client.data.fingerprints import make_fingerprint
 
 _GOLDEN_STEP: Final = np.uint64(0x9E3779B97F4A7C15)
 """The fractional part of the golden ratio, in units of 2**-64."""
@@ -44,12 +46,21 @@ class Source:
         block_size: shuffles blocks of so many consecutive samples, and then the samples of a few
             blocks at a time, so that a learner reads few files at once. 0 shuffles single samples.
         open_blocks: the number of blocks whose samples are mixed at a time.
+        was_unnamed: continues the data that the run has leased without a name, if it has any.
+        may_grow: declares that samples are only ever appended. If the data is longer than the run
+            has recorded, the source then continues, and no sample repeats before the new ones.
+        fingerprint: any text that tells this data from other data, such as its files' names in
+            order. With leases, a site whose text differs gets a warning. Without it, sites compare
+            a few samples of arrays, lists and Hugging Face data sets.
     """
 
     data: Any
     _: KW_ONLY
     block_size: int = 0
     open_blocks: int = 64
+    was_unnamed: bool = False
+    may_grow: bool = False
+    fingerprint: str = ""
 
     def __len__(self) -> int:
         return len(self.data) if isinstance(self.data, Sized) else operator.index(self.data)
@@ -66,7 +77,7 @@ class Mixture:
         seed: the shuffle seed of those that the run has not recorded yet.
 
     Attributes:
-        sources: in the order of ``lengths``.
+        sources: in the order of ``lengths``. One that continues nameless data has a ``given_name``.
         offsets: the index of each one's first sample.
         shares: each one's share of the samples, at first in proportion to its length.
 
@@ -125,12 +136,21 @@ def check_same_length(declared: DataSource, recorded: int) -> None:
             "the synchronizer's release does not know the order of "
             f"{describe_source(declared.name)}; upgrade it to 0.8.0 or later",
         )
-    if declared.length != recorded:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"{describe_source(declared.name)} has {recorded} samples in this run, and "
-            f"{declared.length} here; give every learner the same data, and new data a new name",
+    if declared.length == recorded:
+        return
+    remedy = "give every learner the same data, and new data a new name"
+    if declared.length > recorded and not declared.may_grow:
+        remedy += ". If samples were appended to leased data, give Source(data, may_grow=True)"
+    elif declared.length > recorded:
+        remedy = (
+            f"a source can grow up to {MAX_GROWTHS} times, with data_mode = leases and a "
+            "synchronizer of release 0.8.0 or later. Otherwise give the new samples a new name"
         )
+    raise UsageError(
+        Reason.CONFIG_CONFLICT,
+        f"{describe_source(declared.given_name or declared.name)} has {recorded} samples in this "
+        f"run, and {declared.length} here; {remedy}",
+    )
 
 
 def describe_other_seed(own: str, recorded: str) -> str:
@@ -150,8 +170,9 @@ def describe_other_blocks(own: DataSource, recorded: DataSource) -> str:
     """Returns the warning for a script whose blocks are not the recorded ones, or else nothing."""
     if (own.block_size, own.open_blocks) == (recorded.block_size, recorded.open_blocks):
         return ""
+    name = own.given_name or own.name
     return (
-        f"this script shuffles {describe_source(own.name)} {_describe_blocks(own)}, but it follows "
+        f"this script shuffles {describe_source(name)} {_describe_blocks(own)}, but it follows "
         f"the run, which shuffles it {_describe_blocks(recorded)}. Another order needs a new name, "
         "and blocks need a synchronizer of release 0.8.0 or later"
     )
@@ -175,7 +196,18 @@ def _make_source(name: str, given: int | Sized, seed: int) -> DataSource:
         raise _invalid(f"source {name!r} has {length} samples; give 1 to {MAX_COUNT}")
     block_size = _check_integer(f"block_size of {name!r}", source.block_size, 0, MAX_COUNT)
     open_blocks = _check_integer(f"open_blocks of {name!r}", source.open_blocks, 1, MAX_OPEN_BLOCKS)
-    return DataSource(name, length, str(int(seed)), block_size, open_blocks if block_size else 0)
+    if not issubclass(kind := type(source.fingerprint), str):
+        raise _invalid(f"fingerprint of {name!r} is a {kind.__name__}; give a string")
+    return DataSource(
+        name=name,
+        length=length,
+        seed=str(int(seed)),
+        block_size=block_size,
+        open_blocks=open_blocks if block_size else 0,
+        given_name=name if source.was_unnamed else "",
+        fingerprint=make_fingerprint(data, source.fingerprint),
+        may_grow=bool(source.may_grow),
+    )
 
 
 def _check_integer(what: str, value: int, least: int, most: int) -> int:

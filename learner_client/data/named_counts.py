@@ -67,13 +67,22 @@ class NamedCounts:
         for own in declared:
             recorded = self._sources.setdefault(own.name, own)
             check_same_length(own, recorded.length)
-            if own.seed != recorded.seed and recorded.seed not in self._warned:
-                self._warned.add(recorded.seed)
-                self._warn(Reason.SEED_DIFFERS, describe_other_seed(own.seed, recorded.seed))
-            if (message := describe_other_blocks(own, recorded)) and message not in self._warned:
-                self._warned.add(message)
-                self._warn(Reason.SEED_DIFFERS, message)
+            if own.seed != recorded.seed:
+                self._warn_once(Reason.SEED_DIFFERS, describe_other_seed(own.seed, recorded.seed))
+            if message := describe_other_blocks(own, recorded):
+                self._warn_once(Reason.SEED_DIFFERS, message)
+            if own.given_name and own.name not in self.counts:
+                self._warn_once(
+                    Reason.SOURCES_UNNAMED,
+                    f"source {own.name!r} begins at its first sample, because only leased data can "
+                    "continue under a name. With fixed shards, name the data from the start",
+                )
         return [self._sources[x.name] for x in declared]
+
+    def _warn_once(self, reason: Reason, message: str) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            self._warn(reason, message)
 
     def count_consumed(self, name: str, num_shares: int) -> int:
         """Returns the samples of this rank's share of a source that the steps so far consumed.

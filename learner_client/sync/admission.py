@@ -35,7 +35,7 @@ from learner_client.core.origin import Origin
 from learner_client.model.saved_forms import add_tokenizer
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
-from learner_client.sync.lease_messages import source_leases_to, unnamed_leases_to
+from learner_client.sync.lease_messages import default_leases_to, source_leases_to
 from learner_client.sync.link import LearnerLink
 from learner_client.sync.loader_notes import notes_from
 from learner_client.transport.base import Transport
@@ -206,7 +206,7 @@ class Admission:
             labels=link.identity.labels,
             fingerprints=fingerprints,
             added_tokens=added_tokens,
-            leases=unnamed_leases_to(leases),  # For a leader of an earlier release.
+            leases=default_leases_to(leases),  # For a leader of an earlier release.
             source_leases=source_leases_to(leases),
             knows_sources=True,
             data_length=link.data.length,

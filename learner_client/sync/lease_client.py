@@ -118,7 +118,11 @@ class Leaser:
             if [x.name for x in asked] != [x.name for x in recorded]:
                 raise malformed("received leases of other data sources than those asked for")
             data.on_granted(source_leases_from(response.granted))
-            return any(x.leases for x in response.granted) or asked != recorded
+            is_corrected = any(
+                (own.length, own.seed) != (run.length, run.seed)
+                for own, run in zip(asked, recorded, strict=True)
+            )
+            return is_corrected or any(x.leases for x in response.granted)
         # A leader of an earlier release knows no sources, and answers with a single range.
         has_lease = response.stop > response.start
         if has_lease:

@@ -6,8 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from decoupled_diloco.rpc.data_sources import source_from, source_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.data_sources import UNNAMED, DataSource, LeasePlaces
+from decoupled_diloco.values.data_sources import DataSource, LeasePlaces
 from decoupled_diloco.values.packed_places import PackedPlaces
+from learner_client.compat.leases import select_default
 from learner_client.data.leases.values import Lease
 
 _BySource = Mapping[DataSource, Sequence[Lease]]
@@ -33,14 +34,9 @@ def source_leases_to(leases: _BySource) -> list[pb.SourceLeases]:
     ]
 
 
-def unnamed_leases_to(leases: _BySource) -> list[pb.DataLease]:
-    """Returns the leases of the unnamed source, which are all that earlier releases read."""
-    return [
-        _lease_to(lease)
-        for source, of_source in leases.items()
-        if source.name == UNNAMED
-        for lease in of_source
-    ]
+def default_leases_to(leases: _BySource) -> list[pb.DataLease]:
+    """Returns the leases of the default source, which are all that earlier releases read."""
+    return list(map(_lease_to, select_default(leases)))
 
 
 def places_to(places: LeasePlaces | None) -> bytes:

@@ -40,7 +40,7 @@ from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.candidates import Candidates
 from learner_client.sync.carrier import AnyCarrier, caller_of
 from learner_client.sync.lease_client import Leaser
-from learner_client.sync.lease_messages import source_leases_to, unnamed_leases_to
+from learner_client.sync.lease_messages import default_leases_to, source_leases_to
 from learner_client.sync.link import Identity, LearnerLink
 from learner_client.sync.loader_notes import NoteSender
 from learner_client.sync.pusher import Pusher
@@ -513,7 +513,7 @@ class Worker:
                 incarnation=incarnation_to(grant.incarnation),
                 reason=self._stop_reason,
                 clock=link.clock(),
-                failed_on=unnamed_leases_to(failed_on),  # For a leader of an earlier release.
+                failed_on=default_leases_to(failed_on),  # For a leader of an earlier release.
                 failed_on_sources=source_leases_to(failed_on),
                 failed_after_steps=data.num_steps,
                 warnings=self._take_warnings(),

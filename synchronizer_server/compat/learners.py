@@ -80,7 +80,7 @@ def check_plain_orders(recorded: Iterable[DataSource]) -> None:
             raise DilocoError(
                 Reason.PROTOCOL_MISMATCH,
                 f"the learner's release does not know the order of {describe_source(source.name)}, "
-                "which is shuffled by blocks; upgrade the learner to 0.8.0 or later",
+                "which has grown or is shuffled by blocks; upgrade the learner to 0.8.0 or later",
             )
 
 

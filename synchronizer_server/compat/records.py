@@ -19,6 +19,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from decoupled_diloco.values.canonical import canonical_json
+from synchronizer_server.core.compat.single_source import load_sources
 from synchronizer_server.core.data.records import MarkRecord
 from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.records import AccountRecord, RoundRecord
@@ -34,7 +35,8 @@ _MARK: Final = re.compile(r"(?:[0-9]{1,19},){3}[01]")
 
 def fits_format_3(record: RoundRecord) -> bool:
     """Whether a release that drops the record's extensions still continues the run correctly."""
-    return not (record.extensions.sources or record.extensions.unknown)
+    default, *named = load_sources(record.data, (), record.extensions)
+    return default.source.has_plain_order and not (named or record.extensions.unknown)
 
 
 def write_format_3(fields: dict[str, Any]) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from decoupled_diloco.values.canonical import canonical_json
-from decoupled_diloco.values.data_sources import check_seed
+from decoupled_diloco.values.data_sources import DataSource, check_seed
 from decoupled_diloco.values.packed_places import PackedPlaces
 from synchronizer_server.core.data.records import (
     DataRange,
@@ -20,6 +20,7 @@ from synchronizer_server.core.data.records import (
 from synchronizer_server.core.data.source_record import (
     Rows,
     SourceRecord,
+    read_details,
     read_ranges,
     write_ranges,
 )
@@ -37,6 +38,7 @@ class Extensions:
 
     Attributes:
         seed, trained: those of the default source; see `SourceRecord`.
+        details: a result of `write_details` for the same source.
         sources: the named sources.
         merged_to: by learner id, the places up to which its leases of them are merged. The leases
             in ``sources`` may lag behind these.
@@ -46,6 +48,7 @@ class Extensions:
 
     seed: str = ""
     trained: tuple[DataRange, ...] = ()
+    details: str = ""
     sources: tuple[SourceRecord, ...] = ()
     merged_to: Mapping[str, PackedPlaces] = field(default_factory=dict)
     seeds_agree: Mapping[str, bool] = field(default_factory=dict)
@@ -56,6 +59,7 @@ class Extensions:
         known = {
             "seed": self.seed,
             "trained": form_of(Rows).write(write_ranges(self.trained)),
+            "details": self.details,
             "sources": [x.text for x in self.sources],
             "source_details": {x.source.name: x.details for x in self.sources if x.details},
             "merged_to": _PLACES.write(self.merged_to),
@@ -70,6 +74,7 @@ class Extensions:
         left = dict(expect(value, dict, "an object", where))
         seed = form_of(str).read(left.pop("seed", ""), f"{where}.seed")
         trained = form_of(Rows).read(left.pop("trained", []), f"{where}.trained")
+        own_details = form_of(str).read(left.pop("details", ""), f"{where}.details")
         texts = _TEXTS.read(left.pop("sources", []), f"{where}.sources")
         details = _DETAILS.read(left.pop("source_details", {}), f"{where}.source_details")
         sources = tuple(
@@ -81,9 +86,11 @@ class Extensions:
         if len({x.source.name for x in sources}) < len(sources):
             raise corrupt(f"{where}.sources", "a name appears twice")
         try:
+            read_details(DataSource("", 0), own_details, f"{where}.details")  # Checks them.
             return cls(
                 seed=check_seed(seed),
                 trained=read_ranges(trained),
+                details=own_details,
                 sources=sources,
                 merged_to=merged_to,
                 seeds_agree=seeds_agree,

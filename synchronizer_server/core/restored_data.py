@@ -46,7 +46,7 @@ def skip_trained(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
             leases.free_leases(learner_id)
     for name, later in discarded.sources.items():
         earlier = restored.sources.get(name)
-        if earlier is None or earlier.source.length != later.source.length:
+        if earlier is None or earlier.source.first_length != later.source.first_length:
             restored.begin_anew(later.source)
             earlier = restored.sources[name]
         # Samples that already waited for a second training at the snapshot are not at fault.

@@ -64,7 +64,8 @@ def lease_data(
     sources = state.data.sources
     before = [sources[x.source.name].source for x in wishes if x.source.name in sources]
     if not request.knows_orders:
-        check_plain_orders(before)
+        check_plain_orders(before if wishes else [state.data.default.source])
+    _warn_of_restarted_data(engine, request.learner_id, wishes)
     effects = engine.handle(
         ev.DataRequested(
             learner_id=request.learner_id,
@@ -130,14 +131,41 @@ def _check_further_data(
 def _warn_of_new_order(
     engine: Engine, learner_id: str, before: DataSource, now: DataSource
 ) -> None:
-    if before.length == now.length and before.seed not in ("", now.seed):
-        engine.deps.warnings.warn(
-            Reason.SEED_DIFFERS,
-            learner_id,
-            f"this script's seed is {now.seed}, and the snapshot's was {before.seed}, so the run "
-            "takes a new order. Until this pass over the data ends, some samples repeat and others "
-            "stay unread",
-        )
+    leases = engine.core.state.data
+    assert leases is not None, "checked"
+    if before.first_length != now.first_length or before.seed == now.seed:
+        return
+    if before.seed:
+        earlier = f"the snapshot's was {before.seed}"
+    elif now.given_name and leases.sources[now.name].data.num_merged:
+        earlier = f"{now.given_name!r} had none before it had its name"
+    else:
+        return
+    engine.deps.warnings.warn(
+        Reason.SEED_DIFFERS,
+        learner_id,
+        f"this script's seed is {now.seed}, and {earlier}, so the run takes a new order. Until "
+        "this pass over the data ends, some samples repeat and others stay unread",
+    )
+
+
+def _warn_of_restarted_data(engine: Engine, learner_id: str, wishes: Sequence[LeaseWish]) -> None:
+    """Warns if a new source has the length of nameless data that the run has trained."""
+    leases = engine.core.state.data
+    assert leases is not None, "checked"
+    stated = (x.source for x in wishes if x.source.name not in leases.sources)
+    if not (new := {x.length: x.name for x in stated if not is_nameless(x.name)}):
+        return
+    for name, totals in leases.totals_by_source().items():
+        is_unclaimed = is_nameless(name) and not leases.sources[name].source.given_name
+        if is_unclaimed and totals.merged and totals.length in new:
+            engine.deps.warnings.warn(
+                Reason.SOURCES_UNNAMED,
+                learner_id,
+                f"source {new[totals.length]!r} begins at its first sample. If it is the data of "
+                f"the same length of which the run has trained {totals.merged} samples without a "
+                "name, those now repeat; give it as Source(data, was_unnamed=True) to continue",
+            )
 
 
 def _take_back(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:

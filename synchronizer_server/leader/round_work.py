@@ -287,8 +287,8 @@ class RoundWork:
                 "data",
                 f"positions {bad.start} to {bad.stop - 1} of epoch {bad.epoch}{source} are not "
                 f"trained on, because scripts raised an exception on them {FAILURES_TO_SET_ASIDE} "
-                "times. The learners' logs have the error. Repair the record, or skip it in the "
-                "script",
+                "times. In later epochs, other samples take their places. The learners' logs have "
+                "the error",
             )
 
     def journal_account(self, *, is_last: bool = False) -> None:

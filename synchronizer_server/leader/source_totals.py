@@ -25,7 +25,11 @@ def count_by_source(state: CoreState, positions: Positions) -> dict[str, DataTot
     Fixed shards keep no account of samples, so all before their positions count as merged.
     """
     if state.data is not None:
-        return state.data.totals_by_source() if state.data.has_named else {}
+        sources = state.data.sources
+        if not (state.data.has_named or state.data.default.source.given_name):
+            return {}
+        totals = state.data.totals_by_source()
+        return {sources[name].source.given_name or name: x for name, x in totals.items()}
     lengths: dict[str, int] = {}
     counts: Counter[str] = Counter()
     for position in positions.shards.values():
@@ -45,7 +49,8 @@ def describe_sources(
     rows = {name: (x.length, x.merged, x.returned) for name, x in totals.items()}
     if leases is None:
         return {"sources": rows}
-    named = [x for name, x in totals.items() if name != leases.default.source.name]
+    # The default source goes by the name that it was given, which is empty until then.
+    named = [x for name, x in totals.items() if name != leases.default.source.given_name]
     sums = {
         "issued": sum(x.issued for x in named),
         "merged": sum(x.merged for x in named),

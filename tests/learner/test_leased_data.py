@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
+import json
 import threading
+from collections import Counter
+from dataclasses import replace
 
 import pytest
 import torch
@@ -11,10 +15,11 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.values.data_sources import DataSource
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.data.leased_data import LeasedData, epoch_order
-from learner_client.data.leases.values import Lease, LeaseProgress, saved_leases_from
+from learner_client.data.leases.values import Lease, LeaseProgress, SavedLeases, saved_leases_from
 from learner_client.data.mixture import Mixture
 from tests.support.learner.learner_kit import make_learner, make_model, make_settings, train
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
+from tests.support.tiers import for_release
 
 SETTINGS = {"data_mode": "leases", "data_length": 20, "data_lease_length": 4}
 
@@ -265,6 +270,15 @@ def test_a_snapshot_keeps_leases_and_resumes_at_the_first_untrained_sample():
     assert again.data.take(4) == [(0, 6), (0, 7), (0, 8), (0, 9)]
 
 
+def test_a_snapshot_keeps_the_order_of_a_named_source():
+    own = SavedLeases(incarnation=Incarnation(1, 2), used=(), held=())
+    grown = DataSource("web", 9, "1", block_size=2, open_blocks=3, growth=((4, 7),))
+    saved = replace(own, named={grown: own, DataSource("code", 5, "1"): own})
+    stored = json.loads(json.dumps(saved.named_to_json()))
+    assert saved_leases_from(saved.to_tensor(), stored) == saved
+    assert len(stored[1]) == 4, "release 0.7.0 reads this form"
+
+
 @pytest.mark.parametrize(
     "rows",
     [
@@ -288,6 +302,34 @@ def test_leases_grow_with_the_batch_and_h(sync_interval, expected):
     data.begin(make_settings(data_mode="leases", sync_interval=sync_interval), sources=())
     assert data.take(1024) is None
     assert data.list_wishes() == {DataSource("", 0): expected}
+
+
+@pytest.mark.parametrize("num_small", [9, *for_release(1, 99, 299)])
+def test_a_mixtures_reserve_lasts_about_as_long_as_it_has_trained_up_to_256_steps(num_small):
+    data = Bench().data
+    data.begin(make_settings(data_mode="leases", total_tokens=10**9), sources=())
+    data.run_share = lambda: data.num_steps / 10**6
+    lengths = {"web": 10**7} | {str(i): 200 for i in range(num_small)}
+    mixture = Mixture(lengths)
+    mixture.set_weights(dict.fromkeys(lengths, 1) | {"web": 49})
+    lease_ids, stops = itertools.count(1), Counter()
+
+    def grant():
+        while wishes := data.list_wishes():
+            data.on_requested()
+            for source, size in wishes.items():
+                start = stops[source.name]
+                stops[source.name] += size
+                lease = Lease(lease_id=next(lease_ids), epoch=0, start=start, stop=start + size)
+                data.on_granted({source: [lease]})
+
+    for step in range(1, 400):
+        while data.take(64, mixture=mixture) is None:
+            grant()
+        data.trained()
+        grant()
+        queues = map(data._sources.queues.get, lengths)
+        assert min(x.num_ahead / x.per_step for x in queues) >= min(0.7 * step, 250)
 
 
 def test_prefetched_samples_of_a_mixture_stay_untrained_in_their_sources():

@@ -53,6 +53,7 @@ def test_the_order_of_a_named_source_never_changes():
         ({"web": Source("web.txt")}, None, "a data set or its length"),
         *(({"web": Source(9, block_size=x)}, None, "an integer from 0") for x in (-1, 0.5, True)),
         ({"web": Source(9, block_size=3, open_blocks=0)}, None, "an integer from 1 to 65536"),
+        ({"web": Source(9, fingerprint=["a.bin"])}, None, "give a string"),
         (100, {"web": 1}, "instead of a length"),
         (SOURCES, [1, 2], "give a dict"),
         (SOURCES, {"wbe": 1}, "spelling"),

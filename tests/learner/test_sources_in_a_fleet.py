@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from itertools import chain, repeat
 
 import pytest
 import torch
@@ -82,6 +83,89 @@ async def test_a_script_follows_the_blocks_that_the_run_has_stored(tmp_path, cap
     async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path) as site:
         assert sorted(trained + await draw(site, {"web": 400}, 300)) == list(range(400))
     assert "the run, which shuffles it by blocks of 20, 2 at a time" in caplog.text
+
+
+async def branch_after(folder, data, num_samples):
+    """Trains on some samples, and returns them and the folder of a branch that begins there."""
+    async with hub_in(folder, LEASES) as hub, Site(hub, folder) as parent:
+        trained = await draw(parent, data, num_samples, seed=3)
+        parent._loader = lambda _: repeat(torch.zeros(2, dtype=torch.int64))
+        totals = hub.engine.core.state.data.totals_by_source
+        await parent.train_until(lambda: any(x.merged for x in totals().values()))
+        await parent.snapshot()
+    branch = folder / "branch"
+    source = folder / "snapshots"
+    branch_stores(
+        [branch / "store"], LEASES.run_id, branch / "snapshots", source=source, choice="latest"
+    )
+    return trained, branch
+
+
+@pytest.mark.parametrize("case", [(4000, 5000), *for_release((4000, 4000), ({"web": 4000}, 5000))])
+async def test_a_branch_names_and_extends_data_without_repeating_it(tmp_path, caplog, case):
+    before, length = case
+    trained, branch = await branch_after(tmp_path, before, 100)
+    async with hub_in(branch, LEASES) as hub, Site(hub, branch) as site:
+        # Its other seed would give data without a name a new order.
+        trained += await draw(site, {"web": Source(length, was_unnamed=True, may_grow=True)}, 100)
+        async with Site(hub, branch, "b") as later:
+            assert set(trained).isdisjoint(await draw(later, {"web": length}))
+        assert [x.name for x in status_message(hub.engine, {}).data.sources] == ["web"]
+        trained += await draw(site, {"web": length}, 100)
+    assert len(set(trained)) == 300
+    assert (max(trained) >= 4000) == (length > 4000)
+    assert "SOURCES_UNNAMED" not in caplog.text
+
+
+async def test_a_name_without_a_declaration_warns_that_the_data_begins_again(tmp_path, caplog):
+    _, branch = await branch_after(tmp_path, 400, 100)
+    async with hub_in(branch, LEASES) as hub, Site(hub, branch) as site:
+        with pytest.raises(UsageError, match=r"400 samples in this run, and 500 here.*may_grow"):
+            await draw(site, {"web": Source(500, was_unnamed=True)})
+        await draw(site, {"code": 70})
+        assert "SOURCES_UNNAMED" not in caplog.text
+        await draw(site, {"books": 400})
+    assert "source 'books' begins at its first sample" in caplog.text
+
+
+@pytest.mark.release
+async def test_naming_data_that_was_read_in_order_warns_of_its_new_order(tmp_path, caplog):
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path) as site:
+        await asyncio.to_thread(site.learner.data.batch, 4, length=400)
+        site._loader = lambda _: repeat(torch.zeros(2, dtype=torch.int64))
+        await site.train_until(lambda: hub.engine.core.state.data.totals.merged)
+        await draw(site, {"web": Source(400, was_unnamed=True)}, 1000)
+    assert "'web' had none before it had its name" in caplog.text
+
+
+async def test_a_site_with_the_shorter_data_ends_its_leases_and_is_then_refused(tmp_path):
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path) as old:
+        drawn = await draw(old, {"web": 400})
+        async with Site(hub, tmp_path, "b") as new:
+            others = await draw(new, {"web": Source(800, may_grow=True)}, 100)
+            samples = chain.from_iterable(FleetBatchSampler(old.learner, {"web": 400}, 4))
+            with pytest.raises(UsageError, match="800 samples in this run, and 400 here"):
+                await asyncio.to_thread(drawn.extend, samples)
+    assert 4 < len(drawn) == len(set(drawn) - set(others))
+    assert max(drawn) < 400 <= max(others)
+
+
+async def test_growth_that_the_leader_does_not_record_is_an_error(tmp_path, monkeypatch):
+    monkeypatch.setattr("synchronizer_server.core.data.source.MAX_GROWTHS", 0)
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path) as site:
+        await draw(site, {"web": 400})
+        with pytest.raises(UsageError, match="give the new samples a new name"):
+            await draw(site, {"web": Source(500, may_grow=True)})
+
+
+async def test_a_site_whose_data_has_another_order_is_warned(tmp_path, caplog):
+    rows = list(range(400))
+    async with hub_in(tmp_path, LEASES) as hub:
+        for name, data in {"a": rows, "b": rows, "c": 400, "d": rows[::-1]}.items():
+            async with Site(hub, tmp_path, name) as site:
+                await draw(site, {"web": data})
+            assert ("DATA_MISMATCH" in caplog.text) == (name == "d")
+    assert "'web' has the run's length here, but other samples" in caplog.text
 
 
 async def train_and_snapshot(folder, length, seeds):

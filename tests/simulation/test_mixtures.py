@@ -1,11 +1,13 @@
 """Mixtures and large batches in virtual time, judged by the samples in the model."""
 
 from collections import Counter
+from itertools import compress, product
 
 import numpy as np
 import pytest
 
-from learner_client.data.mixture import Mixture
+from diloco_fleet.simulation.convergence import run_until
+from learner_client.data.mixture import Mixture, Source
 from synchronizer_server.core import events
 from synchronizer_server.leader.status import data_status
 from tests.simulation.test_account import samples_in_model
@@ -66,6 +68,63 @@ def test_shares_hold_through_kills_a_failover_and_an_added_site(seed):
         first_epoch = up_to_last_new(own)
         assert len(first_epoch) - len(set(first_epoch)) <= num_faults * H * 32 * WEIGHTS[name]
     assert len(set(split(samples)["books"])) == LENGTHS["books"]
+
+
+@pytest.mark.parametrize(
+    "case", [(True, 0.05), *for_release((True, 0.2), (True, 1), *product([False], [0.05, 0.2, 1]))]
+)
+def test_a_grown_source_has_each_sample_once_through_kills_and_an_added_site(case):
+    """A leader may die before any record has the growth."""
+    was_unnamed, failover_after = case
+    before = None if was_unnamed else Mixture({"web": 800})
+    sites = [Site(x, 8, mixture=before, shuffle_seed=0) for x in (1, 2)]
+    settings = LEASES | {"data_length": 800 * was_unnamed, "data_lease_length": 16}
+    with marked_fleet(*sites, **settings) as fleet:
+        for syncs, length in ((1, 1000), (2.5, 1300)):
+            fleet.run_to(syncs)
+            for site in sites:
+                site.mixture = Mixture({"web": Source(length, was_unnamed=True, may_grow=True)})
+            fleet.run_to(syncs + failover_after)
+            fleet.restart(fleet.leader(), 5)
+        fleet.run_to(4)
+        assert max(Counter(samples_in_model(fleet)).values()) == 1
+        last_steps = [x for x in fleet.steps if x.learner_id == "l1"][-H - fleet.settings.overlap :]
+        fleet.restart(fleet.learners[1], 20)
+        fleet.add_site(Site(1.5, 7, mixture=Mixture({"web": 1300})))
+        fleet.run_to(11)
+        in_model = compress(fleet.steps, fleet.marks().any(0))
+        [status] = data_status(fleet.engine).sources
+    pairs = (pair for x in in_model for pair in zip(x.epochs, x.samples, strict=True))
+    times = Counter(index for epoch, index in pairs if not epoch)
+    assert times.keys() == set(range(1300))
+    repeated = {index for index, count in times.items() if count > 1}
+    assert repeated <= {index for x in last_steps for index in x.samples}, "its unsettled sync"
+    assert (status.name, status.length) == ("web", 1300)
+
+
+@pytest.mark.parametrize("case", [(40, 10**9), *for_release((10, 0))])
+def test_sites_outlast_an_outage_although_a_small_source_ends_its_epochs(case):
+    length, budget = case
+    mixture = Mixture({"web": 10**7, "math": length})
+    mixture.set_weights({"web": 49, "math": 1})
+    with marked_fleet(
+        *[Site(batch=32, mixture=mixture)] * 2, total_tokens=budget, **LEASES
+    ) as fleet:
+        fleet.run_to(3)
+        num_before = len(fleet.steps)
+        for synchronizer in fleet.synchronizers:
+            synchronizer.kill()
+        assert run_until(fleet, 60, lambda: len(fleet.steps) >= 2 * num_before)
+
+
+@pytest.mark.release
+def test_a_budget_of_one_epoch_repeats_no_sample_although_the_reserves_ignore_epochs():
+    mixture = Mixture({"web": 3000, "code": 1000})
+    sites = Site(1, 16, mixture=mixture), Site(2.5, 16, mixture=mixture)
+    with marked_fleet(*sites, total_global_steps=90, **LEASES) as fleet:
+        fleet.run_to(14)
+        samples = samples_in_model(fleet)
+    assert len(set(samples)) == len(samples) > 3500
 
 
 def test_new_weights_apply_at_once_and_a_failover_repeats_nothing():

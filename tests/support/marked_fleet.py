@@ -38,12 +38,14 @@ class Site:
     push_s: float = 0.0
     lease_s: float = 0.0
     mixture: Mixture | None = None
+    shuffle_seed: int | None = None
 
 
 class MarkedStep(NamedTuple):
     learner_id: str
     num_tokens: int
     samples: list[int]
+    epochs: list[int]
 
 
 class MarkedFleet(Fleet):
@@ -131,13 +133,13 @@ class _MarkingLearner(Process):
         while True:
             await asyncio.sleep(self.site.step_s * rng.uniform(0.95, 1.05))
             is_leased = fleet.settings.data_mode == "leases"
-            samples = (
-                learner.data.take(self.site.batch, mixture=self.site.mixture) if is_leased else []
-            )
+            data = {"shuffle_seed": self.site.shuffle_seed, "mixture": self.site.mixture}
+            samples = learner.data.take(self.site.batch, **data) if is_leased else []
             if samples is not None:
                 num_tokens = self.site.batch * rng.randint(24, 32)
                 self.weights[:, len(fleet.steps)] = 1
-                fleet.steps.append(MarkedStep(self.name, num_tokens, [i for _, i in samples]))
+                epochs, indices = [x for x, _ in samples], [x for _, x in samples]
+                fleet.steps.append(MarkedStep(self.name, num_tokens, indices, epochs))
                 learner.step(num_tokens=num_tokens)
 
     def read_fragment(self, fragment, out):

@@ -10,28 +10,22 @@ leader all that has been trained.
   used-up leases, whose training may not be merged yet.
 - A lease is *lost* once the leader has reassigned it. It stays here until its handed-out samples
   are trained, so that those steps can be discarded.
-
-A lease of the unnamed source stays within one epoch. A named source counts its positions through
-all epochs.
 """
 
 from __future__ import annotations
 
-import functools
 import math
 import zlib
 from collections import deque
-from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from itertools import islice
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.data_sources import MAX_LEASE_SAMPLES, UNNAMED, DataSource
+from decoupled_diloco.values.data_sources import MAX_LEASE_SAMPLES, DataSource
 from decoupled_diloco.values.versions import Incarnation
+from learner_client.data.leases.samples import Run, SourceSamples
 from learner_client.data.leases.values import Lease, SavedLeases
-from learner_client.data.order import make_order
 
 MAX_KEPT_LEASES: Final = 1024
 """Used-up leases to remember, which the sources share. A leader never holds more unmerged ones."""
@@ -61,16 +55,24 @@ class _HeldLease:
     trained_to: int
     is_lost: bool = False
 
+    @property
+    def is_open(self) -> bool:
+        """Whether it has samples to hand out."""
+        return not self.is_lost and self.handed_to < self.lease.stop
+
 
 class LeaseQueue:
     """Hands out one source's leased positions in order. The lock of `LeasedData` guards it.
 
     Attributes:
-        name: the source's name, or `UNNAMED`.
-        length: samples per epoch, as the run or else the script states them; 0 if neither does.
+        name: the source's name.
+        declared: the source as the script last gave it.
+        source: as far as the run has recorded it, and otherwise as the script declares it. Its
+            length is 0 if neither states one.
         is_recorded: whether the run has stated the length.
         run_seed: the seed that the run has recorded, or empty.
-        own_seed: the script's, or empty.
+        steps_past_epoch: the inner steps for which its reserve may reach into later epochs; None
+            for any number, once its first epoch is over.
         share: the fraction of a batch that comes from this source, by the latest weights.
         per_batch, per_step: the samples that a batch and an inner step are expected to take.
         wanted_at: the inner step of the last batch in which it had a share.
@@ -80,71 +82,113 @@ class LeaseQueue:
 
     def __init__(self, declared: DataSource) -> None:
         self.name = declared.name
-        self.length = declared.length
-        self._described = declared
+        self.declared = declared
+        self.source = declared
         self.is_recorded = False
         self.run_seed = ""
-        self.own_seed = ""
+        self.steps_past_epoch: float | None = 0.0
         self.share = 0.0
         self.per_batch = 0.0
         self.per_step = 0.0
         self.num_ahead = 0
         self.num_handed = 0
         self.wanted_at = 0
-        # Leases of two epochs may alternate.
-        self._order = functools.lru_cache(2)(make_order)
+        self._samples: dict[bool, SourceSamples] = {}
+        """By whether the script shuffles. They cache orders, and stay until `source` changes."""
         self._held: deque[_HeldLease] = deque()
         self._used_up: deque[Lease] = deque()
         self._cached_reserve: int | None = None  # None whenever the leases have changed
         self._handed_at_request = 0
         self._round_trip_samples = deque([0, 0], maxlen=2)
         """The samples handed out during each of the last requests."""
+        self._requested_length = 0
+        self._refused_length = 0
 
-    @property
-    def source(self) -> DataSource:
-        """The source as far as the run has recorded it, and otherwise as the script declares it."""
-        return replace(self._described, length=self.length, seed=self.run_seed or self.own_seed)
+    # -- describing the source ---------------------------------------------------------------------
+
+    def declare(self, declared: DataSource) -> None:
+        """Takes the script's description, which counts as far as the run has none."""
+        self.declared = declared
+        is_known = self.is_recorded or self.source.length
+        self._describe(self.source if is_known else declared)
 
     def adopt(self, recorded: DataSource) -> None:
-        """Adopts the length and the seed that the run has recorded, in place of the script's."""
+        """Adopts what the run has recorded, in place of the script's description."""
+        own = self.declared
         # If the script declared another length, its seed and demand were meant for other data.
-        if self.length not in (0, recorded.length):
-            self.own_seed = ""
+        if own.length not in (0, *recorded.lengths) and not own.may_grow:
+            self.declared = DataSource(self.name, 0)
             self.per_batch = 0.0
             self.per_step = 0.0
             self.share = 0.0
-        self._described = recorded
-        self.length = recorded.length
         self.run_seed = recorded.seed or self.run_seed
         self.is_recorded = True
+        self._describe(recorded)
+
+    def _describe(self, source: DataSource) -> None:
+        if source.seed != (seed := self.run_seed or self.declared.seed):
+            source = replace(source, seed=seed)
+        if source != self.source:
+            self.source = source
+            self._samples = {}
+            self._cached_reserve = None
+
+    def make_wish(self) -> DataSource:
+        """Returns the source to state in a request: its record, with what the script adds."""
+        source = self.source
+        own = self.declared
+        self._requested_length = own.length
+        if own.length < source.length or not (own.may_grow or own.given_name or own.fingerprint):
+            return source
+        return replace(
+            source,
+            length=own.length if self.awaits_growth else source.length,
+            given_name=own.given_name,
+            fingerprint=own.fingerprint,
+            may_grow=own.may_grow,
+        )
+
+    @property
+    def awaits_growth(self) -> bool:
+        """Whether the script has appended samples, and the leader has yet to answer that."""
+        own = self.declared
+        return own.may_grow and self.source.length < own.length != self._refused_length
+
+    @property
+    def is_outgrown(self) -> bool:
+        """Whether the script has the data as it was before another learner appended to it."""
+        return bool(self.source.growth) and self.declared.length in self.source.lengths[:-1]
+
+    def has_old_samples(self, num_samples: int) -> bool:
+        """Whether so many samples are left, and all leases precede the growth past the script's."""
+        source = self.source
+        grown_at, _ = source.growth[source.lengths.index(self.declared.length)]
+        stops = (x.epoch * source.first_length + x.stop for x in self.claims)
+        return self.num_ahead >= num_samples and max(stops, default=0) <= grown_at
 
     # -- training ----------------------------------------------------------------------------------
 
-    def hand_out(self, num_samples: int) -> list[tuple[int, int]]:
-        """Hands out the next (epoch, position) pairs. The caller has checked `num_ahead`."""
-        positions: list[tuple[int, int]] = []
-        for held in self._held:
-            if held.is_lost:
-                continue
-            stop = min(held.handed_to + num_samples - len(positions), held.lease.stop)
-            positions += [(held.lease.epoch, position) for position in range(held.handed_to, stop)]
-            held.handed_to = stop
-            if len(positions) == num_samples:
-                break
+    def hand_out(self, num_samples: int) -> list[Run]:
+        """Hands out the next positions. The caller has checked `num_ahead`."""
         self.num_handed += num_samples
         self.num_ahead -= num_samples
-        if self.name == UNNAMED:
-            return positions
-        # A named source's positions run on through the epochs.
-        return [divmod(position, self.length) for _, position in positions]
+        runs = []
+        for held in self._held:
+            count = 0 if held.is_lost else min(num_samples, held.lease.stop - held.handed_to)
+            if count:
+                runs.append((held.lease.epoch, range(held.handed_to, held.handed_to + count)))
+                held.handed_to += count
+                num_samples -= count
+            if not num_samples:
+                break
+        return runs
 
-    def shuffle(
-        self, positions: Iterable[tuple[int, int]], offset: int
-    ) -> Iterator[tuple[int, int]]:
-        """Yields the epoch and the index, plus ``offset``, of each position. It needs no lock."""
-        order = functools.cache(functools.partial(self._order, self.source))
-        for epoch, position in positions:
-            yield epoch, offset + order(epoch)[position]
+    def find_samples(self, *, is_shuffled: bool) -> SourceSamples:
+        """Returns the samples at its positions. Using them needs no lock."""
+        if (samples := self._samples.get(is_shuffled)) is None:
+            source = self.source if is_shuffled else replace(self.source, seed="")
+            samples = self._samples[is_shuffled] = SourceSamples(source)
+        return samples
 
     def take_back(self, num_samples: int) -> None:
         """Lets the newest samples be handed out again, as far as they are untrained.
@@ -214,91 +258,90 @@ class LeaseQueue:
 
     # -- leasing -----------------------------------------------------------------------------------
 
-    def runs_low(self, num_sources: int, *, ignores_epochs: bool) -> bool:
+    def runs_low(self, num_sources: int) -> bool:
         """Whether to ask for another lease.
 
         The queue needs two open leases, and samples for two batches and two round trips to the
         leader. Beyond that it fills the reserve, up to a limit on the number of leases.
         """
-        unused = (x for x in self._held if not x.is_lost and x.handed_to < x.lease.stop)
-        if len(list(islice(unused, _WITH_SPARE))) < _WITH_SPARE:
+        held = self._held
+        # Leases are used in order, so the open ones are the last.
+        if len(held) < _WITH_SPARE or not held[-_WITH_SPARE].is_open:
             return True
         if self.num_ahead < _WITH_SPARE * max(self.per_batch, min(self._round_trip_samples)):
             return True
-        if len(self._held) >= _MAX_LEASES_AHEAD // num_sources:
+        if len(held) >= _MAX_LEASES_AHEAD // num_sources:
             return False
-        return self.num_ahead < self._find_reserve(ignores_epochs)
+        return self.num_ahead < self._find_reserve()
 
-    def _find_reserve(self, ignores_epochs: bool) -> int:
-        if self._cached_reserve is None:
-            self._cached_reserve = self._compute_reserve(ignores_epochs)
-        return self._cached_reserve
-
-    def _compute_reserve(self, ignores_epochs: bool) -> int:
+    def _find_reserve(self) -> int:
         """Returns the number of samples to hold for an outage.
 
         A script may stop at the end of an epoch, and would never reach a dead learner's samples if
         they were queued behind those of the next. The reserve is therefore at most this learner's
-        usual share of what remains to be leased of the epoch. It depends only on what a snapshot
-        saves, so a restored fleet divides the data as before.
+        usual share of what remains to be leased of the epoch. For a single source, it depends only
+        on what a snapshot saves, so a restored fleet divides the data as before.
         """
-        reserve = _RESERVE_PER_SAMPLE * sum(x.stop - x.start for x in self._used_up)
-        if ignores_epochs or not self.length or not reserve:
-            return reserve
-        return min(reserve, self._estimate_share_of_rest())
+        if self._cached_reserve is None:
+            reserve = _RESERVE_PER_SAMPLE * sum(x.stop - x.start for x in self._used_up)
+            self._cached_reserve = reserve and int(min(reserve, self._estimate_share_of_rest()))
+        return self._cached_reserve
 
-    def _estimate_share_of_rest(self) -> int:
-        """Returns how many of the epoch's unleased samples would fall to this learner.
+    def _estimate_share_of_rest(self) -> float:
+        """Returns how many samples would fall to this learner before the script may stop.
 
         Its fraction is that of its own claims among all positions from their first to their last.
         """
+        source = self.source
+        steps = self.steps_past_epoch
+        if steps == math.inf or not source.length:
+            return math.inf
         leases = self.claims
-        first = min(x.epoch * self.length + x.start for x in leases)
-        last = max(x.epoch * self.length + x.stop for x in leases)
+        first = min(x.epoch * source.first_length + x.start for x in leases)
+        last = max(x.epoch * source.first_length + x.stop for x in leases)
+        epoch, end = source.find_epoch(last)
+        if steps is None and epoch:
+            return math.inf
         num_own = sum(x.stop - x.start for x in leases)
-        num_remaining = -last % self.length  # From `last` to the end of its epoch.
-        margin = 1 if self.name == UNNAMED else _SHARE_MARGIN
-        return num_remaining * num_own // (margin * (last - first))
+        margin = 1 if source.leases_end_with_epoch else _SHARE_MARGIN
+        of_epoch = (end - last) * num_own // (margin * (last - first))
+        return max(of_epoch, (steps or 0) * self.per_step / _SHARE_MARGIN)
 
-    def choose_length(
-        self, settings: RunSettings, num_sources: int, *, ignores_epochs: bool
-    ) -> int:
+    def choose_length(self, settings: RunSettings, num_sources: int) -> int:
         """Returns the number of samples to ask for in the next lease.
 
         A lease lasts for a step, a fixed part of a sync, and two round trips. The leader's records
         then stay small, and leases arrive faster than they are used. The shorter of the last round
         trips counts, so that one stall of the leader changes nothing.
         """
-        num_steps = max(settings.sync_interval / _LEASES_PER_SYNC, 1)
+        for_steps = self.per_step * max(settings.sync_interval / _LEASES_PER_SYNC, 1)
+        for_setting = settings.data_lease_length * self.share
         # `data_lease_length` counts only up to this bound. Otherwise a slow learner holds the end
         # of an epoch for many syncs, while the others already repeat the source.
-        most = self._find_reserve(ignores_epochs) / _MIN_LEASES_IN_RESERVE
-        for_reserve = min(settings.data_lease_length * self.share, most)
-        length = max(
-            self.per_step * num_steps, _WITH_SPARE * min(self._round_trip_samples), for_reserve, 1
-        )
+        for_reserve = min(for_setting, self._find_reserve() / _MIN_LEASES_IN_RESERVE)
+        length = max(for_steps, _WITH_SPARE * min(self._round_trip_samples), for_reserve, 1)
         if num_sources > 1 and self._used_up:
             per_sync = self.per_step * settings.sync_interval
-            length = max(
-                length, self._choose_length_in_mixture(num_sources, per_sync, ignores_epochs)
-            )
+            full_reserve = _MAX_LEASES_AHEAD * max(for_steps, for_setting)
+            in_mixture = self._choose_length_in_mixture(num_sources, per_sync, full_reserve)
+            length = max(length, in_mixture)
         return min(math.ceil(length), MAX_LEASE_SAMPLES)
 
     def _choose_length_in_mixture(
-        self, num_sources: int, per_sync: float, ignores_epochs: bool
+        self, num_sources: int, per_sync: float, full_reserve: float
     ) -> float:
-        """Returns the length at which all sources together need as few leases as one source.
+        """Returns the length at which a mixture has as few leases as one source, and lasts as long.
 
         Args:
             num_sources: the sources of the mixture.
             per_sync: the samples that this learner takes from this source in one sync.
-            ignores_epochs: whether the lease may exceed this learner's part of the current epoch.
+            full_reserve: the samples that would last as long as the reserve of a single source.
         """
         # The factor staggers the ends of the leases, so that not all are renewed at once.
         factor = 0.5 + zlib.crc32(self.name.encode()) / 2**32
-        wanted = factor * per_sync * num_sources / _LEASES_PER_SYNC
-        if ignores_epochs or not self.length:
-            return wanted
+        num_unused = max(_MAX_LEASES_AHEAD // num_sources, _WITH_SPARE) - 1
+        for_outage = min(full_reserve, _RESERVE_PER_SAMPLE * self.num_handed) / num_unused
+        wanted = max(factor * per_sync * num_sources / _LEASES_PER_SYNC, for_outage)
         own_rest = self._estimate_share_of_rest()
         # The lease and its spare must fit into this learner's part of the rest of the epoch.
         length = min(wanted, own_rest / _WITH_SPARE)
@@ -312,7 +355,9 @@ class LeaseQueue:
         self._handed_at_request = self.num_handed
 
     def on_answered(self) -> None:
-        """Records how many samples were handed out since `on_requested`."""
+        """Records how many samples were handed out since `on_requested`, and a refused growth."""
+        is_refused = self.source.length < self._requested_length
+        self._refused_length = self._requested_length if is_refused else 0
         self._round_trip_samples.append(self.num_handed - self._handed_at_request)
 
     def add(self, lease: Lease) -> None:
@@ -320,10 +365,9 @@ class LeaseQueue:
         newest = max((x.lease.lease_id for x in self._held if not x.is_lost), default=0)
         if not newest < lease.lease_id or not lease.start < lease.stop:
             raise DilocoError(Reason.MALFORMED, f"received an invalid data lease: {lease}")
-        if self.name == UNNAMED and 0 < self.length < lease.stop:
-            raise DilocoError(
-                Reason.MALFORMED, f"leased {lease} of data with {self.length} samples"
-            )
+        length = self.source.first_length
+        if self.source.leases_end_with_epoch and 0 < length < lease.stop:
+            raise DilocoError(Reason.MALFORMED, f"leased {lease} of data with {length} samples")
         self._held.append(_HeldLease(lease, handed_to=lease.start, trained_to=lease.start))
         self.num_ahead += lease.stop - lease.start
         self._cached_reserve = None
@@ -344,7 +388,7 @@ class LeaseQueue:
         One sample stays, so that the claims at the next join include a lease that is still open.
         From that lease, the leader can tell which older claims are settled.
         """
-        unused = [x for x in self._held if not x.is_lost and x.handed_to < x.lease.stop]
+        unused = [x for x in self._held if x.is_open]
         dropped = []
         for held in unused:
             stop = held.handed_to + (1 if held is unused[0] else 0)

@@ -4,18 +4,27 @@ The run records each source's length and shuffle seed once, and all learners fol
 Otherwise the same leased range would mean different samples to each learner.
 
 A script names its data sets, or gives only a length. The first *nameless* data becomes the run's
-default source, whose name is `UNNAMED`. Other nameless data becomes a *separate* source, with a
-generated name such as ``unnamed-7000``. A length of 0 means unknown or endless data, and an empty
-seed means no shuffle.
+default source. Other nameless data becomes a *separate* source, with a name that is made from its
+length. A length of 0 means unknown or endless data, and an empty seed means no shuffle. A name that
+scripts give to nameless data later is only an alias, so its leases and its order stay as they are.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.counts import MAX_COUNT
-from decoupled_diloco.values.data_sources import BY_LENGTH, UNNAMED, DataSource, check_num_sources
+from decoupled_diloco.values.data_sources import (
+    BY_LENGTH,
+    UNNAMED,
+    DataSource,
+    check_num_sources,
+    describe_source,
+    is_nameless,
+)
+from learner_client.data.fingerprints import are_different
 from learner_client.data.leases.queue import LeaseQueue
 from learner_client.data.mixture import (
     check_same_length,
@@ -44,64 +53,107 @@ class LeasedSources:
         warn: raises a warning in the run.
 
     Attributes:
-        queues: by name, the unnamed source and those that this process has asked for.
+        default: the queue of the default source, which exists before a script asks for it.
+        queues: by name, that queue and those that this process has asked for.
         leader_has_sources: whether the leader records named sources and grants leases of a
-            requested length. An older leader leases only the unnamed source.
+            requested length. An older leader leases only the default source.
     """
 
     def __init__(self, warn: Warn) -> None:
-        self.unnamed = LeaseQueue(DataSource(UNNAMED, 0))
-        self.queues = {UNNAMED: self.unnamed}
+        self.default = LeaseQueue(DataSource(UNNAMED, 0))
+        self.queues = {self.default.name: self.default}
         self.leader_has_sources = False
         self._warn = warn
         self._warned: set[tuple[Reason, str]] = set()
         self._listed_at_join: dict[str, DataSource] = {}
         """The run's sources as the leader listed them when this learner last connected."""
         self._last_nameless: LeaseQueue | None = None
+        self._last_asked: object = None
+        """The arguments that gave `_last_found`; None if the run's records have changed since."""
+        self._last_found: list[LeaseQueue] = []
 
     @property
     def has_named(self) -> bool:
         """Whether the run or this process is known to have a named source."""
-        return len(self.queues) > 1 or any(name != UNNAMED for name in self._listed_at_join)
+        return len(self.queues) > 1 or any(self._listed_at_join)  # The default's name is empty.
 
     @property
     def count(self) -> int:
         """The number of sources that this process uses, and at least 1."""
-        num_named = len(self.queues) - 1
-        draws_unnamed = self.unnamed.share > 0  # Its queue exists even if no batch uses it.
-        return max(num_named + draws_unnamed, 1)
+        return max(len(self.queues) - (not self.default.share), 1)
 
     @property
-    def _is_unnamed_taken(self) -> bool:
-        """Whether the unnamed source has a length, or the run has recorded it as endless."""
-        return bool(self.unnamed.length) or self.unnamed.is_recorded
+    def is_default_taken(self) -> bool:
+        """Whether the default source has a length, or the run has recorded it as endless."""
+        return bool(self.default.source.length) or self.default.is_recorded
 
     def on_joined(self, recorded: Sequence[DataSource] | None, data_length: int) -> None:
         """Adopts the sources that the leader has listed in its answer to a join.
 
         Args:
             recorded: the run's sources, or None from a leader of an earlier release.
-            data_length: that of the unnamed source, or 0 while a script may still replace it.
+            data_length: that of the default source, or 0 while a script may still replace it.
         """
-        self.unnamed.length = data_length or self.unnamed.length
         self.leader_has_sources = recorded is not None
-        self._listed_at_join = {source.name: source for source in recorded or ()}
-        for name in self.queues.keys() & self._listed_at_join.keys():
-            if name != UNNAMED or data_length:
-                self.queues[name].adopt(self._listed_at_join[name])
+        listed = self._listed_at_join = {source.name: source for source in recorded or ()}
+        self._last_asked = None
+        for name, queue in self.queues.items():
+            if queue is self.default and data_length:
+                queue.adopt(listed.get(name) or DataSource(name, data_length))
+            elif queue is not self.default and name in listed:
+                queue.adopt(listed[name])
+
+    def on_answered(self, recorded: DataSource) -> LeaseQueue:
+        """Adopts a source from the leader's answer to a wish, and returns its queue."""
+        queue = self.queues[recorded.name]
+        if recorded != queue.source or queue.awaits_growth or not queue.run_seed:
+            self._last_asked = None
+        queue.adopt(recorded)
+        queue.on_answered()
+        return queue
 
     def open(self, source: DataSource) -> LeaseQueue:
         """Returns the queue of a source, which it adds if necessary."""
         queue = self.queues.get(source.name)
+        is_new = queue is None
         if queue is None:
             queue = self.queues[source.name] = LeaseQueue(source)
-            if source.name in self._listed_at_join:
-                queue.adopt(self._listed_at_join[source.name])
-        queue.own_seed = source.seed
+        # A script that gives the default source a name continues it, and never replaces it.
+        is_continued = source.given_name and not queue.is_recorded
+        if (is_new or is_continued) and source.name in self._listed_at_join:
+            queue.adopt(self._listed_at_join[source.name])
+        queue.declare(source)
         return queue
 
     def find_named(self, declared: Sequence[DataSource]) -> list[LeaseQueue]:
         """Returns the queues of named sources. Raises ``CONFIG_CONFLICT`` if they do not fit."""
+        if declared != self._last_asked:
+            self._last_asked = None  # An error may leave some queues with the new declaration.
+            self._last_found = self._open_all(self._resolve_names(declared))
+            self._last_asked = declared
+        return self._last_found
+
+    def _resolve_names(self, declared: Sequence[DataSource]) -> list[DataSource]:
+        """Returns the sources under their names in the run, which differ for nameless data."""
+        own = {name: x.source for name, x in self.queues.items() if x.source.length}
+        nameless = [x for x in (self._listed_at_join | own).values() if is_nameless(x.name)]
+        resolved = []
+        for source in declared:
+            earlier = next((x for x in nameless if x.given_name == source.name), None)
+            if earlier is None and source.given_name:
+                earlier = _choose_continued(source, [x for x in nameless if not x.given_name])
+            if earlier is None:
+                resolved.append(replace(source, given_name="") if source.given_name else source)
+            else:
+                nameless.remove(earlier)
+                resolved.append(replace(source, name=earlier.name, given_name=source.name))
+        if len({x.name for x in resolved}) < len(resolved):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT, "two sources continue the same data; leave one of them out"
+            )
+        return resolved
+
+    def _open_all(self, declared: Sequence[DataSource]) -> list[LeaseQueue]:
         if not self.leader_has_sources:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
@@ -115,59 +167,75 @@ class LeasedSources:
     def find_by_length(self, length: int, shuffle_seed: int | None, shortest: float) -> LeaseQueue:
         """Returns the queue of data without a name. See `LeasedData.indices` for the errors.
 
-        The unnamed source's leases end with its epochs. Data of fewer samples than the ``shortest``
+        The default source's leases end with its epochs. Data of fewer samples than the ``shortest``
         lease that its batches need therefore becomes a source of its own.
         """
+        if (asked := (length, shuffle_seed, shortest)) != self._last_asked:
+            self._last_asked = None
+            self._last_found = [self._open_by_length(length, shuffle_seed, shortest)]
+            self._last_asked = asked
+        return self._last_found[0]
+
+    def _open_by_length(self, length: int, shuffle_seed: int | None, shortest: float) -> LeaseQueue:
         if not 0 <= length <= MAX_COUNT:
             raise UsageError(
                 Reason.CONFIG_INVALID, f"length is {length}; give the samples of the data set"
             )
         seed = "" if shuffle_seed is None else str(int(shuffle_seed))
-        num_samples = length or self.unnamed.length
+        default = self.default.source
+        num_samples = length or default.first_length
         separate = DataSource(f"{BY_LENGTH}{num_samples}", num_samples, seed)
         if (
             num_samples
             and self.leader_has_sources
             and (num_samples < shortest or self._is_separate(separate))
         ):
-            return self.find_named([separate])[0]
-        unnamed = self.unnamed
-        if not self._is_unnamed_taken:
-            unnamed.length = length
-        if length:
-            check_length(length, unnamed.length)
-        if seed and not unnamed.length:
+            return self._open_all([separate])[0]
+        if self.is_default_taken and num_samples not in default.lengths:
+            check_length(num_samples, default.length)
+        if seed and not num_samples:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 "endless data cannot be shuffled: pass the length of the data set in a new run, "
                 "or leave out shuffle_seed",
             )
-        return self._open_and_check(DataSource(UNNAMED, unnamed.length, seed))
+        return self._open_and_check(DataSource(default.name, num_samples, seed))
 
     def _is_separate(self, source: DataSource) -> bool:
-        """Whether nameless data becomes the separate ``source``, instead of the unnamed one."""
+        """Whether nameless data becomes the separate ``source``, instead of the default one."""
         if source.name in self.queues or source.name in self._listed_at_join:
             return True
-        if self._is_unnamed_taken:
-            return source.length != self.unnamed.length
-        # A run that began at another run's snapshot lists that run's unnamed source, which a script
+        if self.is_default_taken:
+            return source.length not in self.default.source.lengths
+        # A run that began at another run's snapshot lists that run's default source, which a script
         # may still replace. Data of the same length continues it.
-        inherited = self._listed_at_join.get(UNNAMED)
-        if inherited is not None and inherited.length == source.length:
+        inherited = self._listed_at_join.get(self.default.name)
+        if inherited is not None and source.length in inherited.lengths:
             return False
-        # The unnamed source is shuffled as by `torch.randperm`, which delays the first batch at
+        # The default source is shuffled as by `torch.randperm`, which delays the first batch at
         # some lengths. A separate source's shuffle takes constant time.
         is_shuffled = source.seed != ""
         return is_shuffled and is_slow_to_begin(source.length)
 
     def _open_and_check(self, declared: DataSource) -> LeaseQueue:
         queue = self.open(declared)
-        check_same_length(declared, queue.length)
+        recorded = queue.source
+        if not (queue.awaits_growth or queue.is_outgrown):
+            check_same_length(declared, recorded.length)
         if queue.run_seed not in ("", declared.seed):
             message = describe_other_seed(declared.seed, queue.run_seed)
             self.warn_once(Reason.SEED_DIFFERS, queue.run_seed, message)
-        if message := describe_other_blocks(declared, queue.source):
+        if message := describe_other_blocks(declared, recorded):
             self.warn_once(Reason.SEED_DIFFERS, f"blocks of {queue.name}", message)
+        is_other = are_different(declared.fingerprint, recorded.fingerprint)
+        if is_other and declared.length == recorded.length:
+            self.warn_once(
+                Reason.DATA_MISMATCH,
+                queue.name,
+                f"{describe_source(declared.given_name or queue.name)} has the run's length here, "
+                "but other samples or another order, so some samples may repeat and others stay "
+                "unread; give every site the same files, and sort their list",
+            )
         return queue
 
     def on_drawn_by_length(self, queue: LeaseQueue) -> None:
@@ -178,24 +246,24 @@ class LeasedSources:
         """
         last = self._last_nameless
         self._last_nameless = queue
-        is_new_source = queue.name != UNNAMED and queue.name not in self._listed_at_join
-        if last is None and is_new_source:
-            others = [self.unnamed.source, *self._listed_at_join.values()]
-            nameless = [x for x in others if x.name in (UNNAMED, f"{BY_LENGTH}{x.length}")]
-            lengths = [x.length for x in nameless if x.length not in (0, queue.length)]
+        length = queue.source.length
+        if last is None and queue is not self.default and queue.name not in self._listed_at_join:
+            others = [self.default.source, *self._listed_at_join.values()]
+            lengths = [x.length for x in others if is_nameless(x.name) and 0 < x.length != length]
             if lengths:
                 self.warn_once(
                     Reason.SOURCES_UNNAMED,
                     "other",
-                    f"the run has data of {lengths[0]} samples, and this script's has "
-                    f"{queue.length}, so it begins as a source of its own. If both are meant to be "
-                    "the same data, samples now repeat: give every learner the same data set",
+                    f"the run has data of {lengths[0]} samples, and this script's has {length}, so "
+                    "it begins as a source of its own. If both are meant to be the same data, "
+                    "samples now repeat: give every learner the same data set, or see Source for "
+                    "data that has grown",
                 )
         elif last is not None and last is not queue and queue.num_handed:
             self.warn_once(
                 Reason.SOURCES_UNNAMED,
                 "in turn",
-                f"data sets of {last.length} and {queue.length} samples are drawn from in turn, "
+                f"data sets of {last.source.length} and {length} samples are drawn from in turn, "
                 "and only their lengths tell them apart. Give them names, as in "
                 'FleetBatchSampler(learner, {"web": web, "code": code}, batch_size). Use a plain '
                 "sampler for held-out data",
@@ -206,3 +274,13 @@ class LeasedSources:
         if (reason, case) not in self._warned:
             self._warned.add((reason, case))
             self._warn(reason, message)
+
+
+def _choose_continued(declared: DataSource, nameless: Sequence[DataSource]) -> DataSource | None:
+    """Returns the nameless source that a named one continues, or None if the run has none.
+
+    That is the one of the same length, or else the longest from which it may have grown. If none
+    fits, it returns another, whose length is then refused.
+    """
+    fitting = [x for x in nameless if x.first_length <= declared.length] or nameless
+    return max(fitting, key=lambda x: (declared.length in x.lengths, x.length), default=None)

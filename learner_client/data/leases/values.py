@@ -38,7 +38,7 @@ class LeaseProgress:
     """The position in the leased data at an inner-step boundary.
 
     Attributes:
-        lease_id: lease in use of the unnamed source; 0 without one.
+        lease_id: lease in use of the default source; 0 without one.
         position: the first untrained position in that lease.
         is_lost: True if the step trained on samples that have since been reassigned.
         named: the places in the named sources; None without any.
@@ -59,7 +59,7 @@ class SavedLeases:
             granted.
         used: fully trained leases that may still have unmerged samples.
         held: the others, each with the position up to which it is trained.
-        named: the same for each named source. The two above are of the unnamed one.
+        named: the same for each named source. The two above are of the default one.
     """
 
     incarnation: Incarnation
@@ -68,14 +68,13 @@ class SavedLeases:
     named: Mapping[DataSource, SavedLeases] = field(default_factory=dict)
 
     def to_tensor(self) -> torch.Tensor:
-        """Encodes the unnamed source's leases as int64 rows. The first holds the incarnation."""
+        """Encodes the default source's leases as int64 rows. The first holds the incarnation."""
         return torch.tensor(self._to_rows(), dtype=torch.int64, device="cpu")
 
     def named_to_json(self) -> list[object]:
-        """Encodes each named source as its name, length, seed, rows and perhaps details."""
+        """Encodes each named source as its name, length, seed, rows and perhaps order."""
         return [
-            # Release 0.7.0 refuses a fifth item, which is right only for an order that it lacks.
-            [x.name, x.length, x.seed, own._to_rows(), *([] if x.has_plain_order else [x.details])]
+            [x.name, x.length, x.seed, own._to_rows(), *_list_order(x)]
             for x, own in self.named.items()
         ]
 
@@ -84,6 +83,20 @@ class SavedLeases:
         rows += [(x.lease_id, x.epoch, x.start, x.stop, _USED) for x in self.used]
         rows += [(x.lease_id, x.epoch, x.start, x.stop, to) for x, to in self.held]
         return rows
+
+
+def _list_order(source: DataSource) -> list[object]:
+    # Release 0.7.0 refuses further items, which is right only for an order that it does not know.
+    if source.has_plain_order:
+        return []
+    return [source.block_size, source.open_blocks, source.growth]
+
+
+def _read_source(name: str, length: int, seed: str, order: Sequence[Any]) -> DataSource:
+    block_size, open_blocks, growth = order or (0, 0, ())
+    pairs = tuple((int(position), int(shorter)) for position, shorter in growth)
+    source = DataSource(str(name), int(length), str(seed), int(block_size), int(open_blocks), pairs)
+    return source.check()
 
 
 def saved_leases_from(rows: torch.Tensor, named: Sequence[Any] = ()) -> SavedLeases:
@@ -112,10 +125,10 @@ def saved_leases_from(rows: torch.Tensor, named: Sequence[Any] = ()) -> SavedLea
     if min(term, number) < 1:
         raise ValueError(f"leases of incarnation {term}.{number}")
     by_source = {
-        DataSource(str(name), int(length), str(seed), **dict(*details)).check(): saved_leases_from(
+        _read_source(name, length, seed, order): saved_leases_from(
             torch.tensor(source_rows, device="cpu")
         )
-        for name, length, seed, source_rows, *details in named
+        for name, length, seed, source_rows, *order in named
     }
     return SavedLeases(
         incarnation=Incarnation(term, number), used=tuple(used), held=tuple(held), named=by_source

@@ -19,7 +19,7 @@ from synchronizer_server.core.data.records import (
     LeaseWish,
     SourceClaims,
 )
-from synchronizer_server.core.data.source_record import SourceRecord
+from synchronizer_server.core.data.source_record import SourceRecord, read_details
 from synchronizer_server.core.extensions import Extensions
 
 
@@ -41,6 +41,10 @@ def load_sources(
 ) -> list[SourceRecord]:
     """Returns all sources of a round record, with the unnamed one first."""
     source = DataSource(UNNAMED, data.length, extensions.seed)
+    detailed = read_details(source, extensions.details, "extensions")
+    # The details are of other data if a leader of release 0.7.0 has begun the source anew.
+    if detailed.first_length == data.length:
+        source = detailed
     unnamed = SourceRecord(
         source=source, data=data, leases=tuple(leases), trained=extensions.trained
     )
@@ -51,14 +55,18 @@ def store_sources(extensions: Extensions, sources: Iterable[SourceRecord]) -> Ex
     """Reverses `load_sources`, apart from the record's own fields ``data`` and ``leases``."""
     unnamed, *named = sources
     return replace(
-        extensions, seed=unnamed.source.seed, trained=unnamed.trained, sources=tuple(named)
+        extensions,
+        seed=unnamed.source.seed,
+        trained=unnamed.trained,
+        details=unnamed.details,
+        sources=tuple(named),
     )
 
 
 def drop_default_source(extensions: Extensions) -> Extensions:
     """Returns a record's extensions without all that they hold of the unnamed source."""
     agree = {name: x for name, x in extensions.seeds_agree.items() if name != UNNAMED}
-    return replace(extensions, seed="", trained=(), seeds_agree=agree)
+    return replace(extensions, seed="", trained=(), details="", seeds_agree=agree)
 
 
 def source_of_length(data_length: int) -> DataSource:

@@ -67,9 +67,11 @@ class DataDispatcher:
 
     def _declare(self, leases: DataLeases, source: DataSource) -> None:
         """Records a script's source. The default one takes its length if the run has none yet."""
-        is_other = source.leases_end_with_epoch and source.length != leases.length
-        if is_other and self.state.is_data_length_open:
+        is_other = source.length not in leases.default.source.lengths and not source.given_name
+        if source.leases_end_with_epoch and is_other and self.state.is_data_length_open:
             leases.begin_anew(source)
+        elif source.name in leases.sources:
+            leases.sources[source.name].grow(source)
         leases.declare(source)
 
     def on_joined(self, event: LearnerJoined, now: float) -> None:

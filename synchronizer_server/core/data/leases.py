@@ -136,11 +136,18 @@ class DataLeases:
     # -- handing out -----------------------------------------------------------------------------
 
     def declare(self, source: DataSource) -> None:
-        """Begins a source with a new name, and records its seed unless it has one for good."""
+        """Begins a source with a new name, and records what the run does not know of it yet."""
         if source.name not in self.sources:
             self.begin_anew(source)
         known = self.sources[source.name]
         known.record_seed(self.seeds.choose(known.source, source))
+        if source.length != known.source.length:
+            return
+        if source.fingerprint and not known.source.fingerprint:
+            known.amend(replace(known.source, fingerprint=source.fingerprint))
+        is_new_name = source.given_name and source.given_name not in self.sources
+        if is_new_name and not known.source.given_name:
+            known.amend(replace(known.source, given_name=source.given_name))
 
     def begin_anew(self, source: DataSource) -> None:
         """Begins a source at its first sample. No learner may hold a lease under its name."""
@@ -380,7 +387,10 @@ class DataLeases:
         for claimed in list_claims(sources, claims):
             name = claimed.source.name
             source = self.sources.get(name) or SourceLeases.begin(claimed.source)
-            if name and not source.source.has_order_of(claimed.source):
+            # A claim in the default source may lack its length, and only growth changes its order.
+            has_grown = claimed.source.length and (source.source.growth or claimed.source.growth)
+            is_recent = may_claim and not has_missed
+            if (name or has_grown) and not source.has_order_of(claimed, may_claim=is_recent):
                 return f"{describe_source(name)} has another length or order"
             why = source.why_lost(
                 learner_id,
@@ -416,8 +426,10 @@ class DataLeases:
         self.returning.settled(learner_id)
         if not (claims or sources):
             return self.free_leases(learner_id)
-        for claimed in sources:
-            self.declare(claimed.source)  # Its leader may have died before it recorded the source.
+        for claimed in sources:  # Its leader may have died before it recorded these.
+            if claimed.source.name in self.sources:
+                self.sources[claimed.source.name].adopt_growth(claimed.source)
+            self.declare(claimed.source)
         by_name = {x.source.name: x.leases for x in list_claims(sources, claims)}
         self._catch_up_learner(learner_id)
         num_returned = 0
@@ -447,8 +459,8 @@ class DataLeases:
 
     @property
     def length(self) -> int:
-        """Samples per epoch of the default source; 0 for endless data."""
-        return self.default.source.length
+        """The first length of the default source, by which its leases count; 0 if it is endless."""
+        return self.default.source.first_length
 
     @property
     def record(self) -> DataRecord:

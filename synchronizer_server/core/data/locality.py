@@ -7,10 +7,13 @@ waits among the returned ranges. The choice needs no state of its own, so a new 
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 
 from decoupled_diloco.values.data_sources import DataSource
+from decoupled_diloco.values.growth import LastGrowth
 from decoupled_diloco.values.shuffle_windows import find_window
 from synchronizer_server.core.data.holders import Holder
 from synchronizer_server.core.data.records import DataRange
@@ -46,14 +49,14 @@ def choose_lease(
 def _choose_entry(
     source: DataSource, free: Sequence[DataRange], holder: Holder, holders: Iterable[Holder]
 ) -> DataRange:
-    epoch = free[0].start // source.length
+    epoch = _find_epoch(source, free[0])
     own = _find_newest_window(source, holder)
-    if own is not None and own.start // source.length == epoch:
+    if own is not None and _find_epoch(source, own) == epoch:
         for where in free:
             if rest := own.common(where):
                 return DataRange(0, rest.start, where.stop)
     readers = Counter(_find_newest_window(source, x) for x in holders)
-    choices = (x for x in _list_entries(source, free) if x.start // source.length == epoch)
+    choices = (x for x in _list_entries(source, free) if _find_epoch(source, x) == epoch)
     return min(choices, key=lambda x: readers[_find_window(source, x.start)])
 
 
@@ -70,8 +73,31 @@ def _find_newest_window(source: DataSource, holder: Holder) -> DataRange | None:
     return None if newest is None else _find_window(source, newest.stop - 1)
 
 
-def _find_window(source: DataSource, position: int) -> DataRange:
-    """Returns the window around a position. Both count through all epochs."""
-    within = position % source.length
+def _find_epoch(source: DataSource, where: DataRange) -> int:
+    return source.find_epoch(where.start + 1)[0]
+
+
+def _find_window(source: DataSource, position: int, origin: int = 0) -> DataRange:
+    """Returns the window around a position. Both count through all epochs, from ``origin`` on."""
+    if source.growth:
+        return _find_window_after_growth(source, position)
+    within = (position - origin) % source.length
     window = find_window(within, source.length, source.block_size * source.open_blocks)
     return DataRange(0, position - within + window.start, position - within + window.stop)
+
+
+def _find_window_after_growth(source: DataSource, position: int) -> DataRange:
+    """Where old and new samples alternate, the windows of the more frequent kind count."""
+    growth = LastGrowth(source)
+    mixed = growth.mixed
+    if position >= growth.end:
+        return _find_window(replace(source, growth=()), position, growth.end)
+    if position in mixed and 2 * growth.num_new > len(mixed):
+        count, part = growth.count_new, replace(source, length=growth.num_new, growth=())
+    else:
+        count, part = growth.count_old, growth.before
+    window = _find_window(part, count(position))
+    stretches = range(mixed.start), mixed, range(mixed.stop, growth.end)
+    around = next(x for x in stretches if position in x)
+    start, stop = (bisect_left(around, x, key=count) for x in (window.start, window.stop))
+    return DataRange(0, around.start + start, around.start + stop)

@@ -41,6 +41,8 @@ class Seeds:
         """Returns the seed that a source has after a learner's declaration, which closes it."""
         if declared.length != recorded.length or not declared.seed:
             return recorded.seed
+        if declared.given_name:  # Data with a name keeps its order.
+            self.forget(recorded.name)
         seed = self.announce(recorded).seed or declared.seed
         self._open.discard(recorded.name)
         return seed
@@ -53,7 +55,8 @@ class Seeds:
     def after_wish(self, wish: LeaseWish, recorded: DataSource) -> None:
         """Notes whether a script has given the seed that the run follows."""
         name = recorded.name
-        if wish.script_seed and wish.source.length == recorded.length and is_nameless(name):
+        may_open = is_nameless(name) and not recorded.given_name
+        if wish.script_seed and wish.source.length == recorded.length and may_open:
             self.agree[name] = self.agree.get(name, True) and wish.script_seed == recorded.seed
 
     def forget(self, name: str) -> None:

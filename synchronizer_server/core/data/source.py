@@ -8,7 +8,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Final
 
-from decoupled_diloco.values.data_sources import DataSource
+from decoupled_diloco.values.data_sources import MAX_GROWTHS, MAX_SET_ASIDE, DataSource
 from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.free_ranges import FreeRanges, overlapping
@@ -22,6 +22,7 @@ from synchronizer_server.core.data.records import (
     LeaseRecord,
     NamedSetAside,
     SetAside,
+    SourceClaims,
 )
 from synchronizer_server.core.data.source_record import SourceRecord
 from synchronizer_server.core.data.suspects import Suspects
@@ -39,7 +40,7 @@ class SourceLeases:
         record: the state to resume from.
 
     Attributes:
-        source: its name, length and seed.
+        source: as the run has recorded it.
         holders: by learner id.
         num_merged_twice: samples of a named source that this leader has merged again, which is a
             fault. The report finds those of the default source in the journal's ranges.
@@ -72,16 +73,61 @@ class SourceLeases:
     @classmethod
     def begin(cls, source: DataSource) -> SourceLeases:
         """Returns the account of a source of which nothing has been leased."""
-        data = DataRecord(length=source.length if source.leases_end_with_epoch else 0)
-        return cls(SourceRecord(source=source, data=data))
+        data = DataRecord(length=source.first_length if source.leases_end_with_epoch else 0)
+        return cls(SourceRecord(source=replace(source, may_grow=False), data=data))
 
     # -- handing out -----------------------------------------------------------------------------
 
     def record_seed(self, seed: str) -> None:
         """Sets the seed by which all learners shuffle it."""
-        if seed != self.source.seed:
-            self.source = replace(self.source, seed=seed)
-            self._record = None
+        if seed != self.source.seed:  # The positions of bad records then hold other samples.
+            self.amend(replace(self.source, seed=seed, set_aside=()))
+
+    def amend(self, source: DataSource) -> None:
+        """Replaces what the run has recorded of the source, and keeps its account."""
+        self.source = source
+        self._record = None
+
+    def grow(self, declared: DataSource) -> None:
+        """Appends samples if a script declares more, and allows growth. No lease changes."""
+        source = self.source
+        is_longer = 0 < source.length < declared.length
+        if not (declared.may_grow and is_longer and len(source.growth) < MAX_GROWTHS):
+            return
+        # Reserves that were given back may reach into the next epoch. The new samples precede them.
+        position = max([self._find_end_of_use(), *(earlier for earlier, _ in source.growth)])
+        growth = (*source.growth, (position, source.length))
+        self.amend(replace(source, length=declared.length, growth=growth, fingerprint=""))
+
+    def _find_end_of_use(self) -> int:
+        """Returns the position from which on all are free."""
+        position = self.data.num_issued
+        for free in map(self._count_through_epochs, reversed(self._free.returned)):
+            if free.stop < position:
+                break
+            position = free.start
+        return position
+
+    def has_order_of(self, claimed: SourceClaims, *, may_claim: bool) -> bool:
+        """Whether claimed leases hold the same samples here as for their learner.
+
+        The learner may not have heard of a growth. Or, with ``may_claim``, no record may have one.
+        """
+        if (grown_at := self.source.find_growth_from(claimed.source)) is not None:
+            return all(self._count_through_epochs(x.where).stop <= grown_at for x in claimed.leases)
+        if (grown_at := claimed.source.find_growth_from(self.source)) is not None:
+            return may_claim and self._find_end_of_use() <= grown_at
+        return self.source.has_order_of(claimed.source)
+
+    def adopt_growth(self, claimed: DataSource) -> None:
+        """Records a growth that an earlier leader has granted. Check `has_order_of` first."""
+        if claimed.find_growth_from(self.source) is not None:
+            grown = replace(self.source, length=claimed.length, growth=claimed.growth)
+            self.amend(replace(grown, fingerprint=claimed.fingerprint))
+
+    def _count_through_epochs(self, where: DataRange) -> range:
+        offset = where.epoch * self._epoch_length
+        return range(offset + where.start, offset + where.stop)
 
     def grant(self, holder: Holder, length: int, *, is_fresh: bool) -> DataLease:
         """Leases the next range of at most ``length`` samples, or else the next fresh one."""
@@ -155,13 +201,17 @@ class SourceLeases:
             return []
         bad = [x for suspect in self._suspects.bad for x in self._free.common(suspect)]
         self.skip(bad)
+        if bad and self.source.length:  # Learners leave these samples out of later epochs.
+            added = ((x.start, x.stop) for x in map(self._count_through_epochs, bad))
+            set_aside = (*self.source.set_aside, *added)[-MAX_SET_ASIDE:]
+            self.amend(replace(self.source, set_aside=set_aside))
         if self.source.leases_end_with_epoch:
             return [SetAside(x.epoch, x.start, x.stop) for x in bad]
         return [self._locate(x) for x in bad]
 
     def _locate(self, bad: DataRange) -> NamedSetAside:
         """Counts a named source's range from the start of its epoch, as the script does."""
-        epoch, start = divmod(bad.start, self.source.length)
+        epoch, start = divmod(bad.start, self.source.first_length)
         return NamedSetAside(epoch, start, start + bad.num_samples, self.source.name)
 
     def skip(self, ranges: Iterable[DataRange]) -> None:

@@ -1,5 +1,7 @@
 """A round leaves named sources untouched, and they catch up before anything depends on them."""
 
+from dataclasses import replace
+
 import pytest
 import zstandard
 
@@ -35,11 +37,15 @@ def commit(leases, step, place, *, is_merged=True):
     return leases.settle(lambda _: coverage, 1)
 
 
+def reloaded(leases):
+    stored = Extensions.read_json(leases.extend(Extensions()).write_json(), "extensions")
+    return DataLeases(length=0, lease_length=1, extensions=stored)
+
+
 def count(leases):
     """Returns the merged, leased and free samples of web, on which a later leader must agree."""
-    stored = Extensions.read_json(leases.extend(Extensions()).write_json(), "extensions")
     totals = leases.totals_by_source()
-    assert DataLeases(length=0, lease_length=1, extensions=stored).totals_by_source() == totals
+    assert reloaded(leases).totals_by_source() == totals
     return totals["web"].merged, totals["web"].leased, totals["web"].free
 
 
@@ -94,6 +100,38 @@ def test_a_bad_record_is_named_by_its_epoch_and_position(leases):
     leases.give_back("a", ONE)
     assert commit(leases, 1, (1, 0)) == (NamedSetAside(2, 3, 4, "web"),)
     assert count(leases) == (1, 0, 29)
+    assert reloaded(leases).sources["web"].source.set_aside == ((19, 20),)
+
+
+def test_new_samples_precede_the_reserves_that_were_given_back(leases):
+    commit(leases, 1, (1, 4))
+    leases.give_back("a", ONE)
+    leases.sources["web"].grow(replace(WEB, length=12))
+    assert leases.sources["web"].source == WEB, "the script has declared no growth"
+    leases.sources["web"].grow(replace(WEB, length=12, may_grow=True))
+    assert reloaded(leases).sources["web"].source == replace(WEB, length=12, growth=((4, 8),))
+
+
+def claims_after_growth(position):
+    lease = DataLease(lease_id=4, where=DataRange(0, 40, 50))
+    return [SourceClaims(replace(WEB, length=12, growth=((position, 8),)), (lease,))]
+
+
+def test_a_new_leader_takes_a_growth_that_no_record_has_from_the_claims(leases):
+    [claims] = grown = claims_after_growth(30)
+    assert leases.why_lost("b", ONE, ONE, (), may_claim=False, sources=grown) is not None
+    assert leases.why_lost("b", ONE, ONE, (), may_claim=True, sources=grown) is None
+    leases.joined("b", TWO, ONE, (), sources=grown)
+    assert leases.sources["web"].source == claims.source
+    earlier = of_web((1, 0, 10), (2, 10, 20), (3, 20, 30))
+    assert leases.why_lost("a", ONE, ONE, (), may_claim=True, sources=earlier) is None
+    for other in (of_web((5, 30, 40)), claims_after_growth(35)):
+        why = leases.why_lost("c", ONE, ONE, (), may_claim=True, sources=other)
+        assert why == "source 'web' has another length or order"
+
+
+def test_a_claimed_growth_must_not_change_the_samples_of_other_leases(leases):
+    assert leases.why_lost("b", ONE, ONE, (), may_claim=True, sources=claims_after_growth(29))
 
 
 @pytest.mark.parametrize(

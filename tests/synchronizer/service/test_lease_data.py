@@ -252,6 +252,9 @@ async def test_invalid_sources_are_refused_and_not_recorded(fleet):
         WEB,
         pb.DataSource(name="a b", length=1),
         pb.DataSource(name="a", length=1, block_size=1),
+        pb.DataSource(name="a", length=1, growth=[pb.SourceGrowth(length=1)]),
+        pb.DataSource(name="a", length=1, given_name="a b"),
+        pb.DataSource(name="a", length=1, set_aside=[pb.DataLease(stop=2**40)]),
         pb.DataSource(name="a"),
         pb.DataSource(seed="x"),
     ):

@@ -1,0 +1,72 @@
+"""Hashes a few samples of a data set, so that sites notice if their copies differ.
+
+Only known containers are read. A script's own class might open files or draw random numbers, and
+the script does not expect that before its loader starts.
+"""
+
+from __future__ import annotations
+
+import bisect
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch.utils.data import ConcatDataset, Subset, TensorDataset
+from xxhash import xxh3_64_hexdigest
+
+_NUM_SAMPLES: Final = 16
+_CONTAINERS: Final = (list, tuple, range, np.ndarray, np.memmap, torch.Tensor, TensorDataset)
+
+
+def make_fingerprint(data: object, declared: str) -> str:
+    """Returns a `DataSource.fingerprint`, or an empty string if the data shows nothing of itself.
+
+    Args:
+        data: a data set or its length.
+        declared: the script's own description of the data, which counts if it is not empty.
+    """
+    if declared:
+        return f"declared:{xxh3_64_hexdigest(declared.encode(errors='replace'))}"
+    try:
+        length = len(data)  # type: ignore[arg-type]
+        indices = {length * (2 * i + 1) // (2 * _NUM_SAMPLES) for i in range(_NUM_SAMPLES)}
+        samples = [_to_plain(_read(data, index)) for index in sorted(indices)]
+        return f"samples:{xxh3_64_hexdigest(repr(samples).encode())}"
+    except Exception:  # An error of the data is the loader's to raise.
+        if isinstance(data, ConcatDataset):
+            return f"parts:{xxh3_64_hexdigest(repr(data.cumulative_sizes).encode())}"
+        return ""
+
+
+def are_different(first: str, second: str) -> bool:
+    """Whether two fingerprints are of the same kind, and of other data."""
+    return first != second and first.partition(":")[0] == second.partition(":")[0]
+
+
+def _read(data: Any, index: int) -> object:  # noqa: ANN401 - any data set
+    """Returns a sample. Raises ``TypeError`` if that would run the script's code."""
+    kind = type(data)
+    if kind is ConcatDataset:
+        number = bisect.bisect_right(data.cumulative_sizes, index)
+        start = data.cumulative_sizes[number - 1] if number else 0
+        return _read(data.datasets[number], index - start)
+    if kind is Subset:
+        return _read(data.dataset, int(data.indices[index]))
+    if (kind.__module__, kind.__name__) == ("datasets.arrow_dataset", "Dataset"):
+        return data.with_format("arrow")[index].to_pylist()  # Without transforms or decoding.
+    if kind in _CONTAINERS:
+        return data[index]
+    raise TypeError(kind)
+
+
+def _to_plain(value: object) -> object:
+    """Returns a value whose ``repr`` is the same on every machine. Raises ``TypeError``."""
+    if isinstance(value, np.ndarray | np.generic | torch.Tensor):
+        return _to_plain(value.tolist()) if value.dtype == object else value.tolist()
+    if isinstance(value, dict):
+        return _to_plain(list(value.items()))
+    if isinstance(value, list | tuple):
+        return list(map(_to_plain, value))
+    if isinstance(value, str | bytes | int | float | None):
+        return value
+    raise TypeError(type(value))
