@@ -15,14 +15,18 @@ import numpy as np
 import pytest
 import s3fs
 import safetensors.torch
+from torch.utils.data import DataLoader
 
 from benchmarks.harness.process import check_running, wait_while_running
+from benchmarks.harness.s3 import KEY, SECRET, s3_server, using_only
 from decoupled_diloco.errors import EXIT_TERMINATED
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
+from examples.parquet_rows import ParquetRows
+from tests.learner.test_parquet_rows import write_files
 from tests.support.learner.corpus_fleet import losses_of, prepare, start_fleet
 from tests.support.learner.published_kit import StoredRun, bits, tied_model
-from tests.support.object_storage import KEY, SECRET, s3_server, survives_the_loss_of_its_store
+from tests.support.object_storage import survives_the_loss_of_its_store
 
 pytestmark = pytest.mark.skipif(
     shutil.which("weed") is None, reason="needs weed of SeaweedFS; `make test-services` installs it"
@@ -32,17 +36,7 @@ BUCKET = Url("s3://bucket")
 
 @pytest.fixture(scope="module", autouse=True)
 def filesystem(tmp_path_factory):
-    """Starts the server, and hides every other source of AWS settings and credentials."""
-    with s3_server(tmp_path_factory.mktemp("s3")) as endpoint, pytest.MonkeyPatch.context() as env:
-        for name in [x for x in os.environ if x.startswith(("AWS_", "FSSPEC_"))]:
-            env.delenv(name)
-        for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "BOTO_CONFIG"):
-            env.setenv(name, os.devnull)
-        env.setenv("AWS_EC2_METADATA_DISABLED", "true")
-        env.setenv("AWS_ENDPOINT_URL", endpoint)
-        env.setenv("AWS_ACCESS_KEY_ID", KEY)
-        env.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
-        env.setenv("no_proxy", "127.0.0.1")
+    with s3_server(tmp_path_factory.mktemp("s3")) as endpoint, using_only(endpoint):
         client = s3fs.S3FileSystem(endpoint_url=endpoint, key=KEY, secret=SECRET)
         client.mkdir("bucket")
         yield client
@@ -69,6 +63,13 @@ def test_an_export_arrives(tmp_path, filesystem):
     assert "at global step 3 to s3://bucket/model/model.safetensors" in done.stdout, done.stderr
     tensors = safetensors.torch.load(filesystem.cat_file("bucket/model/model.safetensors"))
     assert bits(tensors) == bits(run.model.state_dict())
+
+
+def test_the_workers_of_a_loader_read_parquet_rows(tmp_path, filesystem):
+    filesystem.put(write_files(tmp_path, [25, 40]), "bucket/rows/")
+    rows = ParquetRows("s3://bucket/rows/*.parquet", cache=tmp_path / "cache", cache_bytes=50_000)
+    loader = DataLoader(rows, 5, num_workers=2, multiprocessing_context="fork", timeout=60)
+    assert [x for batch in loader for x in batch["id"].tolist()] == list(range(65))
 
 
 def test_an_upload_of_several_parts_is_whole_or_leaves_nothing(tmp_path, filesystem):

@@ -1,15 +1,10 @@
-"""A real S3 server on loopback, and a fleet that keeps its snapshots under a URL."""
+"""A fleet that keeps its snapshots under a URL."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
-import subprocess
-import time
-import urllib.error
-import urllib.request
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 
@@ -18,7 +13,6 @@ import torch
 from benchmarks.harness.polling import until
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
-from diloco_fleet.local.plan import free_ports
 from learner_client import (
     OptimizerState,
     SnapshotDirectory,
@@ -28,57 +22,6 @@ from learner_client import (
 )
 from synchronizer_server.node.restore import restore_store
 from tests.support.synchronizer.shard_kit import Lockstep, Model, running, settings_for
-
-KEY, SECRET = "test-key", "test-secret"
-
-
-@contextlib.contextmanager
-def s3_server(folder: Path, host: str = "127.0.0.1") -> Iterator[str]:
-    """Runs SeaweedFS, which accepts only KEY and SECRET, and yields its endpoint.
-
-    Started again in the same folder, it has the same endpoint and objects.
-    """
-    credentials = [{"accessKey": KEY, "secretKey": SECRET}]
-    identity = {"name": "test", "credentials": credentials, "actions": ["Admin", "Read", "Write"]}
-    (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
-    names = [f"{x}.port{y}" for x in ("master", "volume", "filer", "s3") for y in ("", ".grpc")]
-    if not (kept := folder / "ports.json").exists():
-        kept.write_text(json.dumps(free_ports(*[0] * len(names))))
-    ports = dict(zip(names, json.loads(kept.read_text()), strict=True))
-    command = [
-        "weed", "server", f"-dir={folder}", f"-ip={host}", f"-ip.bind={host}",
-        "-master.telemetry=false", "-master.peers=none", "-master.volumeSizeLimitMB=256",
-        "-volume.max=32", "-volume.minFreeSpace=0", "-s3", f"-s3.config={folder}/s3.json",
-        "-s3.port.iceberg=0", *(f"-{name}={port}" for name, port in ports.items()),
-    ]  # fmt: skip
-    endpoint, log = f"http://{host}:{ports['s3.port']}", folder / "log"
-    with log.open("w") as file:
-        process = subprocess.Popen(command, stdout=file, stderr=file, cwd=folder)
-    try:
-        deadline = time.monotonic() + 90
-        while not _answers(endpoint):
-            assert process.poll() is None, log.read_text()
-            assert time.monotonic() < deadline, log.read_text()
-            time.sleep(0.1)
-        yield endpoint
-    finally:
-        process.kill()
-        process.wait()
-        for port in ports.values():
-            for socket in Path("/tmp").glob(f"seaweedfs-*-{port}.sock"):
-                socket.unlink()
-
-
-def _answers(endpoint: str) -> bool:
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    try:
-        opener.open(f"{endpoint}/healthz", timeout=5).close()
-    except urllib.error.HTTPError as error:
-        error.close()
-        return False
-    except OSError:
-        return False
-    return True
 
 
 @contextlib.asynccontextmanager

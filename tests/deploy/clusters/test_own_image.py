@@ -8,6 +8,7 @@ import pytest
 import s3fs
 import safetensors.numpy
 
+from benchmarks.harness.s3 import KEY, SECRET, s3_server
 from tests.deploy.k8s.cluster import wait_for
 from tests.support.clusters import images
 from tests.support.clusters.fleet import Fleet
@@ -15,7 +16,6 @@ from tests.support.clusters.host import GATEWAY, require_sandbox
 from tests.support.clusters.prometheus import Prometheus, define_monitors
 from tests.support.deploy.readme_image import SHAPES
 from tests.support.fleet.view import read_lines
-from tests.support.object_storage import KEY, SECRET, s3_server
 
 require_sandbox()
 

@@ -1,0 +1,66 @@
+"""examples/parquet_rows.py feeds a shuffle by blocks from a bounded cache that workers share."""
+
+from __future__ import annotations
+
+import itertools
+
+import pyarrow
+import pytest
+from pyarrow import parquet
+from torch.utils.data import DataLoader
+
+from examples.parquet_rows import ParquetRows
+from learner_client.integrations.loading import FleetBatchSampler, Source
+from tests.learner.checkpoint.test_data_position import started
+
+GROUP_BYTES = 11_000
+"""A little more than a cached row group takes."""
+
+
+class LoggedRows(ParquetRows):
+    def _fetch(self, group):
+        with (self._cache / "fetched").open("a") as log:
+            log.write(f"{group}\n")
+        return super()._fetch(group)
+
+
+def write_files(folder, lengths, first=0):
+    for number, (start, stop) in enumerate(itertools.pairwise([0, *itertools.accumulate(lengths)])):
+        ids = pyarrow.array(range(first + start, first + stop), pyarrow.int64())
+        table = pyarrow.table({"id": ids, "text": ["x" * 1000] * len(ids)})
+        parquet.write_table(table, folder / f"{number}.parquet", row_group_size=10)
+    return f"{folder}/*.parquet"
+
+
+@pytest.mark.parametrize("num_groups", [0, 3])
+def test_unequal_files_count_in_order_and_the_cache_keeps_its_limit(tmp_path, num_groups):
+    pattern = write_files(tmp_path, [25, 0, 3, 40])
+    rows = ParquetRows(pattern, cache=tmp_path / "cache", cache_bytes=num_groups * GROUP_BYTES)
+    assert [x["id"] for x in rows] == list(range(68))
+    assert len(list(tmp_path.glob("cache/*.arrow"))) == max(num_groups, 1)
+    assert len(rows._mapped) <= num_groups + 2
+    assert rows[0]["id"] == 0
+
+
+def test_a_cache_does_not_serve_the_rows_of_a_replaced_file(tmp_path):
+    for first in (0, 1000):
+        pattern = write_files(tmp_path, [10 + first], first)
+        assert ParquetRows(pattern, cache=tmp_path / "cache", cache_bytes=10**6)[0]["id"] == first
+
+
+def test_a_pattern_without_files_is_refused(tmp_path):
+    with pytest.raises(FileNotFoundError, match="no file matches"):
+        ParquetRows(f"{tmp_path}/*.parquet", cache=tmp_path, cache_bytes=1)
+
+
+@pytest.mark.integration
+def test_the_workers_of_a_loader_fetch_each_row_group_once(tmp_path):
+    cache = tmp_path / "cache"
+    rows = LoggedRows(write_files(tmp_path, [800, 2400]), cache=cache, cache_bytes=16 * GROUP_BYTES)
+    with started(tmp_path / "learner") as (learner, _):
+        sampler = FleetBatchSampler(learner, {"web": Source(rows, block_size=20, open_blocks=4)}, 8)
+        batches = list(itertools.islice(sampler, 30))
+    loader = DataLoader(rows, batch_sampler=batches, num_workers=2, multiprocessing_context="fork")
+    assert [x["id"].tolist() for x in loader] == batches
+    fetched = (cache / "fetched").read_text().split()
+    assert len(set(fetched)) == len(fetched) == 24
