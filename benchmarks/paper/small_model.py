@@ -70,7 +70,8 @@ def windows_at(tokens: Tokens, starts: Array) -> Array:
     return np.asarray(np.minimum(windows, VOCAB_SIZE - 1), dtype=np.int64)
 
 
-def _write_gradient(weights: list[Array], windows: Array, into: list[Array]) -> None:
+def write_gradient(weights: list[Array], windows: Array, into: list[Array]) -> None:
+    """Writes the gradient of `SmallModel`'s loss. Both lists are as from `SmallModel.views`."""
     size = len(windows)
     x = weights[0][windows[:, :-1]].reshape(size, WIDTH)
     kept = []
@@ -175,7 +176,7 @@ class SmallTrainee:
 
     def learn(self, windows: Array, rate: float) -> None:
         """One inner step on int64 windows [B, CONTEXT + 1]."""
-        _write_gradient(self._weights, windows, self._gradients)
+        write_gradient(self._weights, windows, self._gradients)
         self.inner_state.step(self._gradient, rate)
 
 
