@@ -288,6 +288,9 @@ def test_every_rank_gets_its_own_samples_of_a_mixture(job, monkeypatch, data_mod
     with joined(job, "ddp", data_mode=data_mode) as server:
         batches = job.run(cases.mix)
         server.wait(lambda: server.service.steps, PATIENCE_S)
+        blocks = job.run(cases.read_blocks)
+    assert [len(x) for x in blocks] == [2 if data_mode == "leases" else 8] * 4
+    assert len(set(itertools.chain(*blocks))) == 4 * len(blocks[0]), "ranks share no block"
     assert len(set(itertools.chain(*batches))) == 32
     num_code = [sum(index >= 300 for index in batch) for batch in batches]
     assert num_code == pytest.approx([2] * 4, abs=1)

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import errno
 import functools
+import itertools
 import os
 import signal
 import sys
@@ -31,7 +32,7 @@ from learner_client import DilocoError, Island, Learner, OptimizerState, RunSett
 from learner_client.checkpoint.transfer import IncomingTensors, OutgoingTensors
 from learner_client.core.progress import ProgressMeter
 from learner_client.data.position import DataPosition
-from learner_client.integrations.loading import FleetBatchSampler
+from learner_client.integrations.loading import FleetBatchSampler, Source
 from learner_client.island import transfers
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.registry import IslandRegistry
@@ -248,6 +249,15 @@ def mix() -> list:
     batch = next(iter(sampler))
     now.island.step(num_tokens=1)
     return batch
+
+
+def read_blocks() -> list:
+    """Returns the blocks of this rank's first batches, which its first window holds."""
+    sampler = FleetBatchSampler(
+        now.island, {"files": Source(16_000, block_size=20, open_blocks=8)}, 2
+    )
+    batches = itertools.islice(sampler, 10)
+    return sorted({index // 20 for batch in batches for index in batch})
 
 
 def accumulate_prefetched() -> bool:
