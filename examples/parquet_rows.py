@@ -20,6 +20,7 @@ from typing import Any, BinaryIO
 
 import fsspec
 import pyarrow
+from fsspec.utils import tokenize
 from pyarrow import parquet
 
 NUM_LOCKS = 256
@@ -44,15 +45,16 @@ class ParquetRows:
         self._cache_bytes = cache_bytes
         self._mapped: dict[str, Columns] = {}
         filesystem, root = fsspec.url_to_fs(pattern)
+        self._listing = filesystem.glob(root, detail=True)
         self._footers = {}
-        for path in sorted(filesystem.glob(root)):
+        for path in sorted(self._listing):
             with self.open(path) as file:
                 self._footers[path] = parquet.read_metadata(file)
         if not self._footers:
             raise FileNotFoundError(f"no file matches {pattern}")
         footers = self._footers.items()
         self._groups = [(path, i) for path, x in footers for i in range(x.num_row_groups)]
-        versions = {path: filesystem.ukey(path) for path in self._footers}
+        versions = {path: tokenize(info) for path, info in self._listing.items()}
         self._names = [f"{versions[path]}-{i}{SUFFIX}" for path, i in self._groups]
         lengths = (self._footers[path].row_group(i).num_rows for path, i in self._groups)
         self._starts = [0, *itertools.accumulate(lengths)]
@@ -76,7 +78,7 @@ class ParquetRows:
     def open(self, path: str) -> BinaryIO:
         """Opens a file without reading ahead. Each worker makes its own connection."""
         filesystem, _ = fsspec.url_to_fs(self._pattern)
-        file: BinaryIO = filesystem.open(path, cache_type="none")
+        file: BinaryIO = filesystem.open(path, cache_type="none", size=self._listing[path]["size"])
         return file
 
     def _map(self, group: int) -> Columns:

@@ -20,7 +20,7 @@ from examples.parquet_rows import ParquetRows
 from learner_client.data.mixture import Mixture, Source
 from learner_client.data.order import make_shard_order
 
-NUM_ROWS: Final = 320_000
+NUM_ROWS: Final = 256_000
 ROW_BYTES: Final = 1000
 GROUP_ROWS: Final = 250
 BLOCK_SIZE: Final = 8 * GROUP_ROWS
@@ -32,7 +32,7 @@ NUM_NODES: Final = 2
 RANKS_PER_NODE: Final = 2
 NUM_WORKERS: Final = 2
 _NUM_RANKS: Final = NUM_NODES * RANKS_PER_NODE
-_TURN_ROWS: Final = 16_000
+_NUM_TURNS: Final = 20
 
 STREAM: Final = "in order, pyarrow alone"
 IN_ORDER: Final = "in order"
@@ -170,30 +170,26 @@ def measure(pattern: str, folder: Path) -> dict[str, Cost]:
     leased = CountedRows(pattern, folder)
     sharded = CountedRows(pattern, folder, num_windows=RANKS_PER_NODE)
     single = CountedRows(pattern, folder)
-    # A whole epoch of single samples would take most of an hour.
-    some_single = itertools.islice(read_leased(single, folder / "single", 0), 2 * _NUM_RANKS)
+    length = len(leased)
+    # Reading in order has a steady cost, and an epoch of single samples would take half an hour.
     ways = {
-        STREAM: (streamed.cost, streamed.stream()),
-        IN_ORDER: (in_order.cost, read_in_order(in_order)),
-        LEASES: (leased.cost, read_leased(leased, folder / "leases")),
-        SHARDS: (sharded.cost, read_shards(sharded, folder / "shards")),
-        "single samples, leases": (single.cost, some_single),
+        STREAM: (streamed.cost, streamed.stream(), length // 4),
+        IN_ORDER: (in_order.cost, read_in_order(in_order), length // 4),
+        LEASES: (leased.cost, read_leased(leased, folder / "leases"), length),
+        SHARDS: (sharded.cost, read_shards(sharded, folder / "shards"), length),
+        "single samples, leases": (single.cost, read_leased(single, folder / "single", 0), 256),
     }
-    _take_turns(list(ways.values()))
-    return {name: cost for name, (cost, _) in ways.items()}
+    # They take turns, so that a machine whose speed drifts treats them alike.
+    for turn in range(1, _NUM_TURNS + 1):
+        for cost, batches, num_rows in ways.values():
+            _read_until(turn * num_rows // _NUM_TURNS, batches, cost)
+    return {name: cost for name, (cost, _, _) in ways.items()}
 
 
-def _take_turns(ways: list[tuple[Cost, Batches]]) -> None:
-    """Exhausts the readers side by side, so that a machine whose speed drifts treats them alike."""
-    while ways:
-        cost, batches = ways.pop(0)
-        stop = cost.num_rows + _TURN_ROWS
-        cpu_s = time.process_time()
-        wall_s = time.perf_counter()
-        for batch in batches:
-            cost.num_rows += len(batch)
-            if cost.num_rows >= stop:
-                ways.append((cost, batches))
-                break
-        cost.cpu_s += time.process_time() - cpu_s
-        cost.wall_s += time.perf_counter() - wall_s
+def _read_until(num_rows: int, batches: Batches, cost: Cost) -> None:
+    cpu_s = time.process_time()
+    wall_s = time.perf_counter()
+    while cost.num_rows < num_rows and (batch := next(batches, None)):
+        cost.num_rows += len(batch)
+    cost.cpu_s += time.process_time() - cpu_s
+    cost.wall_s += time.perf_counter() - wall_s
