@@ -97,6 +97,8 @@ class LeaseQueue:
         """By whether the script shuffles. They cache orders, and stay until `source` changes."""
         self._held: deque[_HeldLease] = deque()
         self._used_up: deque[Lease] = deque()
+        self._num_used_up = 0
+        """The samples of those leases."""
         self._cached_reserve: int | None = None  # None whenever the leases have changed
         self._handed_at_request = 0
         self._round_trip_samples = deque([0, 0], maxlen=2)
@@ -223,10 +225,15 @@ class LeaseQueue:
         while held and held[0].is_lost and held[0].trained_to == held[0].handed_to:
             held.popleft()
         while len(held) > 1 and held[0].trained_to == held[0].lease.stop:
-            self._used_up.append(held.popleft().lease)
+            self._keep_used_up(held.popleft().lease)
             self._cached_reserve = None
             while len(self._used_up) > max(MAX_KEPT_LEASES // num_sources, _MIN_KEPT_LEASES):
-                self._used_up.popleft()
+                forgotten = self._used_up.popleft()
+                self._num_used_up -= forgotten.stop - forgotten.start
+
+    def _keep_used_up(self, lease: Lease) -> None:
+        self._used_up.append(lease)
+        self._num_used_up += lease.stop - lease.start
 
     @property
     def place(self) -> tuple[int, int] | None:
@@ -247,7 +254,8 @@ class LeaseQueue:
 
     def restore(self, saved: SavedLeases) -> None:
         """Loads the leases of a snapshot. Their untrained samples are handed out again."""
-        self._used_up.extend(saved.used)
+        for lease in saved.used:
+            self._keep_used_up(lease)
         self._held.extend(
             _HeldLease(lease, handed_to=trained_to, trained_to=trained_to)
             for lease, trained_to in saved.held
@@ -283,7 +291,7 @@ class LeaseQueue:
         on what a snapshot saves, so a restored fleet divides the data as before.
         """
         if self._cached_reserve is None:
-            reserve = _RESERVE_PER_SAMPLE * sum(x.stop - x.start for x in self._used_up)
+            reserve = _RESERVE_PER_SAMPLE * self._num_used_up
             self._cached_reserve = reserve and int(min(reserve, self._estimate_share_of_rest()))
         return self._cached_reserve
 
@@ -297,14 +305,16 @@ class LeaseQueue:
         if steps == math.inf or not source.length:
             return math.inf
         leases = self.claims
-        first = min(x.epoch * source.first_length + x.start for x in leases)
-        last = max(x.epoch * source.first_length + x.stop for x in leases)
+        length = source.first_length
+        starts = [x.epoch * length + x.start for x in leases]
+        stops = [x.epoch * length + x.stop for x in leases]
+        last = max(stops)
         epoch, end = source.find_epoch(last)
         if steps is None and epoch:
             return math.inf
-        num_own = sum(x.stop - x.start for x in leases)
+        num_own = sum(stops) - sum(starts)
         margin = 1 if source.leases_end_with_epoch else _SHARE_MARGIN
-        of_epoch = (end - last) * num_own // (margin * (last - first))
+        of_epoch = (end - last) * num_own // (margin * (last - min(starts)))
         return max(of_epoch, (steps or 0) * self.per_step / _SHARE_MARGIN)
 
     def choose_length(self, settings: RunSettings, num_sources: int) -> int:
@@ -362,7 +372,7 @@ class LeaseQueue:
 
     def add(self, lease: Lease) -> None:
         """Adds a lease from the synchronizer. Raises MALFORMED if it is invalid."""
-        newest = max((x.lease.lease_id for x in self._held if not x.is_lost), default=0)
+        newest = next((x.lease.lease_id for x in reversed(self._held) if not x.is_lost), 0)
         if not newest < lease.lease_id or not lease.start < lease.stop:
             raise DilocoError(Reason.MALFORMED, f"received an invalid data lease: {lease}")
         length = self.source.first_length
@@ -405,6 +415,7 @@ class LeaseQueue:
         """Marks all leases as reassigned, and returns their number."""
         num_lost = sum(not x.is_lost for x in self._held)
         self._used_up.clear()
+        self._num_used_up = 0
         self.num_ahead = 0
         self._cached_reserve = 0  # The reserve grows from the used-up leases, and none is left.
         for held in self._held:
