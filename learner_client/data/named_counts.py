@@ -44,6 +44,11 @@ class NamedCounts:
         self._warn = warn
         self._warned: set[str] = set()
 
+    @property
+    def listed(self) -> list[DataSource]:
+        """The sources that were loaded or declared."""
+        return list(self._sources.values())
+
     def load(self, counts: Iterable[SourceCount]) -> list[SourceCount]:
         """Loads the stored counts that belong to named sources, and returns the others."""
         self.counts = {}

@@ -36,7 +36,7 @@ from learner_client.integrations.shares import (
     learner_of,
     place_of,
 )
-from learner_client.integrations.stages import Stages, Weights
+from learner_client.integrations.stages import Stages, Weights, check_sources
 from learner_client.integrations.stream_contents import contents_of
 
 if TYPE_CHECKING:
@@ -137,8 +137,10 @@ class FleetBatchSampler(Sampler[list[int]]):
         """The leased batches of this pass that no trainer has counted by `_count_trained`."""
         self._forecast: Forecast | None = None
         self._meter = self._make_meter(name, batch_size * batches_per_step, contents)
-        if self._stages is not None and has_joined(learner):  # Or else the first batch checks them.
-            self._stages.check(self._learner)
+        if self._mixture is not None and has_joined(learner):  # Or else the first batch checks it.
+            check_sources(self._learner, self._mixture)
+            if self._stages is not None:
+                self._stages.check(self._learner)
 
     def __iter__(self) -> Iterator[list[int]]:
         learner = self._learner

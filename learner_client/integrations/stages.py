@@ -9,11 +9,14 @@ from __future__ import annotations
 import copy
 import difflib
 import dis
+import functools
 import inspect
+import weakref
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.values.data_sources import DataSource
 from learner_client.data.mixture import Mixture
 
 if TYPE_CHECKING:
@@ -25,6 +28,11 @@ Weights = Callable[[float], Mapping[str, float]]
 _NUM_PROBES: Final = 200
 _WRITING_OPERATIONS: Final = {"STORE_GLOBAL", "STORE_ATTR", "STORE_SUBSCR"}
 _CONSUMING_NAMES: Final = {"next", "pop", "popleft"}
+
+_declared: Final[weakref.WeakKeyDictionary[object, dict[str, DataSource]]] = (
+    weakref.WeakKeyDictionary()
+)
+"""For each learner, the sources of its samplers by name, as each was first declared."""
 
 
 class _Probe(NamedTuple):
@@ -138,9 +146,33 @@ class Stages:
             )
 
 
+def check_sources(learner: Learner | Island, mixture: Mixture) -> None:
+    """Warns if a source has another length in the run, or in an earlier sampler of the learner.
+
+    The sampler's first batch would be refused, which may be as late as the last stage. This check
+    records nothing in the run, because the script may never read the sampler.
+    """
+    if not learner.trainer_record.is_root:
+        return
+    is_leased = learner.settings.data_mode == "leases"
+    record = learner._root.data._sources if is_leased else learner._position.sources.named
+    known = _declared.setdefault(learner, {})
+    known |= {source.given_name or source.name: source for source in record.listed}
+    for own in mixture.sources:
+        first = known.setdefault(own.name, own)
+        longer = max(own, first, key=lambda source: source.length)
+        if own.length not in first.lengths and not (is_leased and longer.may_grow):
+            learner.trainer_record.warn(
+                Reason.STAGES_NOT_FITTED,
+                f"source {own.name!r} has {own.length:,} samples here and {first.length:,} in the "
+                "run or in an earlier sampler, so this sampler will fail; give every learner the "
+                "same data, and other data another name",
+            )
+
+
 def _may_keep_state(weights: Weights) -> bool:
     """Whether a function's own code may remember its calls, so that a probe would disturb it."""
-    function = inspect.unwrap(getattr(weights, "func", weights))  # A partial has `func`.
+    function = inspect.unwrap(weights.func if isinstance(weights, functools.partial) else weights)
     code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
     if code is None:
         return False

@@ -65,6 +65,10 @@ async def test_a_branch_keeps_the_sources_and_seeds_and_may_add_more(tmp_path, c
         [folder / "store"], LEASES.run_id, folder / "snapshots", source=source, choice="latest"
     )
     async with hub_in(folder, LEASES) as hub, Site(hub, folder) as site:
+        FleetBatchSampler(site.learner, {"web": Source(401, may_grow=True)}, 4)
+        assert "STAGES_NOT_FITTED" not in caplog.text
+        FleetBatchSampler(site.learner, {"web": 399}, 4)
+        assert "STAGES_NOT_FITTED: source 'web' has 399 samples here and 400" in caplog.text
         rest = await draw(site, {"web": 400, "math": 50}, 300, weights={"web": 1})
         assert sorted(trained + rest) == list(range(400))
         assert sorted(await draw(site, {"math": 50}, 50)) == list(range(50))

@@ -72,8 +72,17 @@ def test_past_stages_the_very_end_and_a_sampler_that_is_not_due_are_left_alone(c
         next(iter(FleetBatchSampler(learner, SOURCES, 4, weights=weights)))
     with make_learner() as learner:
         FleetBatchSampler(learner, SOURCES, 4, weights=lambda x: [{"web": 1}][int(x)])
-        FleetBatchSampler(learner, {"books": 9}, 4, weights=staged({"books": 1}))
+        FleetBatchSampler(learner, {"books": 1000}, 4, weights=staged({"books": 1}))
     assert "STAGES_NOT_FITTED" not in caplog.text
+
+
+def test_a_later_sampler_warns_at_once_of_a_source_with_another_length(caplog):
+    with make_learner() as learner:
+        FleetBatchSampler(learner, SOURCES, 4)
+        FleetBatchSampler(learner, {"web": 4000, "math": 7}, 4)
+        assert "STAGES_NOT_FITTED" not in caplog.text
+        FleetBatchSampler(learner, {"code": 50}, 4)
+    assert "STAGES_NOT_FITTED: source 'code' has 50 samples here and 2,000" in caplog.text
 
 
 class Latch:

@@ -78,6 +78,11 @@ class LeasedSources:
         return len(self.queues) > 1 or any(self._listed_at_join)  # The default's name is empty.
 
     @property
+    def listed(self) -> list[DataSource]:
+        """The sources that the run had recorded when this learner last connected."""
+        return list(self._listed_at_join.values())
+
+    @property
     def count(self) -> int:
         """The number of sources that this process uses, and at least 1."""
         return max(len(self.queues) - (not self.default.share), 1)
