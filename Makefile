@@ -340,8 +340,8 @@ released-protos: $(STAMP)
 
 PROOF_NEEDS := $(STAMP)
 PROOF_BIN := $(BIN)
-proof-scripts: PROOF_NEEDS := $(LAYER)/.installed
-proof-scripts: PROOF_BIN := $(LAYER)/bin
+proof-scripts proof-pretraining: PROOF_NEEDS := $(LAYER)/.installed
+proof-scripts proof-pretraining: PROOF_BIN := $(LAYER)/bin
 proof-%: FORCE
 	@if [[ -z "$(filter $*,$(PROOFS))" ]]; then \
 		echo "error: no proof is called $*; there are: $(or $(PROOFS),none yet)" >&2; exit 64; fi

@@ -28,6 +28,9 @@ def list_traits(recipe):
         f"data: {recipe.data}": True,
         "fleet: two sites": len(recipe.sites) > 1,
         f"fleet: island under {recipe.parallelism}": recipe.sites[-1].num_ranks > 1,
+        f"trainer: {recipe.trainer}": True,
+        "samples: packed": recipe.packs,
+        "samples: shuffled by blocks": recipe.block_size > 0,
         f"ramp: {recipe.ramp}": recipe.ramp != "none",
         **{f"event: {x.kind}": True for x in recipe.events},
     }
@@ -44,11 +47,13 @@ def main(seeds, again, cache, verbose):
     folder.mkdir(parents=True, exist_ok=True)
     totals = Counter()
     right = Counter()
+    seeds = list(parse_seeds(seeds))
+    has_extras = any(drawn(seed).needs_extras for seed in seeds)
     with (
         (cache / "output.log").open("w") as log,
-        tracing(has_fleets=True, log=None if verbose else log) as trace_of,
+        tracing(has_fleets=True, has_extras=has_extras, log=None if verbose else log) as trace_of,
     ):
-        for seed in parse_seeds(seeds):
+        for seed in seeds:
             recipe = drawn(seed)
             path = folder / f"{seed}-{hashlib.sha256(str(recipe).encode()).hexdigest()[:8]}.json"
             if again or not path.exists():

@@ -30,7 +30,7 @@ def trace_of():
 
 @pytest.mark.integration
 @pytest.mark.release
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", [x for x in range(40) if not drawn(x).needs_extras][:16])
 def test_the_model_holds_the_planned_samples_after_a_fleets_events(trace_of, seed):
     verdict = judge(drawn(seed), trace_of(seed, "declared"))
     assert verdict.kind == RIGHT, f"{drawn(seed)}: {verdict}"

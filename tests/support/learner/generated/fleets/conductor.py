@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import shutil
 from collections import deque
 
@@ -148,6 +149,13 @@ class Conductor:
             return
         if kind == "site joins":
             self._start(Site("c"))
+            return
+        if kind == "data grows":
+            stopped = list(self._jobs.values())
+            for job in stopped:
+                self._terminate(job)
+            self._recipe = dataclasses.replace(self._recipe, has_grown=True)
+            self._start(*(job.site for job in stopped))
             return
         job = self._jobs[max(self._jobs)]
         self._step(job)  # The event meets work that no round has merged.

@@ -11,7 +11,7 @@ import uuid
 import torch.distributed as dist
 
 from benchmarks.harness.polling import wait_for
-from tests.support.learner.generated.fleets.script import Script
+from tests.support.learner.generated.fleets.script import OwnLoop
 from tests.support.learner.generated.hub import FORK
 
 PATIENCE_S = 60.0
@@ -95,7 +95,12 @@ class _Rank:
             if site.num_ranks > 1:
                 size = site.num_ranks
                 dist.init_process_group("gloo", store.as_uri(), rank=self._rank, world_size=size)
-            self._pipe.send({"weights": Script(recipe, site, self._get_mark).run()})
+            kind = OwnLoop
+            if recipe.needs_extras:
+                from tests.support.learner.generated.fleets import trainers
+
+                kind = trainers.TrainerScript
+            self._pipe.send({"weights": kind(recipe, site, self._get_mark).run()})
         except Exception as error:
             traceback.print_exc()
             self._pipe.send({"error": f"{type(error).__name__}: {error}"})

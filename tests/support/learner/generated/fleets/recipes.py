@@ -21,6 +21,10 @@ RAMP_END = 0.25
 LAST_RATE = 0.5
 """The rate falls linearly from 1 to this, at which int4 still carries every step."""
 
+GROWING = "web"
+BEFORE_GROWTH = 0.7
+"""The part of that source which exists before the event "data grows"."""
+
 _FIRST = {"web": 0.6, "code": 0.3, "books": 0.1}
 _STAGES = {
     "unnamed": {0.0: {"web": 1.0}},
@@ -66,6 +70,28 @@ class Recipe:
     parallelism: str = "ddp"
     loses_checkpoints: bool = False
     events: tuple[Event, ...] = ()
+    trainer: str = "own loop"
+    """Also "huggingface" or "lightning"."""
+    is_prepared: bool = False
+    """Whether the script lets the Hugging Face Trainer's Accelerator prepare its loader."""
+    packs: bool = False
+    """Whether several samples share each row of a batch."""
+    block_size: int = 0
+    has_grown: bool = False
+    """Whether a job starts after the event "data grows". The conductor sets it."""
+
+    @property
+    def needs_extras(self):
+        return self.trainer != "own loop"
+
+    @property
+    def grows(self):
+        return any(x.kind == "data grows" for x in self.events)
+
+    @property
+    def batches_ahead(self):
+        """The batches that are drawn before the step that trains them."""
+        return 2 * (self.loader == "workers") + (self.trainer == "lightning" or self.is_prepared)
 
     @property
     def stages(self):
@@ -104,7 +130,44 @@ class Recipe:
 
 
 def drawn(seed):
-    draw = random.Random(f"fleet {seed}")
+    recipe = _draw_fleet(random.Random(f"fleet {seed}"))
+    draw = random.Random(f"data of fleet {seed}")
+    if draw.random() < 0.4:
+        recipe = _put_in_trainer(recipe, draw)
+    may_grow = recipe.data_mode == "leases" and "two" not in recipe.data
+    if may_grow and draw.random() < 0.4:
+        recipe = _add_growth(recipe, draw)
+    return dataclasses.replace(
+        recipe,
+        packs=recipe.loader != "sampler" and draw.random() < 0.5,
+        block_size=0 if "unnamed" in recipe.data else draw.choice([0, 0, 5, 32]),
+    )
+
+
+def _put_in_trainer(recipe, draw):
+    """A trainer has one loader, so its stages are those of one sampler's weights."""
+    trainer = draw.choice(["huggingface", "lightning"])
+    return dataclasses.replace(
+        recipe,
+        trainer=trainer,
+        is_prepared=trainer == "huggingface" and draw.random() < 0.5,
+        data="reweighted" if "two" in recipe.data else recipe.data,
+        ramp="none",
+        loader="loader" if recipe.loader == "sampler" else recipe.loader,
+        uses_batches=True,
+        parallelism="ddp",
+    )
+
+
+def _add_growth(recipe, draw):
+    """The data grows within its first epoch, and the run goes on beyond its earlier length."""
+    growth = Event("data grows", round(draw.uniform(0.08, 0.2), 2))
+    later = [x for x in recipe.events if x.progress >= 0.3][-1:]
+    epochs = draw.choice([0.95, 1.25 if recipe.data == "reweighted" else 2.2])
+    return dataclasses.replace(recipe, events=(growth, *later), epochs=(epochs, *recipe.epochs[1:]))
+
+
+def _draw_fleet(draw):
     is_leased = draw.random() < 0.7
     sites = [Site("a")]
     if draw.random() < 0.7:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import abc
+
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -11,8 +13,10 @@ from torch.distributed.tensor import DTensor
 from torch.utils.data import ConcatDataset, DataLoader
 
 from learner_client import Island, Learner
-from learner_client.integrations.loading import FleetBatchSampler
+from learner_client.integrations.loading import FleetBatchSampler, Source
 from tests.support.learner.generated.fleets.recipes import (
+    BEFORE_GROWTH,
+    GROWING,
     LAST_RATE,
     RAMP_END,
     SOURCE_STRIDE,
@@ -22,6 +26,9 @@ from tests.support.learner.generated.recipes import ROUND_STEPS, SYNC_STEPS
 
 NUM_MARKS = 1024
 _SCHEDULE_STEPS = 100
+_ROW = 7
+_PAD = -1
+_OPEN_BLOCKS = 4
 
 
 class Model(nn.Module):
@@ -36,8 +43,23 @@ class Model(nn.Module):
         return sum(row[mark] for row in self.rows)
 
 
-class Script:
-    """Trains one rank.
+def make_optimizer(recipe, model):
+    """Returns the optimizer, and its scheduler or None."""
+    # It has state to restore, yet leaves a weight without a gradient alone.
+    optimizer = torch.optim.RMSprop(model.parameters(), lr=1.0, alpha=0.5)
+    if recipe.schedule != "scheduler":
+        return optimizer, None
+    return optimizer, torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, LAST_RATE, _SCHEDULE_STEPS)
+
+
+def pack(samples):
+    """Each sample is a document of one token, so a batch has fewer rows than samples."""
+    tokens = nn.functional.pad(torch.tensor(samples), (0, -len(samples) % _ROW), value=_PAD)
+    return tokens.view(-1, _ROW)
+
+
+class Script(abc.ABC):
+    """Trains one rank. A subclass has the loop, and the attribute ``learner``.
 
     Args:
         recipe: the script's choices.
@@ -50,72 +72,25 @@ class Script:
         self.site = site
         self.get_mark = get_mark
         self.samples = []
-        self.model = self._parallelize(Model())
-        # It has state to restore, yet leaves a weight without a gradient alone.
-        self.optimizer = torch.optim.RMSprop(self.model.parameters(), lr=1.0, alpha=0.5)
-        options = {"tokens_per_step": lambda: len(self.samples), "automatic": "declared"}
-        if recipe.schedule == "scheduler":
-            linear = torch.optim.lr_scheduler.LinearLR
-            options["scheduler"] = linear(self.optimizer, 1.0, LAST_RATE, _SCHEDULE_STEPS)
-            options["scheduler_steps"] = _SCHEDULE_STEPS
-        kind = Island if dist.is_initialized() else Learner
-        self.learner = kind(self.model, self.optimizer, **options)
 
-    def _parallelize(self, model):
-        if not dist.is_initialized():
-            return model
-        if self.recipe.parallelism == "ddp":
-            return nn.parallel.DistributedDataParallel(model)
-        return fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
-
+    @abc.abstractmethod
     def run(self):
         """Returns the final weights, [fragments, marks], or None after a stop."""
-        with self.learner as learner:
-            while not (learner.finished or learner.draining):
-                self._train_phase()
-            if not learner.finished:
-                return None
-            learner.adopt_published()
-            rows = self.model.parameters()
-            return [(x.full_tensor() if isinstance(x, DTensor) else x).tolist() for x in rows]
 
-    def _train_phase(self):
-        phase = self._find_phase()
-        loader = self._make_loader(*phase)
-        batches = []
-        for batch in self.learner.batches(loader) if self.recipe.uses_batches else loader:
-            is_bare = self.recipe.loader == "sampler"
-            batches.append([self.data[i] for i in batch] if is_bare else batch)
-            if len(batches) < self._ramp("accumulation", self.recipe.accumulates):
-                continue
-            self.samples = [sample for each in batches for sample in each]
-            batches = []
-            self._take_step()
-            if self._find_phase() != phase or self.learner.finished or self.learner.draining:
-                return
-
-    def _ramp(self, kind, full):
-        is_early = self.recipe.ramp == kind and self.learner.progress < RAMP_END
-        return full // 2 if is_early else full
-
-    def _find_phase(self):
+    def find_phase(self, progress):
         """Returns the batch size and the weights. A change of either needs a new sampler."""
         recipe = self.recipe
-        weights = recipe.weights_at
-        if recipe.data != "reweighted":
-            weights = weights(self.learner.progress)
+        weights = recipe.weights_at if recipe.data == "reweighted" else recipe.weights_at(progress)
         return self._ramp("batch", recipe.batch_size), weights
 
-    def _make_loader(self, batch_size, weights):
+    def make_loader(self, learner, batch_size, weights):
         recipe = self.recipe
-        sources = {}
-        for name in recipe.lengths if callable(weights) else weights:
-            first = SOURCES.index(name) * SOURCE_STRIDE
-            sources[name] = range(first, first + recipe.lengths[name])
+        names = recipe.lengths if callable(weights) else weights
+        sources = {name: self._make_source(name) for name in names}
         self.data = ConcatDataset(sources.values())
-        is_named = "unnamed" not in recipe.data
+        is_named = "unnamed" not in recipe.data or recipe.has_grown
         sampler = FleetBatchSampler(
-            self.learner,
+            learner,
             sources if is_named else len(self.data),
             batch_size,
             batches_per_step=self._ramp("accumulation", recipe.accumulates),
@@ -126,12 +101,79 @@ class Script:
             return sampler
         workers = {"num_workers": 1, "multiprocessing_context": "fork"}
         options = workers if recipe.loader == "workers" else {}
-        return DataLoader(self.data, batch_sampler=sampler, collate_fn=list, **options)
+        collate = pack if recipe.packs else torch.tensor
+        return DataLoader(self.data, batch_sampler=sampler, collate_fn=collate, **options)
 
-    def _take_step(self):
-        (group,) = self.optimizer.param_groups
+    def read(self, batch):
+        """Returns the samples of a batch."""
+        if self.recipe.loader == "sampler":
+            return [self.data[i] for i in batch]
+        return batch[batch != _PAD].tolist()
+
+    def mark_step(self, batches, optimizer):
+        """Sets a step's rate and returns its mark, given the samples of each of its batches."""
+        self.samples = [sample for batch in batches for sample in batch]
+        (group,) = optimizer.param_groups
         if self.recipe.schedule == "by progress":
             group["lr"] = 1 - (1 - LAST_RATE) * self.learner.progress
-        self.model(self.get_mark(self.learner, self.samples, group["lr"])).backward()
-        self.optimizer.step()
-        self.optimizer.zero_grad()
+        return self.get_mark(self.learner, self.samples, group["lr"])
+
+    def _ramp(self, kind, full):
+        is_early = self.recipe.ramp == kind and self.learner.progress < RAMP_END
+        return full // 2 if is_early else full
+
+    def _make_source(self, name):
+        recipe = self.recipe
+        length = recipe.lengths[name]
+        declared = {"block_size": recipe.block_size, "open_blocks": _OPEN_BLOCKS}
+        if name == GROWING and recipe.has_grown:
+            declared |= {"may_grow": True, "was_unnamed": recipe.data == "unnamed"}
+        elif name == GROWING and recipe.grows:
+            length = int(length * BEFORE_GROWTH)
+        first = SOURCES.index(name) * SOURCE_STRIDE
+        rows = range(first, first + length)
+        return Source(rows, **declared) if recipe.block_size or "may_grow" in declared else rows
+
+
+class OwnLoop(Script):
+    """A plain loop, which makes a new loader for each phase."""
+
+    def run(self):
+        self._model = self._parallelize(Model())
+        self._optimizer, scheduler = make_optimizer(self.recipe, self._model)
+        options = {"tokens_per_step": lambda: len(self.samples), "automatic": "declared"}
+        if scheduler is not None:
+            options |= {"scheduler": scheduler, "scheduler_steps": _SCHEDULE_STEPS}
+        kind = Island if dist.is_initialized() else Learner
+        self.learner = kind(self._model, self._optimizer, **options)
+        with self.learner as learner:
+            while not (learner.finished or learner.draining):
+                self._train_phase()
+            if not learner.finished:
+                return None
+            learner.adopt_published()
+            rows = self._model.parameters()
+            return [(x.full_tensor() if isinstance(x, DTensor) else x).tolist() for x in rows]
+
+    def _parallelize(self, model):
+        if not dist.is_initialized():
+            return model
+        if self.recipe.parallelism == "ddp":
+            return nn.parallel.DistributedDataParallel(model)
+        return fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+
+    def _train_phase(self):
+        learner = self.learner
+        phase = self.find_phase(learner.progress)
+        loader = self.make_loader(learner, *phase)
+        batches = []
+        for batch in learner.batches(loader) if self.recipe.uses_batches else loader:
+            batches.append(self.read(batch))
+            if len(batches) < self._ramp("accumulation", self.recipe.accumulates):
+                continue
+            self._model(self.mark_step(batches, self._optimizer)).backward()
+            self._optimizer.step()
+            self._optimizer.zero_grad()
+            batches = []
+            if self.find_phase(learner.progress) != phase or learner.finished or learner.draining:
+                return

@@ -12,7 +12,13 @@ from tests.support.learner.generated.recipes import ROUND_STEPS, SYNC_STEPS
 from tests.support.learner.generated.verdicts import FAILED, RIGHT, SILENT, Verdict
 
 _SYNC_ROUNDS = SYNC_STEPS // ROUND_STEPS
-_FALSE_ALARMS = {"DATA_NOT_RESUMED", "DATA_REPLAYED", "DATA_SET_ASIDE", "SCHEDULE_NOT_FITTED"}
+_FALSE_ALARMS = {
+    "DATA_NOT_RESUMED",
+    "DATA_REPLAYED",
+    "DATA_SET_ASIDE",
+    "SCHEDULE_NOT_FITTED",
+    "STAGES_NOT_FITTED",
+}
 
 
 class Step(NamedTuple):
@@ -106,8 +112,8 @@ def _schedule_differences(recipe, steps):
 
 
 def _share_differences(recipe, steps):
-    """Workers have fetched two batches ahead, so the steps after a change do not count."""
-    lag = 2 * (recipe.loader == "workers")
+    """Workers and trainers fetch batches ahead, so the steps after a change do not count."""
+    lag = recipe.batches_ahead
     counts = {start: Counter() for start in recipe.stages}
     num_ranks = {x.name: x.num_ranks for x in recipe.sites}
     stages_by_site = {}

@@ -1,0 +1,26 @@
+"""Generated pre-training scripts with a trainer put the right samples into the model.
+
+`make proof-pretraining` runs many more seeds.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.learner.generated.fleets.recipes import drawn
+from tests.support.learner.generated.fleets.verdicts import judge
+from tests.support.learner.generated.verdicts import RIGHT, tracing
+
+pytestmark = pytest.mark.release
+
+
+@pytest.fixture(scope="module")
+def trace_of():
+    with tracing(has_fleets=True, has_extras=True) as trace_of:
+        yield trace_of
+
+
+@pytest.mark.parametrize("seed", [x for x in range(24) if drawn(x).needs_extras])
+def test_the_model_holds_the_planned_samples_after_a_fleets_events(trace_of, seed):
+    verdict = judge(drawn(seed), trace_of(seed, "declared"))
+    assert verdict.kind == RIGHT, f"{drawn(seed)}: {verdict}"
