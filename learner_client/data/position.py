@@ -247,6 +247,19 @@ class DataPosition:
 
     # -- for the loaders that resume -------------------------------------------------------
 
+    def claim(self, position: LoaderPosition) -> None:
+        """Removes a position from the unclaimed ones."""
+        self.unclaimed = [x for x in self.unclaimed if x is not position]
+
+    def give_back(self, position: LoaderPosition) -> None:
+        """Undoes `claim` for a loader that no step has used."""
+        self.unclaimed.insert(0, position.as_idle() if self.has_stepped else position)
+
+    @property
+    def is_restarting(self) -> bool:
+        """Whether earlier processes have taken steps, and this one has not."""
+        return self.joined.local_step > 0 and not self.has_stepped
+
     @property
     def is_inherited(self) -> bool:
         """Whether this run is a branch, and the loaded record is still that of its parent."""

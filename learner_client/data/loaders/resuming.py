@@ -124,17 +124,11 @@ class RecordedLoaders:
         if reader in self._open_readers and not inspection.has_state(reader.epochs.loader):
             self._open_readers = [x for x in self._open_readers if x is not reader]
             if reader.resumed_from is not None and not reader.num_steps:  # It served an evaluation.
-                idle = reader.resumed_from.as_idle()
-                self._position.unclaimed.insert(
-                    0, idle if self._position.has_stepped else reader.resumed_from
-                )
+                self._position.give_back(reader.resumed_from)
 
     def end_step(self) -> None:
         """Notes which loaders have fed the step. At the first step, it warns of doubtful ones."""
-        is_first_after_restart = (
-            self._position.joined.local_step > 0 and not self._position.has_stepped
-        )
-        for reader in self._open_readers if is_first_after_restart else ():
+        for reader in self._open_readers if self._position.is_restarting else ():
             if not reader.is_self_positioned and (warning := self._compose_warning(reader)):
                 self._warn(Reason.DATA_NOT_RESUMED, warning)
         self._feeding = []
@@ -175,10 +169,8 @@ class RecordedLoaders:
             return False
         if reader.start == 0:
             # In a branch, start=0 discards only the parent's position. A restart still resumes.
-            is_restart = joined.is_branch and not (
-                self._position.is_inherited or self._position.has_stepped
-            )
-            return is_restart and reader.is_restartable
+            is_new = self._position.is_inherited or self._position.has_stepped
+            return joined.is_branch and not is_new and reader.is_restartable
         # Without our checkpoints, the script may have positioned an iterator or a stateful loader.
         return joined.has_checkpoints or reader.is_restartable
 
@@ -198,8 +190,7 @@ class RecordedLoaders:
         if self._position.bare_count is not None:
             self._resume_by_count(readers, self._position.bare_count)
             return
-        is_restarting = self._position.joined.local_step > 0 and not self._position.has_stepped
-        if is_restarting and not self._position.loaded_record.positions:
+        if self._position.is_restarting and not self._position.loaded_record.positions:
             for reader in readers:
                 if self.without_record is not None and not reader.is_self_positioned:
                     self.without_record(reader)
@@ -234,9 +225,7 @@ class RecordedLoaders:
                 is_for_this_pass = is_alike(reader.epochs, position.start) == wants_alike
                 if is_for_this_pass and self._try_match(reader, position):
                     claims[reader] = position
-                    self._position.unclaimed = [
-                        x for x in self._position.unclaimed if x is not position
-                    ]
+                    self._position.claim(position)
                     break
         # Loaders that gave equally many batches were read in step, as by zip(). If one of them
         # begins anew, the others must do so too.
@@ -262,12 +251,9 @@ class RecordedLoaders:
             first.load(state, Place(epoch), draws={})
         elif saved.num_batches:
             first.skip(count, draws={}, shuffle_seed=saved.choose_seed(readers[0].shuffle_seed))
+            length = inspection.length_of(first.loader)
             for other in readers[1:]:
-                if (
-                    inspection.length_of(other.epochs.loader)
-                    == inspection.length_of(first.loader)
-                    > 0
-                ):
+                if length and inspection.length_of(other.loader) == length:
                     other.epochs.skip(count, draws={}, shuffle_seed=other.shuffle_seed)
         for reader in readers:
             reader.match = Continuation(reader.epochs.place)
@@ -285,9 +271,9 @@ class RecordedLoaders:
         for position in self._position.unclaimed:
             if (position.start.loader, position.start.seeds, position.place.epoch) == wanted:
                 known = position
+                self._position.claim(position)
                 break
         draws = known.start.draws if known else {}
-        self._position.unclaimed = [x for x in self._position.unclaimed if x is not known]
         shuffle_seed = reader.shuffle_seed
         if self._position.bare_count is not None:
             shuffle_seed = self._position.bare_count.choose_seed(shuffle_seed)
@@ -340,11 +326,10 @@ class RecordedLoaders:
         That flag sets the model back to a snapshot but keeps the newest record, so that the data in
         between is not trained again. A reader that began before that record defeats this.
         """
-        if not (
-            self._position.loaded_record.is_skipped_to and reader.num_given
-        ) or self._may_resume(reader):
+        record = self._position.loaded_record
+        if not (record.is_skipped_to and reader.num_given) or self._may_resume(reader):
             return False
-        feeding = (x for x in self._position.loaded_record.positions if not x.is_idle)
+        feeding = (x for x in record.positions if not x.is_idle)
         return reader.num_skipped < min((x.place.num_batches for x in feeding), default=0)
 
     def _explain_fresh_start(self, reader: Reader[Any]) -> str:
