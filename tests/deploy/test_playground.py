@@ -1,4 +1,4 @@
-"""k8s/playground.sh with fakes in place of Docker and kind."""
+"""k8s/playground.sh with fakes in place of Docker and kind. test_tutorial.py has real clusters."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """`diloco init` writes a project that runs, and leaves the user's files alone.
 
-test_container_variables.py gives its settings to Compose.
+test_container_variables.py gives its settings to Compose, and test_tutorial.py deploys it.
 """
 
 from __future__ import annotations
