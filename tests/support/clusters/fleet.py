@@ -26,6 +26,7 @@ VALUES = {
     "learner": {"resources": _SMALL, "env": [{"name": "DILOCO_PACE", "value": "0.2"}]},
     "synchronizer": {"resources": _SMALL, "image": images.SYNCHRONIZER},
     "evaluator": {"enabled": False},
+    "caretaker": {"enabled": True},
 }
 """The README's script without an end, paced so that two cores carry all nodes."""
 
@@ -49,8 +50,8 @@ class Fleet:
         declared = tree / "k8s/chart/files/settings.yaml"
         if not (declared.exists() and "recipe:" in declared.read_text()):
             del settings["recipe"]  # A chart before release 0.6.0 would refuse it.
-        caretaker = {"caretaker": {"enabled": True}} if tree == ROOT else {}
-        base.write_text(json.dumps(VALUES | caretaker | {"run": settings}))
+        known = {name: x for name, x in VALUES.items() if tree == ROOT or name != "caretaker"}
+        base.write_text(json.dumps(known | {"run": settings}))
         flags = ("--create-namespace", f"--values={base}", "--values=-")
         chart = str(tree / "k8s/chart")
         return self.helm("install", "run", chart, *flags, given=json.dumps(values))
