@@ -79,10 +79,12 @@ RUN REQUIRE_C_KERNELS=1 pip wheel --quiet --no-deps --no-build-isolation --wheel
 # The layers that both images share.
 FROM ${BASE} AS runtime
 # The user is numeric so that orchestrators can verify that it is not root. The folders are mount
-# points, and a new volume inherits their owner.
+# points, and a new volume inherits their owner. Their parent is open to all, because a platform such
+# as OpenShift chooses another user.
 RUN groupadd --gid 10001 diloco \
  && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /tmp --shell /usr/sbin/nologin diloco \
- && install --directory --owner 10001 --group 10001 --mode 0750 /var/lib/diloco \
+ && install --directory --owner 10001 --group 10001 --mode 0755 /var/lib/diloco \
+ && install --directory --owner 10001 --group 10001 --mode 0750 \
         /var/lib/diloco/run /var/lib/diloco/store /var/lib/diloco/key /var/lib/diloco/self \
         /var/lib/diloco/certs /var/lib/diloco/certs/authority /var/lib/diloco/certs/synchronizer \
         /var/lib/diloco/certs/learner /var/lib/diloco/certs/viewer /var/lib/diloco/certs/operator \
