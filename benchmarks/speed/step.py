@@ -8,6 +8,7 @@ import statistics
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
@@ -26,8 +27,8 @@ from learner_client.integrations.loading import FleetBatchSampler
 BASELINE: Final = "bcb9e700"
 BATCH: Final = 256
 NUM_SAMPLES: Final = 5_000_000
-PAUSE_S: Final = 0.02
-"""Stands for a GPU's work, and lets the rounds keep up with the steps."""
+PAUSES_S: Final = {"in a tight loop": 0.0, "after a pause": 0.02}
+"""A pause stands for a GPU's work. It lets the rounds keep up, and leaves the caches cold."""
 
 
 def train(answers: str) -> None:
@@ -45,9 +46,11 @@ def train(answers: str) -> None:
         optimizer.register_step_post_hook(read_clock)
         batches = learner.batches(FleetBatchSampler(learner, NUM_SAMPLES, BATCH))
         for line in sys.stdin:
+            num_steps, pause_s = json.loads(line)
             seconds = []
-            for _ in itertools.islice(batches, int(line)):
-                time.sleep(PAUSE_S)
+            for _ in itertools.islice(batches, num_steps):
+                if pause_s:
+                    time.sleep(pause_s)
                 optimizer.zero_grad()
                 loss = model(torch.randn(4, 8)).square().mean()
                 loss.backward()
@@ -70,9 +73,9 @@ def start_learner(stack: ExitStack, source: Path) -> Process:
         return Process(stack, command, folder / "learner", variables)
 
 
-def measure(learner: Process, num_steps: int) -> float:
+def measure(learner: Process, num_steps: int, pause_s: float) -> float:
     """Returns the median microseconds of the learner's next steps."""
-    learner.order(str(num_steps))
+    learner.order(json.dumps([num_steps, pause_s]))
     [answer] = learner.wait_until(learner.answers, "the steps")
     return 1e6 * float(statistics.median(answer["seconds"]))
 
@@ -81,12 +84,15 @@ def measure(learner: Process, num_steps: int) -> float:
 @click.option("--steps", type=click.IntRange(1), default=100, help="Steps of each turn.")
 def main(steps: int) -> None:
     """Measures and publishes."""
+    times: dict[str, Sequence[float]] = {}
+    figures: dict[str, Sequence[float]] = {}
     with built(BASELINE) as old, ExitStack() as stack:
         learners = [start_learner(stack, source) for source in (old, ROOT)]
-        _warm_up, *turns = ([measure(x, steps) for x in learners] for _ in range(1 + REPEATS))
-    before, today = zip(*turns, strict=True)
-    times = {"0.7.0, µs": before, "today, µs": today}
-    figures = {**times, "ratio": ratios(today, before)}
+        for case, pause_s in PAUSES_S.items():
+            turns = [[measure(x, steps, pause_s) for x in learners] for _ in range(1 + REPEATS)]
+            before, today = zip(*turns[1:], strict=True)  # The first turn warms up.
+            times |= {f"{case}, 0.7.0, µs": before, f"{case}, today, µs": today}
+            figures |= times | {f"{case}, ratio": ratios(today, before)}
     markdown = (
         f"CPU time of the training thread in `learner.step`, with leased batches of {BATCH}. Each "
         f"figure is the median of {steps} steps, and the two learners take {REPEATS} turns.\n\n"
