@@ -122,14 +122,17 @@ class DataPosition:
 
     def on_step(self, local_step: int) -> None:
         """Records the data that feeds the training, at the end of the step with this number."""
+        self._record_step = local_step
         if self._loaders is not None:
             self._loaders.end_step()
+        is_leased = self.joined.is_leased
+        if is_leased and self.has_stepped and not self.trainer:
+            return  # With leases, only a trainer's values change the record after the first step.
         if not self.has_stepped:
             self.unclaimed = [x.as_idle() for x in self.unclaimed]
             self.bare_count = None
             self.has_stepped = True
-        self._record_step = local_step
-        if not self.joined.is_leased:
+        if not is_leased:
             self.sources.on_step()
         self._encode_record()
 

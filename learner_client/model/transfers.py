@@ -113,6 +113,9 @@ class Transfers:
         Returns:
             A function that waits until ``out`` is complete, for any thread; None if it already is.
         """
+        if self._are_on_host(tensors):
+            pack(tensors, out)
+            return None
         copies = []
         for side, runs in self._divide(tensors, out).items():
             if side is None:
@@ -203,12 +206,16 @@ class Transfers:
         if len(sides := list(self._sides.values())) == 1:
             sides[0].expect(len(vector))
 
+    def _are_on_host(self, tensors: Sequence[Tensor]) -> bool:
+        """Whether there are tensors, and no device is involved in copying them."""
+        return bool(tensors) and not self._sides and all(map(_IS_CPU, tensors))
+
     def _divide(
         self, tensors: Sequence[Tensor], vector: Tensor
     ) -> dict[SideStream | None, list[_Run]]:
         """Returns the runs by their stream. Those without one are ready to be used."""
-        if not self._sides and all(map(_IS_CPU, tensors)):
-            return {None: [_Run(tensors, vector)]} if tensors else {}
+        if self._are_on_host(tensors):
+            return {None: [_Run(tensors, vector)]}
         divided: dict[SideStream | None, list[_Run]] = {}
         at = 0
         for device, found in itertools.groupby(tensors, attrgetter("device")):

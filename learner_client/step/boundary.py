@@ -130,7 +130,8 @@ class Boundary:
         """Copies the fragments that the synchronizer will pull next."""
         for capture in self._exchange.prepare_captures():
             self._model.capture(self._layout().fragments[capture.stamp.fragment], capture)
-            capture.vetoes = [veto for x in self._observers if (veto := x.pending_veto())]
+            if self._observers:
+                capture.vetoes = [veto for x in self._observers if (veto := x.pending_veto())]
             # This drops the fragment's earlier copy, whose pinned memory the next one reuses.
             self._exchange.offer_copy(capture)
 

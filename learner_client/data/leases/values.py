@@ -9,6 +9,7 @@ from typing import Any, Final
 import torch
 
 from decoupled_diloco.values.data_sources import DataSource, LeasePlaces
+from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation
 
 _USED: Final = -1
@@ -33,7 +34,7 @@ class Lease:
     stop: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class LeaseProgress:
     """The position in the leased data at an inner-step boundary.
 
