@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from types import SimpleNamespace
 
 import pyarrow
 import pytest
@@ -12,6 +13,7 @@ from torch.utils.data import DataLoader
 from examples.parquet_rows import ParquetRows
 from learner_client.integrations.loading import FleetBatchSampler, Source
 from tests.learner.checkpoint.test_data_position import started
+from tests.support.documents import blocks, page
 
 GROUP_BYTES = 11_000
 """A little more than a cached row group takes."""
@@ -51,6 +53,17 @@ def test_a_cache_does_not_serve_the_rows_of_a_replaced_file(tmp_path):
 def test_a_pattern_without_files_is_refused(tmp_path):
     with pytest.raises(FileNotFoundError, match="no file matches"):
         ParquetRows(f"{tmp_path}/*.parquet", cache=tmp_path, cache_bytes=1)
+
+
+def test_the_guides_lines_read_parquet_files(tmp_path):
+    [code] = (x for x in blocks(page("guide")) if "ParquetRows" in x)
+    code = code.replace("s3://bucket/web/*.parquet", write_files(tmp_path, [30, 50]))
+    code = code.replace("/dev/shm/web", str(tmp_path / "cache"))
+    names = {x.__name__: x for x in (ParquetRows, FleetBatchSampler, Source)}
+    with started(tmp_path / "learner") as (learner, _):
+        exec(code, names := names | {"island": learner, "args": SimpleNamespace(batch=8)})
+        batch = next(iter(DataLoader(names["rows"], batch_sampler=names["sampler"])))
+    assert len(set(batch["id"].tolist())) == 8
 
 
 @pytest.mark.integration
