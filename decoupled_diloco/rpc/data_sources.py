@@ -19,6 +19,7 @@ def source_to(source: DataSource) -> pb.DataSource:
         given_name=source.given_name,
         fingerprint=source.fingerprint,
         set_aside=[pb.DataLease(start=start, stop=stop) for start, stop in source.set_aside],
+        suspects=[pb.DataLease(start=start, stop=stop) for start, stop in source.suspects],
         may_grow=source.may_grow,
     )
 
@@ -35,6 +36,7 @@ def source_from(message: pb.DataSource) -> DataSource:
         given_name=message.given_name,
         fingerprint=message.fingerprint,
         set_aside=tuple((x.start, x.stop) for x in message.set_aside),
+        suspects=tuple((x.start, x.stop) for x in message.suspects),
         may_grow=message.may_grow,
     )
     try:

@@ -510,6 +510,7 @@ class DataSource(_message.Message):
     FINGERPRINT_FIELD_NUMBER: _builtins.int
     SET_ASIDE_FIELD_NUMBER: _builtins.int
     MAY_GROW_FIELD_NUMBER: _builtins.int
+    SUSPECTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name; empty for the unnamed source, which is the only one before release 0.7.0."""
     length: _builtins.int
@@ -536,6 +537,12 @@ class DataSource(_message.Message):
         and stop are set.
         """
 
+    @_builtins.property
+    def suspects(self) -> _containers.RepeatedCompositeFieldContainer[Global___DataLease]:
+        """Like set_aside, the positions on which scripts have failed, if they lie in several epochs. A
+        sample that is at two of them is left out at all other positions, until its trials have ended.
+        """
+
     def __init__(
         self,
         *,
@@ -549,10 +556,11 @@ class DataSource(_message.Message):
         fingerprint: _builtins.str = ...,
         set_aside: _abc.Iterable[Global___DataLease] | None = ...,
         may_grow: _builtins.bool = ...,
+        suspects: _abc.Iterable[Global___DataLease] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_size", b"block_size", "fingerprint", b"fingerprint", "given_name", b"given_name", "growth", b"growth", "length", b"length", "may_grow", b"may_grow", "name", b"name", "open_blocks", b"open_blocks", "seed", b"seed", "set_aside", b"set_aside"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_size", b"block_size", "fingerprint", b"fingerprint", "given_name", b"given_name", "growth", b"growth", "length", b"length", "may_grow", b"may_grow", "name", b"name", "open_blocks", b"open_blocks", "seed", b"seed", "set_aside", b"set_aside", "suspects", b"suspects"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,7 +25,7 @@ MAX_LEASE_SAMPLES: Final = 1 << 26
 
 MAX_OPEN_BLOCKS: Final = 1 << 16
 MAX_GROWTHS: Final = 256
-MAX_SET_ASIDE: Final = 256
+MAX_BAD_RANGES: Final = 256
 _MAX_FINGERPRINT_CHARACTERS: Final = 64
 
 WITHHELD_LENGTH: Final = MAX_COUNT
@@ -62,8 +62,9 @@ class DataSource:
         given_name: the name that scripts have since given to nameless data.
         fingerprint: a kind, a colon and a hash that tell the data from other data of its length.
         set_aside: the start and stop of the latest positions that were given up as bad records.
-        may_grow: whether a script declares that its data only ever grows at the end. The run does
-            not record this.
+        suspects: likewise, those that scripts have failed on and that await their trials. The run
+            records neither this field nor the next.
+        may_grow: whether a script declares that its data only ever grows at the end.
     """
 
     name: str
@@ -75,6 +76,7 @@ class DataSource:
     given_name: str = ""
     fingerprint: str = ""
     set_aside: tuple[tuple[int, int], ...] = ()
+    suspects: tuple[tuple[int, int], ...] = ()
     may_grow: bool = False
 
     @property
@@ -155,13 +157,14 @@ class DataSource:
             raise ValueError(f"a data source is given the name {self.given_name[:80]!r}")
         if len(self.fingerprint) > _MAX_FINGERPRINT_CHARACTERS:
             raise ValueError("the fingerprint of a data source is too long")
-        if len(self.growth) > MAX_GROWTHS or len(self.set_aside) > MAX_SET_ASIDE:
+        bad_ranges = (*self.set_aside, *self.suspects)
+        if len(self.growth) > MAX_GROWTHS or len(bad_ranges) > 2 * MAX_BAD_RANGES:
             raise ValueError("a data source lists too many growths or bad records")
         positions = [0, *(position for position, _ in self.growth), MAX_COUNT]
         is_growing = all(a < b for a, b in pairwise([0, *self.lengths]))
         if self.growth and not (is_growing and positions == sorted(positions)):
             raise ValueError("the growth of a data source is out of order")
-        if not all(0 < stop - start <= MAX_LEASE_SAMPLES for start, stop in self.set_aside):
+        if not all(0 < stop - start <= MAX_LEASE_SAMPLES for start, stop in bad_ranges):
             raise ValueError("the bad records of a data source are no ranges of a lease")
         return self
 

@@ -80,7 +80,7 @@ def lease_data(
     if wishes:
         for source in before:
             _warn_of_new_order(engine, request.learner_id, source, sources[source.name].source)
-        recorded = (state.data.seeds.announce(sources[x.source.name].source) for x in wishes)
+        recorded = (state.data.announce(x.source.name) for x in wishes)
         granted = map(_grant_message, recorded, leases)
         return pb.LeaseDataResponse(granted=granted, clock=engine.clock_message())
     [lease] = leases
@@ -210,8 +210,7 @@ def sources_for_learners(state: CoreState) -> list[pb.DataSource]:
     """Returns the recorded sources. Those of a branch include its parent's."""
     if state.data is None:
         return []
-    recorded = (x.source for x in state.data.sources.values() if x.source.length)
-    return [source_to(state.data.seeds.announce(source)) for source in recorded]
+    return [source_to(x) for x in map(state.data.announce, state.data.sources) if x.length]
 
 
 def settings_for_learners(state: CoreState) -> RunSettings:

@@ -69,6 +69,16 @@ def test_a_record_that_was_set_aside_stays_out_of_later_epochs():
     ]
 
 
+def test_a_sample_that_has_failed_in_two_epochs_comes_only_in_its_trials():
+    clean = read(WEB, 0, 400)
+    first, second, *others = (at for at, (_, index) in enumerate(clean) if index == 27)
+    source = replace(WEB, suspects=((first, first + 1), (second - 1, second + 1)))
+    changed = [at for at, sample in enumerate(read(source, 0, 400)) if sample != clean[at]]
+    assert changed == others
+    decided = replace(WEB, set_aside=((first, first + 1),), suspects=((second, second + 1),))
+    assert read(decided, second, second + 1) != [clean[second]]
+
+
 def test_a_long_range_that_was_set_aside_loses_only_the_samples_that_fail_again():
     first, second = ({index for _, index in read(WEB, x, x + 30)} for x in (0, 100))
     once = replace(WEB, set_aside=((0, 30),))

@@ -93,8 +93,7 @@ class LeaseQueue:
         self.num_ahead = 0
         self.num_handed = 0
         self.wanted_at = 0
-        self._samples: dict[bool, SourceSamples] = {}
-        """By whether the script shuffles. They cache orders, and stay until `source` changes."""
+        self._samples: SourceSamples | None = None
         self._held: deque[_HeldLease] = deque()
         self._used_up: deque[Lease] = deque()
         self._num_used_up = 0
@@ -132,7 +131,6 @@ class LeaseQueue:
             source = replace(source, seed=seed)
         if source != self.source:
             self.source = source
-            self._samples = {}
             self._cached_reserve = None
 
     def make_wish(self) -> DataSource:
@@ -187,10 +185,12 @@ class LeaseQueue:
 
     def find_samples(self, *, is_shuffled: bool) -> SourceSamples:
         """Returns the samples at its positions. Using them needs no lock."""
-        if (samples := self._samples.get(is_shuffled)) is None:
-            source = self.source if is_shuffled else replace(self.source, seed="")
-            samples = self._samples[is_shuffled] = SourceSamples(source)
-        return samples
+        source = self.source
+        if source.seed and not is_shuffled:
+            source = replace(source, seed="")
+        if self._samples is None or self._samples.source is not source:
+            self._samples = SourceSamples(source, self._samples)
+        return self._samples
 
     def take_back(self, num_samples: int) -> None:
         """Lets the newest samples be handed out again, as far as they are untrained.

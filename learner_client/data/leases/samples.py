@@ -24,44 +24,73 @@ _FEW_SAMPLES: Final = 0.05
 
 
 class SourceSamples:
-    """The samples of one source as the run has recorded it. Without a seed, they are in order."""
+    """The samples of one source as the run has recorded it. Without a seed, they are in order.
 
-    def __init__(self, source: DataSource) -> None:
-        self._source = source
-        self._order = _GrownOrder(source) if source.growth else _EpochOrder(source)
+    Args:
+        source: the source.
+        earlier: those of the same source at an earlier time, whose computed order may still serve.
+    """
+
+    def __init__(self, source: DataSource, earlier: SourceSamples | None = None) -> None:
+        self.source = source
+        self._order: _GrownOrder | _EpochOrder
+        if earlier and earlier.source.seed == source.seed and earlier.source.has_order_of(source):
+            self._order = earlier._order
+        else:
+            self._order = _GrownOrder(source) if source.growth else _EpochOrder(source)
 
     def find(self, runs: Iterable[Run], offset: int = 0) -> list[Index]:
         """Returns the epoch and the index, plus ``offset``, at each position."""
+        source = self.source
         samples: list[Index] = []
         for epoch, run in runs:
-            first = epoch * self._source.first_length
-            samples += self._order.find(range(first + run.start, first + run.stop))
-        # The first epoch cannot meet a bad record again, and finding them may be slow.
-        if self._source.set_aside and max(samples)[0] and (bad := self._bad_indices):
-            samples = [self._replace(*x) if x[1] in bad else x for x in samples]
+            first = epoch * source.first_length
+            positions = range(first + run.start, first + run.stop)
+            found = self._order.find(positions)
+            # The first epoch cannot meet a bad record again, and finding them may be slow.
+            if source.suspects or (source.set_aside and found[-1][0]):
+                found = list(map(self._avoid_bad_record, positions, found))
+            samples += found
         return [(epoch, offset + index) for epoch, index in samples] if offset else samples
 
+    def _avoid_bad_record(self, position: int, sample: Index) -> Index:
+        """Returns the sample, or a good one nearby that differs by epoch, and that every site has.
+
+        A suspect stays at its own positions. These are its trials, which decide its fate.
+        """
+        epoch, index = sample
+        if index not in self._avoided:
+            return sample
+        is_trial = any(start <= position < stop for start, stop in self.source.suspects)
+        if is_trial and index not in self._set_aside:
+            return sample
+        length = self.source.first_length
+        index = (index - epoch) % length
+        while index in self._avoided:
+            index = (index - 1) % length
+        return epoch, index
+
     @functools.cached_property
-    def _bad_indices(self) -> frozenset[int]:
-        """The samples to leave out. At least half of the source stays.
+    def _set_aside(self) -> set[int]:
+        """The samples to leave out for good.
 
         A range that was set aside also holds good samples. If there are many, only those count that
         were set aside in two epochs.
         """
-        ranges = (self._order.find(range(*x)) for x in self._source.set_aside)
-        counts = Counter(index for samples in ranges for _, index in samples)
-        length = self._source.first_length
-        least = 1 if len(counts) <= max(_FEW_SAMPLES * length, 1) else 2
-        bad = frozenset(index for index, count in counts.items() if count >= least)
-        return bad if 2 * len(bad) <= length else frozenset()
+        once = self._find_indices(self.source.set_aside, least=1)
+        are_few = len(once) <= max(_FEW_SAMPLES * self.source.first_length, 1)
+        return once if are_few else self._find_indices(self.source.set_aside, least=2)
 
-    def _replace(self, epoch: int, index: int) -> Index:
-        """Returns a good sample nearby, which differs from epoch to epoch, and every site has."""
-        length = self._source.first_length
-        index = (index - epoch) % length
-        while index in self._bad_indices:
-            index = (index - 1) % length
-        return epoch, index
+    @functools.cached_property
+    def _avoided(self) -> set[int]:
+        """Those, and the samples on which scripts have failed in two epochs. Half always stay."""
+        avoided = self._set_aside | self._find_indices(self.source.suspects, least=2)
+        return avoided if 2 * len(avoided) <= self.source.first_length else set()
+
+    def _find_indices(self, ranges: Iterable[tuple[int, int]], *, least: int) -> set[int]:
+        """Returns the samples that are at ``least`` so many positions of some ranges."""
+        counts = Counter(index for x in ranges for _, index in self._order.find(range(*x)))
+        return {index for index, count in counts.items() if count >= least}
 
 
 class _EpochOrder:

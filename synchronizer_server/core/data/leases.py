@@ -452,6 +452,12 @@ class DataLeases:
         """The default source. Each round settles it at once, and lists its merged ranges."""
         return self.sources[UNNAMED]
 
+    def announce(self, name: str) -> DataSource:
+        """Returns a source as learners see it."""
+        source = self.seeds.announce(self.sources[name].source)
+        suspects = self.sources[name].list_recurring_suspects()
+        return replace(source, suspects=suspects) if suspects else source
+
     @property
     def has_named(self) -> bool:
         """Whether the run has a named source."""

@@ -8,7 +8,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Final
 
-from decoupled_diloco.values.data_sources import MAX_GROWTHS, MAX_SET_ASIDE, DataSource
+from decoupled_diloco.values.data_sources import MAX_BAD_RANGES, MAX_GROWTHS, DataSource
 from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.free_ranges import FreeRanges, overlapping
@@ -74,7 +74,7 @@ class SourceLeases:
     def begin(cls, source: DataSource) -> SourceLeases:
         """Returns the account of a source of which nothing has been leased."""
         data = DataRecord(length=source.first_length if source.leases_end_with_epoch else 0)
-        return cls(SourceRecord(source=replace(source, may_grow=False), data=data))
+        return cls(SourceRecord(source=replace(source, suspects=(), may_grow=False), data=data))
 
     # -- handing out -----------------------------------------------------------------------------
 
@@ -203,7 +203,7 @@ class SourceLeases:
         self.skip(bad)
         if bad and self.source.length:  # Learners leave these samples out of later epochs.
             added = ((x.start, x.stop) for x in map(self._count_through_epochs, bad))
-            set_aside = (*self.source.set_aside, *added)[-MAX_SET_ASIDE:]
+            set_aside = (*self.source.set_aside, *added)[-MAX_BAD_RANGES:]
             self.amend(replace(self.source, set_aside=set_aside))
         if self.source.leases_end_with_epoch:
             return [SetAside(x.epoch, x.start, x.stop) for x in bad]
@@ -389,6 +389,14 @@ class SourceLeases:
     def find_free(self, wanted: DataRange) -> list[DataRange]:
         """Returns the parts of a range that are neither on lease nor merged, in order."""
         return self._free.common(wanted)
+
+    def list_recurring_suspects(self) -> tuple[tuple[int, int], ...]:
+        """Returns the `DataSource.suspects` if they lie in several epochs, as a bad record may."""
+        ranges = [self._count_through_epochs(x) for x in self._suspects.ranges[:MAX_BAD_RANGES]]
+        if not (ranges and self.source.length):
+            return ()
+        first, last = (self.source.find_epoch(x.stop)[0] for x in (ranges[0], ranges[-1]))
+        return tuple((x.start, x.stop) for x in ranges) if first < last else ()
 
     @property
     def has_suspects(self) -> bool:

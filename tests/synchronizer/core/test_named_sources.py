@@ -103,6 +103,14 @@ def test_a_bad_record_is_named_by_its_epoch_and_position(leases):
     assert reloaded(leases).sources["web"].source.set_aside == ((19, 20),)
 
 
+def test_learners_hear_of_suspects_once_they_lie_in_two_epochs(leases):
+    leases.failed("a", ONE, [DataRange(0, 3, 4), DataRange(0, 7, 8)], 10, "web")
+    assert leases.announce("web") == WEB
+    leases.failed("a", ONE, [DataRange(0, 8, 9)], 20, "web")
+    assert leases.announce("web").suspects == ((3, 4), (7, 8), (8, 9))
+    assert leases.sources["web"].source == WEB
+
+
 def test_new_samples_precede_the_reserves_that_were_given_back(leases):
     commit(leases, 1, (1, 4))
     leases.give_back("a", ONE)
