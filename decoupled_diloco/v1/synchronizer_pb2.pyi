@@ -511,6 +511,7 @@ class DataSource(_message.Message):
     SET_ASIDE_FIELD_NUMBER: _builtins.int
     MAY_GROW_FIELD_NUMBER: _builtins.int
     SUSPECTS_FIELD_NUMBER: _builtins.int
+    IS_TRAINED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name; empty for the unnamed source, which is the only one before release 0.7.0."""
     length: _builtins.int
@@ -527,6 +528,8 @@ class DataSource(_message.Message):
     """A kind, a colon and a hash of the data. Learners compare those of the same kind."""
     may_grow: _builtins.bool
     """In a wish: a greater length than the recorded one means that samples were appended."""
+    is_trained: _builtins.bool
+    """In the answer to a Join: whether any of its samples are merged."""
     @_builtins.property
     def growth(self) -> _containers.RepeatedCompositeFieldContainer[Global___SourceGrowth]:
         """Each time that samples were appended to it, in order."""
@@ -557,10 +560,11 @@ class DataSource(_message.Message):
         set_aside: _abc.Iterable[Global___DataLease] | None = ...,
         may_grow: _builtins.bool = ...,
         suspects: _abc.Iterable[Global___DataLease] | None = ...,
+        is_trained: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_size", b"block_size", "fingerprint", b"fingerprint", "given_name", b"given_name", "growth", b"growth", "length", b"length", "may_grow", b"may_grow", "name", b"name", "open_blocks", b"open_blocks", "seed", b"seed", "set_aside", b"set_aside", "suspects", b"suspects"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_size", b"block_size", "fingerprint", b"fingerprint", "given_name", b"given_name", "growth", b"growth", "is_trained", b"is_trained", "length", b"length", "may_grow", b"may_grow", "name", b"name", "open_blocks", b"open_blocks", "seed", b"seed", "set_aside", b"set_aside", "suspects", b"suspects"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

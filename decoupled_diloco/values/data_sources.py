@@ -63,7 +63,8 @@ class DataSource:
         fingerprint: a kind, a colon and a hash that tell the data from other data of its length.
         set_aside: the start and stop of the latest positions that were given up as bad records.
         suspects: likewise, those that scripts have failed on and that await their trials. The run
-            records neither this field nor the next.
+            does not record this field and the later ones.
+        is_trained: in the answer to a join, whether any of its samples are merged.
         may_grow: whether a script declares that its data only ever grows at the end.
     """
 
@@ -77,6 +78,7 @@ class DataSource:
     fingerprint: str = ""
     set_aside: tuple[tuple[int, int], ...] = ()
     suspects: tuple[tuple[int, int], ...] = ()
+    is_trained: bool = False
     may_grow: bool = False
 
     @property

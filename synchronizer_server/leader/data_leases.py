@@ -65,7 +65,6 @@ def lease_data(
     before = [sources[x.source.name].source for x in wishes if x.source.name in sources]
     if not request.knows_orders:
         check_plain_orders(before if wishes else [state.data.default.source])
-    _warn_of_restarted_data(engine, request.learner_id, wishes)
     effects = engine.handle(
         ev.DataRequested(
             learner_id=request.learner_id,
@@ -149,25 +148,6 @@ def _warn_of_new_order(
     )
 
 
-def _warn_of_restarted_data(engine: Engine, learner_id: str, wishes: Sequence[LeaseWish]) -> None:
-    """Warns if a new source has the length of nameless data that the run has trained."""
-    leases = engine.core.state.data
-    assert leases is not None, "checked"
-    stated = (x.source for x in wishes if x.source.name not in leases.sources)
-    if not (new := {x.length: x.name for x in stated if not is_nameless(x.name)}):
-        return
-    for name, totals in leases.totals_by_source().items():
-        is_unclaimed = is_nameless(name) and not leases.sources[name].source.given_name
-        if is_unclaimed and totals.merged and totals.length in new:
-            engine.deps.warnings.warn(
-                Reason.SOURCES_UNNAMED,
-                learner_id,
-                f"source {new[totals.length]!r} begins at its first sample. If it is the data of "
-                f"the same length of which the run has trained {totals.merged} samples without a "
-                "name, those now repeat; give it as Source(data, was_unnamed=True) to continue",
-            )
-
-
 def _take_back(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
     if request.wishes:
         raise malformed("a request both returns data and asks for leases")
@@ -210,7 +190,9 @@ def sources_for_learners(state: CoreState) -> list[pb.DataSource]:
     """Returns the recorded sources. Those of a branch include its parent's."""
     if state.data is None:
         return []
-    return [source_to(x) for x in map(state.data.announce, state.data.sources) if x.length]
+    trained = {name for name, totals in state.data.totals_by_source().items() if totals.merged}
+    recorded = (x for x in map(state.data.announce, state.data.sources) if x.length)
+    return [source_to(dataclasses.replace(x, is_trained=x.name in trained)) for x in recorded]
 
 
 def settings_for_learners(state: CoreState) -> RunSettings:

@@ -156,7 +156,24 @@ class LeasedSources:
             raise UsageError(
                 Reason.CONFIG_CONFLICT, "two sources continue the same data; leave one of them out"
             )
+        self._warn_of_restarts(resolved, [x for x in nameless if not x.given_name])
         return resolved
+
+    def _warn_of_restarts(self, declared: list[DataSource], nameless: list[DataSource]) -> None:
+        """Warns of each new name with the length of nameless data that the run has trained."""
+        trained = {x.name for x in self._listed_at_join.values() if x.is_trained}
+        trained |= {name for name, queue in self.queues.items() if queue.num_handed}
+        lengths = {x.length for x in nameless if x.name in trained}
+        for source in declared:
+            is_new = source.name not in self.queues and source.name not in self._listed_at_join
+            if is_new and source.length in lengths:
+                self.warn_once(
+                    Reason.SOURCES_UNNAMED,
+                    f"restart of {source.name}",
+                    f"source {source.name!r} begins at its first sample. If it is the data of the "
+                    "same length that the run has trained without a name, samples now repeat; give "
+                    "it as Source(data, was_unnamed=True) to continue",
+                )
 
     def _open_all(self, declared: Sequence[DataSource]) -> list[LeaseQueue]:
         if not self.leader_has_sources:

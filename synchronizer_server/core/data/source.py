@@ -74,7 +74,8 @@ class SourceLeases:
     def begin(cls, source: DataSource) -> SourceLeases:
         """Returns the account of a source of which nothing has been leased."""
         data = DataRecord(length=source.first_length if source.leases_end_with_epoch else 0)
-        return cls(SourceRecord(source=replace(source, suspects=(), may_grow=False), data=data))
+        recorded = replace(source, suspects=(), is_trained=False, may_grow=False)
+        return cls(SourceRecord(source=recorded, data=data))
 
     # -- handing out -----------------------------------------------------------------------------
 
