@@ -291,6 +291,7 @@ class LearnerCallback:
     def _begin_schedule(self, *, is_own: bool) -> None:
         """Restarts the schedules' clock. With ``is_own``, it counts from the branch's start."""
         self._has_own_schedule = is_own
+        self._last_run_tokens = 0
         self._schedule_clock = ScheduleClock(
             per_step=1, limit=self._steps_per_global_step, round_steps=self._steps_per_global_step
         )
@@ -724,8 +725,12 @@ class LearnerCallback:
 
     def _advance_schedules(self) -> None:
         """Advances the schedules by one local step, but never past the next global step."""
-        global_step = self._progress.global_step
-        if not self._schedule_clock.is_at(global_step):
+        progress = self._progress
+        global_step = progress.global_step
+        # A restore sets the tokens back at once, and the global step only with its first round.
+        is_set_back = progress.num_tokens < self._last_run_tokens
+        self._last_run_tokens = progress.num_tokens
+        if is_set_back or not self._schedule_clock.is_at(global_step):
             self._update_run_steps()
         self.fleet_steps: float = self._schedule_clock.read(global_step)
         count = self._count

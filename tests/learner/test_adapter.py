@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 import torch
 from torch.optim import lr_scheduler as schedulers
 
 from decoupled_diloco.errors import UsageError
+from decoupled_diloco.values.endings import RunProgress
 from learner_client import State
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.schedule import move, rewind, span_of
+from learner_client.services.trainer_record import TrainerRecord
 from tests.support.learner.learner_kit import descend, make_model, make_settings
 
 
@@ -30,6 +34,21 @@ def test_a_loop_ends_with_the_run_and_so_does_its_schedule():
     assert diloco.fleet_steps == diloco.run_steps > 0
     assert optimizer.param_groups[0]["lr"] == pytest.approx(0)
     assert diloco.learner.status.state is State.LEFT
+
+
+def test_a_restore_sets_a_schedule_of_tokens_back_before_its_first_round():
+    optimizer = torch.optim.SGD((model := make_model()).parameters(), lr=1.0)
+    scheduler = schedulers.LinearLR(optimizer, 1.0, 0.0, 1000)
+    run = make_settings(total_global_steps=0, total_tokens=1000)
+    with LearnerCallback(mode="local", settings=run) as diloco:
+        diloco.join(model, optimizer)
+        diloco.drive_scheduler(scheduler, span_of(scheduler))
+        for num_tokens in (700, 400):
+            with mock.patch.object(
+                TrainerRecord, "progress", RunProgress(200, 0, num_tokens, 1000)
+            ):
+                diloco.end_step(1)
+            assert optimizer.param_groups[0]["lr"] == pytest.approx(1 - num_tokens / 1000, abs=0.01)
 
 
 def test_an_exception_leaves_the_run_and_undoes_the_changes_to_the_trainer():
