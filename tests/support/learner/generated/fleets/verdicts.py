@@ -161,6 +161,12 @@ class _Passes:
         self._most_repeated = _count_faults(recipe) * sync
         self._most_late = sync
         """The samples of an epoch that may still wait in leases when the next one begins."""
+        self._most_reserved = 0.0
+        """At progress 0, the samples that other sites may hold for an outage. In a leased mixture,
+        that reserve is a quarter of the rest of the run, whatever is left of the epoch."""
+        is_blended = "unnamed" not in recipe.data or recipe.grows
+        if self._is_leased and is_blended and len({x.site for x in steps}) > 1:
+            self._most_reserved = weight * recipe.total_tokens / 4
         self._most_queued = 0
         """A failed site's samples that wait behind another's reserve. Without a name, that reserve
         may last for all of the next epoch."""
@@ -190,7 +196,8 @@ class _Passes:
             merged.update(step.samples)
             num_left = self._length - len(used)
             where = f"of {self._name} by step {mark}, while {num_left} are untrained"
-            if num_repeated > self._most_repeated and num_left > self._most_late:
+            most_waiting = self._most_late + self._most_reserved * max(1 - step.true_progress, 0)
+            if num_repeated > self._most_repeated and num_left > most_waiting:
                 yield f"{num_repeated} repeated samples {where}"
                 return
             is_early = num_left > self._most_late + self._most_repeated
