@@ -83,11 +83,12 @@ def make_order(source: DataSource, epoch: int) -> SampleOrder | Permutation | Bl
 
 
 def make_shard_order(
-    source: DataSource, epoch: int, shard: int, num_shards: int
+    source: DataSource, epoch: int, shard: int, num_shards: int, num_learners: int = 1
 ) -> Callable[[int], int]:
     """Returns the function from a position in one epoch of a fixed shard to a sample.
 
     A shard of a named source has every n-th sample, or equally many samples in every n-th block.
+    ``shard`` and ``num_shards`` are a ``rank_shard`` in a run of ``num_learners``.
     """
     strided = range(shard, source.length, num_shards)
     own = replace(source, length=len(strided))
@@ -96,16 +97,25 @@ def make_shard_order(
         return lambda position: strided[order[position]]
     # With one key for all shards, they would read neighboring blocks at the same time.
     order = _make_named_order(own, epoch, shard)
-    num_blocks, num_left = divmod(source.length, num_shards * source.block_size)
-    # Each shard has one piece of the samples that are left after equally many blocks.
-    piece = source.length - num_left + shard * (num_left // num_shards)
-    piece += min(shard, num_left % num_shards)
+    # A rank's samples are a part of its learner's, so islands of different sizes never overlap.
+    rank, learner = divmod(shard, num_learners)
+    learner_length = len(range(learner, source.length, num_learners))
+    of_rank = _deal_blocks(learner_length, source.block_size, rank, num_shards // num_learners)
+    of_learner = _deal_blocks(source.length, source.block_size, learner, num_learners)
+    return lambda position: of_learner(of_rank(order[position]))
 
-    def find_sample(position: int) -> int:
-        block, offset = divmod(order[position], source.block_size)
+
+def _deal_blocks(length: int, block_size: int, part: int, num_parts: int) -> Callable[[int], int]:
+    """Returns the function from an index within every n-th block to one among all samples."""
+    num_blocks, num_left = divmod(length, num_parts * block_size)
+    # Each part has one piece of the samples that are left after equally many blocks.
+    piece = length - num_left + part * (num_left // num_parts) + min(part, num_left % num_parts)
+
+    def find_sample(index: int) -> int:
+        block, offset = divmod(index, block_size)
         if block == num_blocks:
             return piece + offset
-        return (block * num_shards + shard) * source.block_size + offset
+        return (block * num_parts + part) * block_size + offset
 
     return find_sample
 

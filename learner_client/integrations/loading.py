@@ -250,17 +250,17 @@ class FleetBatchSampler(Sampler[list[int]]):
             place = place_of(self._learner, self._meter)
             check_enough(shortest.length, f"samples of {shortest.name!r}", place)
             self._update_weights()
+            num_learners = self._learner.settings.num_learners
             first = sum(positions.values())
             if counts.named.are_ranks_staggered:  # An island's step then holds one longer batch.
-                data_rank = place.shard // self._learner.settings.num_learners
-                first += data_rank * self._batch_size
+                first += place.shard // num_learners * self._batch_size
             batch = []
             for source_index in mixture.choose(first, self._batch_size):
                 source = sources[source_index]
                 own_length = len(range(place.shard, source.length, place.num_shards))
                 epoch, position = divmod(positions[source.name], own_length)
                 positions[source.name] += 1
-                index = order(source, epoch, place.shard, place.num_shards)(position)
+                index = order(source, epoch, place.shard, place.num_shards, num_learners)(position)
                 batch.append(mixture.offsets[source_index] + index)
                 self._meter.drawn_names.append(source.name)
             self._meter.on_drawn(self._batch_size)

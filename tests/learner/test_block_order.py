@@ -22,9 +22,11 @@ def list_windows(source):
     return list(dict.fromkeys(find_window(x, source.length, size) for x in range(source.length)))
 
 
-def list_shard(source, shard, num_shards, epoch=0):
+def list_shard(source, shard, num_shards, epoch=0, num_learners=1):
     length = len(range(shard, source.length, num_shards))
-    return list(map(make_shard_order(source, epoch, shard, num_shards), range(length)))
+    return list(
+        map(make_shard_order(source, epoch, shard, num_shards, num_learners), range(length))
+    )
 
 
 @pytest.mark.parametrize(("block_size", "open_blocks"), [(1, 1), (1, 4), (5, 1), (3, 4), (4, 7)])
@@ -110,6 +112,16 @@ def test_shards_divide_the_samples_and_share_few_blocks(length):
     shards = [list_shard(web(length, 10, 4), x, 5) for x in range(5)]
     assert sorted(itertools.chain(*shards)) == list(range(length))
     assert sum(len({x // 10 for x in own}) for own in shards) <= length // 10 + 5
+
+
+def test_islands_of_different_sizes_divide_the_samples():
+    for length in range(12, 130):
+        shards = [
+            list_shard(web(length, 5, 4), learner + 3 * rank, 3 * size, num_learners=3)
+            for learner, size in enumerate([1, 2, 4])
+            for rank in range(size)
+        ]
+        assert sorted(itertools.chain(*shards)) == list(range(length))
 
 
 def test_shards_do_not_read_neighboring_blocks_at_the_same_time():
