@@ -153,7 +153,7 @@ LABEL org.opencontainers.image.title="Decoupled DiLoCo learner" \
 EXPOSE 8080
 HEALTHCHECK --interval=20s --timeout=10s --start-period=120s --retries=3 \
     CMD ["diloco-health", "writing", "/var/lib/diloco/run", \
-         "--name-file", "/var/lib/diloco/self/learner-id", "--max-age", "60"]
+         "--name-file", "/var/lib/diloco/self/learner-id", "--max-age", "60", "--stepped"]
 ENTRYPOINT ["diloco-learner"]
 CMD ["train", "--run-dir", "/var/lib/diloco/run", \
      "--learner-id-file", "/var/lib/diloco/self/learner-id"]

@@ -109,7 +109,8 @@ x-learner: &learner
     <<: *dials
     DILOCO_COMMAND: ${LEARNER_COMMAND:-}
     DILOCO_INTEGRATION: ${LEARNER_INTEGRATION:-}
-    # Not a flag, which a LEARNER_IMAGE of an earlier release would refuse.
+    # Not flags, which a LEARNER_IMAGE of release 0.7.0 would refuse.
+    HEALTH_NEEDS_STEP: "true"
     DILOCO_LEARNER_ID_POOL: /var/lib/diloco/run/ids
     DILOCO_CHECKPOINTS: ${DILOCO_CHECKPOINTS:-/var/lib/diloco/run/checkpoints}
     DILOCO_CHECKPOINT_EVERY_S: ${DILOCO_CHECKPOINT_EVERY_S:-60}

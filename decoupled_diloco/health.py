@@ -43,11 +43,17 @@ def serving(address: str, timeout: float) -> int:
 @click.option(
     "--max-age", type=SECONDS, default=0.0, show_default=True, help="seconds; 0 accepts any age"
 )
-def writing(run_dir: Path, name: str | None, name_file: Path | None, max_age: float) -> int:
-    """Check that a process writes metrics under RUN_DIR, as a learner does at every step.
-
-    With --max-age, a learner must also have finished a step since its start.
-    """
+@click.option(
+    "--stepped",
+    is_flag=True,
+    envvar="HEALTH_NEEDS_STEP",
+    show_envvar=True,
+    help="a learner must also have finished a step since its start",
+)
+def writing(
+    run_dir: Path, name: str | None, name_file: Path | None, max_age: float, *, stepped: bool
+) -> int:
+    """Check that a process writes metrics under RUN_DIR, as a learner does at every step."""
     if (name is None) == (name_file is None):
         raise UsageError(Reason.CONFIG_CONFLICT, "give exactly one of --name and --name-file")
     if name_file is not None:
@@ -57,7 +63,7 @@ def writing(run_dir: Path, name: str | None, name_file: Path | None, max_age: fl
             raise _unhealthy(f"{name_file} cannot be read yet ({error})") from error
     journal = run_dir / "metrics" / f"{name}.jsonl"
     check_writing(journal, max_age_s=max_age, now=time.time())
-    if max_age and name != "evaluator":
+    if stepped and name != "evaluator":
         _check_stepped(journal)
     return EXIT_OK
 

@@ -59,6 +59,24 @@ def test_missing_server_is_unhealthy() -> None:
     assert "127.0.0.1:1 does not answer" in unwell("serving", "127.0.0.1:1", "--timeout", "0.5")
 
 
+@pytest.mark.parametrize("flags", [["--stepped"], []], ids=["flag", "variable"])
+def test_a_probe_may_ask_for_a_step_since_the_start(tmp_path, monkeypatch, flags):
+    if not flags:
+        monkeypatch.setenv("HEALTH_NEEDS_STEP", "true")
+    arguments = ("writing", str(tmp_path), "--name=a", *flags)
+    (tmp_path / "metrics").mkdir()
+    for kind, is_healthy in (
+        ("start", False), ("offline", False), ("step", True), ("offline", True),
+        ("start", False), ("joined", False), ("step", True),
+    ):  # fmt: skip
+        with closing(Journal(tmp_path / "metrics/a.jsonl")) as writer:
+            writer.write(kind)
+        if is_healthy:
+            assert ask(*arguments).return_value == 0
+        else:
+            assert "has no step" in unwell(*arguments)
+
+
 def test_learner_is_healthy_while_it_writes_its_steps(tmp_path: Path) -> None:
     name = tmp_path / "learner-id"
     arguments = ("writing", str(tmp_path), "--name-file", str(name), "--max-age", "60")
@@ -67,16 +85,8 @@ def test_learner_is_healthy_while_it_writes_its_steps(tmp_path: Path) -> None:
     assert mentions(unwell(*arguments), "learner-7.jsonl", "read")
     journal = tmp_path / "metrics" / "learner-7.jsonl"
     journal.parent.mkdir()
-    for kind, is_healthy in (
-        ("start", False), ("offline", False), ("step", True), ("offline", True),
-        ("start", False), ("joined", False), ("step", True),
-    ):  # fmt: skip
-        with closing(Journal(journal)) as writer:
-            writer.write(kind)
-        if is_healthy:
-            assert ask(*arguments).return_value == 0
-        else:
-            assert "has no step" in unwell(*arguments)
+    journal.touch()
+    assert ask(*arguments).return_value == 0
     os.utime(journal, (0, 0))
     assert "the limit is 60 s" in unwell(*arguments)
     assert ask("writing", str(tmp_path), "--name", "learner-7").return_value == 0

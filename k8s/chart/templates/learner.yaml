@@ -81,6 +81,8 @@ env:
   - {name: DILOCO_RUN_DIR, value: /var/lib/diloco/run}
   - {name: DILOCO_METRICS_ADDRESS, value: "0.0.0.0:{{ $metricsPort }}"}
   - {name: DILOCO_DRAINED_EXIT_CODE, value: "0"}
+  # For the probe. It is no flag, which an image of release 0.7.0 would refuse.
+  - {name: HEALTH_NEEDS_STEP, value: "true"}
   {{- include "diloco.stateVariables" .root | nindent 2 }}
   - {name: OMP_NUM_THREADS, value: "1"}
   {{- if include "diloco.pinsHosts" .root }}

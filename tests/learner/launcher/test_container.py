@@ -169,6 +169,7 @@ def test_the_readme_script_is_ready_serves_metrics_and_is_exported(start, tmp_pa
 
     wait_for(is_serving, "the script serves metrics")
     probe = ["writing", str(tmp_path / "run"), f"--name-file={tmp_path / 'id'}", "--max-age=60"]
+    probe.append("--stepped")
 
     def is_ready():
         with contextlib.suppress(DilocoError):
