@@ -28,7 +28,7 @@ HANDSHAKES = re.compile(
 )
 NO_CAPABILITIES = {
     "JoinRequest": {"relays_claim"},
-    "JoinResponse": {"seed"},
+    "JoinResponse": {"seed", "is_recipe_default"},
     "WatchRequest": {"fetches", "asks_for_stripes", "asks_for_seed", "ends_cut"},
     "RecoverHello": {"donor", "pending"},
     "OfferBuffersResponse": {"needs_payload"},
