@@ -168,10 +168,11 @@ class _Passes:
         if self._is_leased and is_blended and len({x.site for x in steps}) > 1:
             self._most_reserved = weight * recipe.total_tokens / 4
         self._most_queued = 0
-        """A failed site's samples that wait behind another's reserve. Without a name, that reserve
-        may last for all of the next epoch."""
-        if self._is_leased and "unnamed" in recipe.data:
+        """A failed site's samples that wait behind another's reserve, which may last for all of the
+        next epoch, or until the source's stage has ended."""
+        if self._is_leased:
             self._most_queued = self._most_repeated * (len({x.site for x in steps}) > 1)
+        if self._is_leased and "unnamed" in recipe.data:
             self._most_late += 2 * len(recipe.sites) * RunSettings().data_lease_length
 
     def list_differences(self):
