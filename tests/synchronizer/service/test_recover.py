@@ -152,8 +152,6 @@ async def test_stalled_donor_is_replaced_and_notified() -> None:
         asked = await a.expect("donate")
         donor = Donor(a, offer(a, asked), *chunks(STATE)[:2], ends=False)
         await until(lambda: len(recipient.data) == chunks(STATE)[2].chunk.offset_bytes)
-        # Until the leader has seen that write return, a deadline would blame the recipient.
-        await until(lambda: not fleet.engine.recoveries.find(asked.recovery_id).is_blocked)
         fleet.skip(fleet.settings.push_timeout_s)
         await donate(b)
         assert await recipient.end() is None
