@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+from unittest import mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
+from synchronizer_server.leader import recovery_streams
 from tests.support.synchronizer.fake_donor import (
     STATE,
     Donor,
@@ -144,7 +146,9 @@ async def test_a_hostile_donor_is_refused_and_the_next_one_asked(
         await until(lambda: fleet.engine.core.state.roster.find("a").local_step == a.local_step)
 
 
-async def test_stalled_donor_is_replaced_and_notified() -> None:
+async def test_stalled_donor_is_replaced_and_notified(monkeypatch) -> None:
+    progressed = mock.Mock(wraps=recovery_streams._progressed)
+    monkeypatch.setattr(recovery_streams, "_progressed", progressed)
     async with serving(**recovering(push_timeout_s=30.0)) as fleet:
         a, b = await trained(fleet, "a", "b")
         x = await fleet.learner("x")
@@ -152,6 +156,9 @@ async def test_stalled_donor_is_replaced_and_notified() -> None:
         asked = await a.expect("donate")
         donor = Donor(a, offer(a, asked), *chunks(STATE)[:2], ends=False)
         await until(lambda: len(recipient.data) == chunks(STATE)[2].chunk.offset_bytes)
+        # The header and both chunks each renew the deadline when they arrive, and again when their
+        # write to the recipient returns. That may be after the recipient has read them.
+        await until(lambda: progressed.call_count == 2 * 3)
         fleet.skip(fleet.settings.push_timeout_s)
         await donate(b)
         assert await recipient.end() is None
