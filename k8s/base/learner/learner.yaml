@@ -128,6 +128,7 @@ spec:
             - {name: DILOCO_METRICS_ADDRESS, value: "0.0.0.0:8080"}
             # `diloco drain` ends its index as done, so that the Job can still be complete.
             - {name: DILOCO_DRAINED_EXIT_CODE, value: "0"}
+            - {name: HEALTH_NEEDS_STEP, value: "true"}
             - {name: OMP_NUM_THREADS, value: "1"}
           ports:
             - {name: metrics, containerPort: 8080}

@@ -136,6 +136,7 @@ spec:
                     - {name: DILOCO_METRICS_ADDRESS, value: "0.0.0.0:8080"}
                     # `diloco drain` ends its index as done, so that the Job can still be complete.
                     - {name: DILOCO_DRAINED_EXIT_CODE, value: "0"}
+                    - {name: HEALTH_NEEDS_STEP, value: "true"}
                     - {name: OMP_NUM_THREADS, value: "1"}
                     - {name: DILOCO_TLS_CERT, value: /etc/diloco/tls/tls.crt}
                     - {name: DILOCO_TLS_KEY, value: /etc/diloco/tls/tls.key}
