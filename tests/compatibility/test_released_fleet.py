@@ -101,14 +101,14 @@ def pass_state_on(sources, synchronizer: str, folder: Path, *arguments: str) -> 
 )
 def test_optimizer_state_passes_between_the_versions_both_ways(sources, synchronizer, tmp_path):
     run = pass_state_on(sources, synchronizer, tmp_path)
-    assert "FRESH_STATE" not in (run / "second").read_text()
+    assert "FRESH_STATE" not in (run / "second.log").read_text()
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("sources", ["0.7.0"], indirect=True)
 def test_a_peer_that_sends_no_learned_group_values_causes_a_warning(sources, tmp_path):
     run = pass_state_on(sources, "today", tmp_path, "counting")
-    assert mentions((run / "second").read_text(), "FRESH_STATE", "values count", "upgrade")
+    assert mentions((run / "second.log").read_text(), "FRESH_STATE", "values count", "upgrade")
 
 
 @pytest.mark.parametrize(
