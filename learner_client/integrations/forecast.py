@@ -6,16 +6,14 @@ relate, also if documents of any length are packed.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from decoupled_diloco.errors import Reason
+from learner_client.monitoring.progress import log_line
 
 if TYPE_CHECKING:
     from learner_client import Island, Learner
-
-_LOG: Final = logging.getLogger(__name__)
 
 _MEASURED_STEPS: Final = 8
 _MANY_EPOCHS: Final = 4
@@ -94,7 +92,7 @@ class Forecast:
             for (name, length), share in zip(lengths.items(), shares, strict=True)
             if share
         }
-        _LOG.info("forecast of the epochs in the rest of the run: %s", _describe(epochs))
+        log_line(f"forecast of the epochs in the rest of the run: {_describe(epochs)}")
         mean = num_samples / sum(lengths[name] for name in epochs)
         most = max(_MANY_EPOCHS, _TIMES_THE_MEAN * mean)
         if repeated := {name: count for name, count in epochs.items() if count > most}:
