@@ -26,7 +26,7 @@ class Site:
 
     Attributes:
         batches: the samples of each step, as the island's ranks divide them.
-        num_merged: its steps that are merged, which are all but those of the last sync.
+        num_merged: its merged steps. The last sync's steps are not merged yet.
     """
 
     def __init__(self) -> None:

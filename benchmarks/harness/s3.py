@@ -39,7 +39,8 @@ def s3_server(folder: Path, host: str = "127.0.0.1") -> Iterator[str]:
         "-volume.max=32", "-volume.minFreeSpace=0", "-s3", f"-s3.config={folder}/s3.json",
         "-s3.port.iceberg=0", *(f"-{name}={port}" for name, port in ports.items()),
     ]  # fmt: skip
-    endpoint, log = f"http://{host}:{ports['s3.port']}", folder / "log"
+    endpoint = f"http://{host}:{ports['s3.port']}"
+    log = folder / "log"
     with log.open("w") as file:
         process = subprocess.Popen(command, stdout=file, stderr=file, cwd=folder)
     try:

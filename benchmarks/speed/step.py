@@ -1,4 +1,4 @@
-"""The fixed CPU time of ``learner.step`` on a tiny model with leases, beside that of 0.7.0."""
+"""The fixed CPU time of ``learner.step`` on a tiny model with leases, compared with 0.7.0."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ class Grant:
         num_tokens: the tokens that all learners had trained at that step.
         is_final: whether that step is the last of the run.
         seed: True if this incarnation must upload the initial parameters.
-        is_recipe_default: True if it seeds a run for which nobody has chosen a recipe.
+        is_recipe_default: True if it seeds a run whose operator has not named a recipe.
         snapshot: global step of the newest snapshot that began before this join, and so lacks it.
         protocol: the negotiated protocol version.
         shard_addresses: where the initial parameters go, if the synchronizer has shards.

@@ -93,9 +93,11 @@ def _find_window_after_growth(source: DataSource, position: int) -> DataRange:
     if position >= growth.end:
         return _find_window(replace(source, growth=()), position, growth.end)
     if position in mixed and 2 * growth.num_new > len(mixed):
-        count, part = growth.count_new, replace(source, length=growth.num_new, growth=())
+        count = growth.count_new
+        part = replace(source, length=growth.num_new, growth=())
     else:
-        count, part = growth.count_old, growth.before
+        count = growth.count_old
+        part = growth.before
     window = _find_window(part, count(position))
     stretches = range(mixed.start), mixed, range(mixed.stop, growth.end)
     around = next(x for x in stretches if position in x)
