@@ -90,10 +90,17 @@ def assert_no_wait_names(fleet: Fleet, index: int, begin: float, end: float) -> 
 
 def test_slow_learners_contribute_without_delaying_others(fleet: Fleet) -> None:
     """Learners at half and one twentieth of the speed do not slow the rounds down."""
+    # One slow step can serve several rounds in a row, so contributions do not mark the steps.
+    startup_end = fleet.wait_until(fleet.rounds, "the first round")[0]["time"]
+
+    def slow_steps() -> Lines:
+        return between(fleet.steps(CRAWLING), startup_end, math.inf)[:3]
+
+    fleet.wait_until(lambda: len(slow_steps()) == 3, "the slowest to step")
     fleet.wait_until(lambda: num_contributions(fleet, CRAWLING) >= 3, "the slowest to contribute")
     rounds = fleet.rounds()
     assert num_contributions(fleet, HALF_SPEED) > num_contributions(fleet, CRAWLING)
-    for earlier, later in pairwise(contributions(rounds, CRAWLING)[-3:]):
+    for earlier, later in pairwise(slow_steps()):
         inside = between(rounds, earlier["time"], later["time"])
         assert len(inside) >= 5, "rounds go on while the slowest is in its inner step"
         for index in (0, 1):
@@ -101,7 +108,6 @@ def test_slow_learners_contribute_without_delaying_others(fleet: Fleet) -> None:
             assert len(steps) >= 5, "the others step on meanwhile"
             assert len(steps) <= 4 * len(inside), "rounds keep to the pace of the fast ones"
             assert len(contributions(inside, index)) >= 0.5 * len(inside)
-    startup_end = rounds[0]["time"]
     assert_no_wait_names(fleet, CRAWLING, startup_end, math.inf)
     assert_no_wait_names(fleet, HALF_SPEED, startup_end, math.inf)
 
