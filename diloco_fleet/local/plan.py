@@ -7,6 +7,7 @@ import os
 import random
 import socket
 import sys
+from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -450,6 +451,10 @@ _OWN_PORTS: Final = range(20_000, 30_000)
 
 _TRIES: Final = 100
 
+_NUM_CLAIMS: Final = 64
+_claims: Final[deque[int]] = deque()
+"""The descriptors that mark the ports which this process chose last."""
+
 
 def free_ports(*ports: int) -> list[int]:
     """Returns distinct free ports on the loopback interface.
@@ -467,9 +472,25 @@ def free_ports(*ports: int) -> list[int]:
 def _free_port(probes: ExitStack, port: int) -> int:
     # Random order, because other processes may be probing at the same time.
     for candidate in () if port else random.SystemRandom().sample(_OWN_PORTS, _TRIES):
-        with suppress(UsageError):
+        with suppress(UsageError, OSError):
+            _claim(candidate)
             return _probe(probes, candidate)
     return _probe(probes, port)
+
+
+def _claim(port: int) -> None:
+    """Keeps other fleets from choosing a port while its server starts or restarts.
+
+    The mark is the UDP port with the same number, which does not hinder the server.
+
+    Raises:
+        OSError: the port is marked already.
+    """
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as mark:
+        mark.bind((_HOST, port))
+        _claims.append(mark.detach())
+    if len(_claims) > _NUM_CLAIMS:
+        os.close(_claims.popleft())
 
 
 def _probe(probes: ExitStack, port: int) -> int:

@@ -235,6 +235,13 @@ def test_free_ports_are_distinct_even_if_the_same_one_is_drawn(monkeypatch) -> N
     assert len(set(free_ports(0, 0, 0))) == 3
 
 
+def test_a_chosen_port_is_not_chosen_again_before_its_server_listens(monkeypatch) -> None:
+    (port,) = free_ports(0)
+    monkeypatch.setattr(random.SystemRandom, "sample", lambda *_: [port])
+    assert free_ports(0) != [port]
+    assert free_ports(port) == [port]
+
+
 def test_free_ports_differ_between_scripts_with_the_same_seed() -> None:
     def ports_after_seeding() -> list[int]:
         random.seed(42)
