@@ -11,6 +11,8 @@ import difflib
 import dis
 import functools
 import inspect
+import itertools
+import re
 import weakref
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -26,6 +28,8 @@ Weights = Callable[[float], Mapping[str, float]]
 """Returns the sources' weights by name, for a progress from 0 to 1."""
 
 _NUM_PROBES: Final = 200
+_MIN_SIMILARITY: Final = 0.85
+"""One letter more or less in a name of four is similar; an added suffix, as in "_hq", is not."""
 _WRITING_OPERATIONS: Final = {"STORE_GLOBAL", "STORE_ATTR", "STORE_SUBSCR"}
 _CONSUMING_NAMES: Final = {"next", "pop", "popleft"}
 
@@ -118,18 +122,19 @@ class Stages:
         return _Probe(progress, names, trial.shares)
 
     def _refuse_misspelling(self, failed: _Probe) -> None:
-        """Raises if an unknown name resembles that of a source which no stage names.
+        """Raises if a stage has a weight for no source, in place of a source that no stage names.
 
         Any other unknown name may be meant for a later sampler that shares the function.
         """
         declared = {source.name for source in self._mixture.sources}
         unused = declared.difference(*(x.names for x in self._probes))
-        for name in failed.names:
-            if name not in declared and (meant := difflib.get_close_matches(name, unused)):
+        for name, meant in itertools.product(failed.names, sorted(unused)):
+            if name not in declared and _is_misspelling(name, meant):
                 raise UsageError(
                     Reason.CONFIG_INVALID,
                     f"{name!r} has a weight at progress {failed.progress:.1%} but is no source, "
-                    f"and the source {meant[0]!r} never has one; check the spelling",
+                    f"and the source {meant!r} never has one; correct the spelling, or leave "
+                    f"out {meant!r} if {name!r} belongs to a later sampler",
                 )
 
     def _warn_of_branch(self, learner: Learner | Island) -> None:
@@ -168,6 +173,13 @@ def check_sources(learner: Learner | Island, mixture: Mixture) -> None:
                 "run or in an earlier sampler, so this sampler will fail; give every learner the "
                 "same data, and other data another name",
             )
+
+
+def _is_misspelling(name: str, meant: str) -> bool:
+    """Whether two names are nearly equal. Other numbers, as in "web1" and "web2", are no typo."""
+    if re.findall(r"\d+", name) != re.findall(r"\d+", meant):
+        return False
+    return difflib.SequenceMatcher(None, name.lower(), meant.lower()).ratio() >= _MIN_SIMILARITY
 
 
 def _may_keep_state(weights: Weights) -> bool:

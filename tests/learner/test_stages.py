@@ -53,6 +53,8 @@ def test_a_misspelt_name_in_the_last_stage_is_refused_before_the_first_step():
     [
         (staged({"math": 1}), "'math' has a weight but is no source"),
         (staged({"web-v2": 1}), "'web-v2' has a weight but is no source"),
+        (staged({"books2": 1}), "'books2' has a weight but is no source"),
+        (staged({"books_hq": 1}), "'books_hq' has a weight but is no source"),
         (staged({"web": 0}), "add up to 0"),
         (staged(None), "TypeError"),
         (lambda progress: [{"web": 1}][int(progress / 0.8)], "IndexError"),
