@@ -32,7 +32,7 @@ ALWAYS = ("setuptools",)
 # Only some supported Pythons need these, so the one that writes the lock would not find them.
 CONDITIONAL = {"async-timeout": 'python_full_version < "3.11.3"'}
 # Generated code refuses an older protobuf: these stay on the release of the pinned grpcio-tools.
-LIKE_GRPCIO_TOOLS = ("grpcio-health-checking", "grpcio-status")
+LIKE_GRPCIO_TOOLS = ("grpcio-health-checking", "grpcio-reflection", "grpcio-status")
 # Whatever torch build the environment has, these belong to the build and not to the lock.
 # torchvision loads only with the build that it was made for, and litdata reads tokens without it.
 NOT_LISTED = ("nvidia-", "cuda-", "triton", "torchvision")

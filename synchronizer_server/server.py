@@ -57,13 +57,14 @@ from synchronizer_server.merge.flattening import threads_for
 from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election, new_election
 from synchronizer_server.node.node import Node
-from synchronizer_server.node.ports import Ports
+from synchronizer_server.node.ports import COMMON_SERVICES, SERVICES, Ports
 from synchronizer_server.node.run_settings import SettingsAdopted, SettingsChoice
 from synchronizer_server.node.shard import ShardProcess, run_idle
 from synchronizer_server.node.snapshot_folder import WAIT_S, SnapshotFolder
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner, ThreadRunner
 from synchronizer_server.service.misdirected import add_misdirected
+from synchronizer_server.service.reflection import add_reflection
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings
@@ -413,6 +414,7 @@ class Server:
             ReplicationService(lambda: board.replication, board.no_replication), server
         )
         add_misdirected(server, self._refusals)
+        add_reflection(server, (*SERVICES, *COMMON_SERVICES))
         logger.info("serving run %s on port %d", self._run.run_id, ports.port)
         return ports
 

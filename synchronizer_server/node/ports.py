@@ -16,7 +16,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.tokens import KnownTokens
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
-from synchronizer_server.rpc.access import RULES, SHARD_RULES
+from synchronizer_server.rpc.access import REFLECTION_RULES, RULES, SHARD_RULES
 from synchronizer_server.rpc.deny_list import DenyList
 from synchronizer_server.rpc.guard import Guard, identify_by
 from synchronizer_server.rpc.limits import PeerLimits, backlog_options
@@ -31,8 +31,10 @@ SERVICES: Final = (
     "decoupled_diloco.v1.SynchronizerService",
     "decoupled_diloco.v1.AdminService",
     "decoupled_diloco.v1.ReplicationService",
-    "",
 )
+"""A synchronizer's own services. A health check may name one of them, or none."""
+COMMON_SERVICES: Final = ("decoupled_diloco.v1.ProbeService", "grpc.health.v1.Health")
+"""The services that `Ports` adds for every process."""
 STOP_GRACE_S: Final = 1.0
 CERTIFICATES_S: Final = 30.0
 """Seconds between checks for expiring certificates."""
@@ -82,7 +84,7 @@ class Ports:
         limits = PeerLimits(settings.peer_bounds(run.overlap), time.monotonic)
         tokens = None if settings.known_tokens is None else KnownTokens(settings.known_tokens)
         denied = None if settings.denied_file is None else DenyList(settings.denied_file).check
-        rules = SHARD_RULES if is_shard else RULES
+        rules = SHARD_RULES if is_shard else RULES | REFLECTION_RULES
         guard = Guard(identify_by(tokens), limits, refusals, denied, rules=rules)
         options = server_options() + backlog_options(run.num_learners, run.overlap)
         self._file_limit = open_files.current_limit()
@@ -123,7 +125,7 @@ class Ports:
     async def set_health(self, *, serving: bool) -> None:
         """Sets the status that health checks report."""
         response = health_pb2.HealthCheckResponse
-        for name in SERVICES:
+        for name in (*SERVICES, ""):
             await self._health.set(name, response.SERVING if serving else response.NOT_SERVING)
 
     async def stop(self) -> None:

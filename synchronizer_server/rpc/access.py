@@ -184,6 +184,15 @@ SHARD_RULES: Final = RULES | {
 }
 """The rules at a relay, and at a shard, where the leader also sends and fetches for learners."""
 
+REFLECTION_SERVICES: Final = (
+    "grpc.reflection.v1.ServerReflection",
+    "grpc.reflection.v1alpha.ServerReflection",
+)
+REFLECTION_RULES: Final = {
+    f"/{name}/ServerReflectionInfo": RULES[_ADMIN + "GetStatus"] for name in REFLECTION_SERVICES
+}
+"""Server reflection is open to the same roles as the status."""
+
 PUBLIC: Final = "/grpc.health.v1.Health/"
 """Prefix of the health methods, which need no identity.
 
