@@ -1,4 +1,4 @@
-"""The commands of the guide and the runbook run as written, on the CPUs of one machine."""
+"""The commands of the guide, of a start by hand and of the runbook run as written, on CPUs."""
 
 from __future__ import annotations
 
@@ -73,6 +73,12 @@ def test_the_readme_trains_two_islands(clone):
     assert report["training_loss_last"] < report["training_loss_first"]
 
 
+def test_the_plan_prints_the_lines_that_the_guide_shows(clone):
+    printed = run_shell(block_with("diloco plan"), clone)
+    [shown] = blocks(GUIDE, "text")
+    assert set(shown.splitlines()) <= set(printed.splitlines())
+
+
 def test_the_planned_values_render_for_the_hub_and_both_sites(clone):
     require("helm", "install it")
     run_shell(block_with("diloco plan"), clone)
@@ -98,14 +104,14 @@ def test_two_nodes_pass_the_check_of_an_island(clone):
 
 def test_two_sites_train_over_tls_and_the_model_is_exported(clone):
     """One site has two nodes, and the other is started as for a rehearsal."""
-    [guide] = on_free_ports(GUIDE)
+    [by_hand] = on_free_ports(page("launching"))
     hub, east, watch = (
-        block_with(words, guide)
+        block_with(words, by_hand)
         for words in ("diloco-synchronizer serve", "diloco-learner train", "diloco status")
     )
     issue, _, serve = hub.partition("\n")
     run_shell(issue, clone, HUB="localhost")
-    rehearsal = re.search(r"give each site `(PET_[^`]*)`", GUIDE)[1]
+    rehearsal = re.search(r"`(PET_STANDALONE[^`]*)`", by_hand)[1]
     west = f"export {rehearsal}\n" + east.replace("east-0", "west-0")
     with contextlib.ExitStack() as stack:
 
@@ -125,9 +131,10 @@ def test_two_sites_train_over_tls_and_the_model_is_exported(clone):
 
 
 @pytest.mark.timeout(600)
-def test_the_tasks_of_the_runbook_work_on_the_fleet_of_the_guide(clone):
-    guide, runbook, upgrading = on_free_ports(GUIDE, page("operations"), page("upgrading"))
-    issue, _, serve = block_with("diloco-synchronizer serve", guide).partition("\n")
+def test_the_tasks_of_the_runbook_work_on_a_fleet_that_was_started_by_hand(clone):
+    pages = (page(x) for x in ("launching", "operations", "upgrading"))
+    by_hand, runbook, upgrading = on_free_ports(*pages)
+    issue, _, serve = block_with("diloco-synchronizer serve", by_hand).partition("\n")
     serve = serve.replace("200k", "20M").replace("--keep-snapshots 10", "--keep-snapshots 1000")
     as_hub = serve.partition("diloco-synchronizer")[0]
     show = block_with("diloco status", runbook)
@@ -139,7 +146,7 @@ def test_the_tasks_of_the_runbook_work_on_the_fleet_of_the_guide(clone):
         return stack.enter_context(started_shell(commands, clone, **variables))
 
     def site(name):
-        return block_with("diloco-learner train", guide).replace("east-0", name)
+        return block_with("diloco-learner train", by_hand).replace("east-0", name)
 
     def operate(commands):
         return run_shell(as_operator + commands, clone, **variables)
