@@ -199,13 +199,14 @@ test-services: $(STAMP)
 
 # At least one file for each dependency, and one real fleet.
 BOUNDS_TESTS := \
-	$(addprefix tests/shared/test_,channel.py codecs.py config_cli.py health.py security.py versions.py) \
+	$(addprefix tests/shared/,codecs/test_codecs.py config/test_cli.py rpc/test_channel.py \
+		security/test_security.py test_health.py values/test_versions.py) \
 	$(addprefix tests/synchronizer/,membership http/test_metrics.py http/test_status_page.py \
 		rpc/test_tls_server.py node/test_process.py) \
-	$(addprefix tests/learner/,test_metrics.py test_published_export.py train/test_sources.py \
+	$(addprefix tests/learner/,monitoring/test_metrics.py published/test_export.py train/test_sources.py \
 		train/test_tokenizer.py transport/test_dead_connections.py transport/test_tls.py) \
-	$(addprefix tests/fleet/,chaos/test_docker.py chaos/test_kubernetes.py commands/test_certs.py \
-		commands/test_vision.py report/test_plots.py report/test_view.py) \
+	$(addprefix tests/fleet/,chaos/docker/test_injector.py chaos/kubernetes/test_injector.py \
+		commands/test_certs.py commands/test_vision.py report/test_plots.py view/test_view.py) \
 	tests/fleet/commands/test_cli.py::test_run_help_all_shows_every_flag_once \
 	tests/integration/test_fleet_single.py
 BOUNDS_EXTRAS := $(addprefix tests/extras/test_extras_,callbacks.py export.py low_bit.py schedules.py state.py \
@@ -228,7 +229,7 @@ ISLANDS_lowest-torch := (ddp or tp) and not fsdp2
 ISLANDS_newest-python := fsdp2 and not tp
 # A fleet of the shipped trainer, islands, and a script whose loader's workers get SIGTERM.
 VERSION_FLEETS = tests/integration/test_fleet_single.py tests/gpu/test_training.py \
-	tests/learner/test_loader_workers.py tests/learner/test_ordinary_scripts.py \
+	tests/learner/services/test_loader_workers.py tests/learner/test_ordinary_scripts.py \
 	-k 'one_learner_is_a_fleet or (every_copy and $(ISLANDS_$*)) or forkserver'
 
 .PHONY: test-lowest-torch test-newest-python

@@ -23,7 +23,7 @@ from decoupled_diloco.errors import EXIT_TERMINATED
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
 from examples.parquet_rows import ParquetRows
-from tests.learner.test_parquet_rows import write_files
+from tests.learner.integrations.test_parquet_rows import write_files
 from tests.support.learner.corpus_fleet import losses_of, prepare, start_fleet
 from tests.support.learner.published_kit import StoredRun, bits, tied_model
 from tests.support.object_storage import survives_the_loss_of_its_store

@@ -11,8 +11,8 @@ from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.report.sites import SiteFigures, site_figures
 from diloco_fleet.report.text import markdown, summary_lines
 from diloco_fleet.view.plain_lines import note_lines
-from tests.fleet.report.test_view import drawn, scene, status
 from tests.fleet.report.test_warnings import report_of, warning
+from tests.fleet.view.test_view import drawn, scene, status
 
 
 def round_line(term, global_step, **more):

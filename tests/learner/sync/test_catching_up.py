@@ -1,4 +1,4 @@
-"""A joining learner downloads only what it lacks. test_island_parallelism.py has the islands."""
+"""A joining learner downloads only what it lacks. island/test_parallelism.py has the islands."""
 
 from __future__ import annotations
 

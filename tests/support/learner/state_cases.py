@@ -1,4 +1,4 @@
-"""Optimizers whose ranks keep different state, and what the ranks run in test_island_state.py."""
+"""Optimizers whose ranks keep different state, and the cases of island/test_state.py."""
 
 from __future__ import annotations
 

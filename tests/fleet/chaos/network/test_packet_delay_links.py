@@ -226,7 +226,7 @@ def test_rules_go_with_a_conductor_that_is_killed(bridged: Bridged) -> None:
     program = f"""
 import sys
 from diloco_fleet.chaos.docker.links import LinkedContainer, Links
-from tests.fleet.chaos.test_packet_delay_links import LATE, WithoutNetem
+from tests.fleet.chaos.network.test_packet_delay_links import LATE, WithoutNetem
 Links(WithoutNetem()).disturb(0, LATE, {bridged.containers[0]!r}, lambda undo: None)
 print("begun", flush=True)
 sys.stdin.read()

@@ -90,7 +90,7 @@ def test_mypy_checks_a_caller_against_its_handler(tmp_path):
     (path := tmp_path / "caller.py").write_text(CALLER)
     command = [sys.executable, "-m", "mypy", str(path)]
     done = subprocess.run(
-        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False
+        command, cwd=Path(__file__).parents[4], capture_output=True, text=True, check=False
     )
     wrong = {i for i, line in enumerate(CALLER.splitlines(), 1) if line.endswith("# wrong")}
     assert set(map(int, re.findall(r"caller.py:(\d+): error", done.stdout))) == wrong, done

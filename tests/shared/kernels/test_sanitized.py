@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="preloads the sanitizer in the Linux way"),
 ]
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 FLAGS = (
     *("-shared", "-fPIC", "-O1", "-g1", "-ffp-contract=off", "-fno-sanitize-recover=all"),
     "-fsanitize=address,undefined,float-cast-overflow",
@@ -75,7 +75,7 @@ def test_the_sanitizer_reports_an_overrun_in_the_kernels(run_sanitized):
 
 
 def test_the_property_tests_and_the_fuzzer_pass_under_the_sanitizers(run_sanitized):
-    files = [Path(__file__).with_name(f"test_{x}.py") for x in ("kernels_native", "decoders_fuzz")]
+    files = [Path(__file__).with_name(f"test_{x}.py") for x in ("native", "decoders_fuzz")]
     options = ["-qxs", "--noconftest", "-p", "no:cacheprovider", "-c", os.devnull]
     result = run_sanitized(RUN_TESTS, *options, "--rootdir", ROOT, *files)
     assert result.returncode == 0, result.stdout[-3000:] + result.stderr[:5000]

@@ -17,7 +17,7 @@ from learner_client.data.mixture import Mixture
 from learner_client.data.order import make_order
 from learner_client.data.record import SourceCount
 from learner_client.integrations.loading import FleetBatchSampler, Source
-from tests.learner.checkpoint.test_data_position import read_ahead, started
+from tests.learner.data.test_position import read_ahead, started
 from tests.support.documents import blocks, page
 from tests.support.learner.learner_kit import descend, make_model
 

@@ -13,7 +13,7 @@ from decoupled_diloco.storage.store_format import seal
 from decoupled_diloco.values import curves as module
 from decoupled_diloco.values.curves import MAX_NAMES, MAX_POINTS, Curves, Point
 
-STORED = Path(__file__).parents[1] / "compatibility/curves/0.6.0/curves.json"
+STORED = Path(__file__).parents[2] / "compatibility/curves/0.6.0/curves.json"
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,7 @@ from learner_client.options import LearnerOptions
 from learner_client.services.termination import Termination
 from tests.support.learner.bare_script import bare_script
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 CHECKS = "-stale_weights,-undone_updates,-equal_replicas"
 
 

@@ -14,7 +14,7 @@ from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.kernels import Floats
 from diloco_fleet.planning.model import CODEC_BITS
-from tests.shared.test_codecs import gradient
+from tests.shared.codecs.test_codecs import gradient
 
 SIZES = {"int8": range(128), "int4": range(8), "e3m0": (0, 1, 2, 4, 8, 16, 32, 64)}
 each_format = pytest.mark.parametrize("name", SIZES)

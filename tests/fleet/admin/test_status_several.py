@@ -23,7 +23,7 @@ from diloco_fleet.admin.status import Layout, Seen, StatusClient, StatusPoller, 
 from diloco_fleet.view.live import render
 from diloco_fleet.view.plain_lines import note_lines
 from tests.fleet.commands.test_cli import diloco
-from tests.fleet.report.test_view import scene, status
+from tests.fleet.view.test_view import scene, status
 from tests.support.messages import mentions
 
 AWAY = "127.0.0.1:1"

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 from examples.parquet_rows import ParquetRows
 from learner_client.integrations.loading import FleetBatchSampler, Source
-from tests.learner.checkpoint.test_data_position import started
+from tests.learner.data.test_position import started
 from tests.support.documents import blocks, page
 
 GROUP_BYTES = 11_000

@@ -25,7 +25,7 @@ from tests.support.chaos.bench import FREEZE, NO_REDIS
 from tests.support.chaos.fake_cluster import NOWHERE, FakeCluster
 from tests.support.deploy.manifests import build
 
-COMPONENTS: Final = Path(__file__).parents[3] / "k8s" / "components"
+COMPONENTS: Final = Path(__file__).parents[4] / "k8s" / "components"
 IN_CLUSTERS: Final = [name for name in SHIPPED if name not in ON_FILES]
 MESH: Final = COMPONENTS / "chaos" / "mesh"
 KINDS: Final = {

@@ -362,7 +362,7 @@ def test_grpc_verbosity_defaults_to_errors(given: str | None) -> None:
 
 def test_grpc_knows_every_option_that_the_packages_name():
     """It ignores an unknown one without a message."""
-    root = Path(__file__).parents[2]
+    root = Path(__file__).parents[3]
     packages = "decoupled_diloco", "synchronizer_server", "learner_client", "diloco_fleet"
     source = b"".join(x.read_bytes() for name in packages for x in (root / name).rglob("*.py"))
     names = set(re.findall(rb'\(\s*"(grpc\.[a-z0-9_.]+)",', source))
