@@ -18,7 +18,7 @@ from synchronizer_server.node.restore import restore_store
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.stored_settings import newest_record
 from tests.compatibility.versions import pack
-from tests.learner.data.test_changing_sites import LEASES, Site
+from tests.support.learner.reading_site import LEASES, Site
 from tests.support.synchronizer.shard_kit import running
 
 SOURCES = {"web": 3000, "code": 2000}

@@ -21,8 +21,8 @@ from diloco_fleet.replay.run import hash_of
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.stored_settings import newest_record
 from tests.compatibility.versions import pack
-from tests.fleet.replay.test_recorded import Bench, Toy
-from tests.learner.data.test_changing_sites import LEASES, LOADERS, SHARDS, Site, hub_in, restore
+from tests.support.fleet.recording_bench import Bench, Toy
+from tests.support.learner.reading_site import LEASES, LOADERS, SHARDS, Site, hub_in, restore
 from tests.support.synchronizer.shard_kit import running
 
 _FAST = {"recipe": "fast", "outer_optimizer": "isoloco-wide", "codec_up": "int4"}

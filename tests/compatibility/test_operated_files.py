@@ -16,7 +16,7 @@ from synchronizer_server.store.stored_settings import stored_settings
 from synchronizer_server.tape.reader import Tape
 from tests.compatibility.record_operated import ExactToy, marks_in
 from tests.compatibility.versions import unpack
-from tests.learner.data.test_changing_sites import LENGTH, SHARDS, Site, hub_in
+from tests.support.learner.reading_site import LENGTH, SHARDS, Site, hub_in
 from tests.support.tiers import for_release
 
 FILES = Path(__file__).with_name("operated") / "0.6.0"

@@ -6,7 +6,6 @@ import pytest
 from safetensors.torch import load_file
 
 from tests.compatibility import stored
-from tests.compatibility.test_released_files import output_of
 from tests.compatibility.versions import (
     NEWEST_WITH_RUN,
     TODAY,
@@ -15,6 +14,7 @@ from tests.compatibility.versions import (
     releases_from,
     unpack,
 )
+from tests.support.fleet.command_line import output_of
 from tests.support.fleet.view import read_lines
 
 BRANCHING = releases_from("0.4.0", NEWEST_WITH_RUN)

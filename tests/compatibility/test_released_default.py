@@ -12,7 +12,7 @@ from diloco_fleet.replay.run import replay
 from synchronizer_server.tape.reader import Tape
 from tests.compatibility.record_default import FLAGS, SYNC, Trainee, settings_in, train
 from tests.compatibility.versions import FIRST_WITH_RECIPES, recorded, releases_from, unpack
-from tests.synchronizer.node.test_recipes import choose, listing, of_recipe
+from tests.support.synchronizer.recipe_choices import choose, listing, of_recipe
 
 
 @pytest.fixture(params=releases_from(FIRST_WITH_RECIPES))

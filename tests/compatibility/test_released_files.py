@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import json
-import shutil
 from http import HTTPStatus
-from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
 import torch
-from click.testing import CliRunner
 from safetensors.torch import load_file
 
-from diloco_fleet.cli import diloco
 from synchronizer_server.tape.reader import Tape
 from tests.compatibility import stored
 from tests.compatibility.versions import (
@@ -22,25 +18,17 @@ from tests.compatibility.versions import (
     OLDEST,
     PATIENCE_S,
     TODAY,
+    copy_of,
     in_ci,
     readings_of,
     recorded,
     releases_from,
     surface_of,
 )
+from tests.support.fleet.command_line import output_of
 
 RELEASES = releases_from(OLDEST, NEWEST_WITH_RUN)
 RUNS = ("finished", "disturbed")
-
-
-def copy_of(release: str, name: str, folder: Path) -> Path:
-    return shutil.copytree(recorded(release) / name, folder / name)
-
-
-def output_of(*arguments: object) -> str:
-    result = CliRunner().invoke(diloco, list(map(str, arguments)), catch_exceptions=False)
-    assert result.exit_code == 0, result.output
-    return result.output
 
 
 @pytest.fixture(scope="module")

@@ -9,42 +9,18 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility import stored
-from tests.compatibility.versions import OLDEST, ROOT, TODAY, Source, in_ci, releases_from
+from tests.compatibility.prepared_run import DEFAULT_RECIPE, GLOBAL_STEPS, SETTINGS, prepare
+from tests.compatibility.versions import OLDEST, TODAY, in_ci, releases_from
 from tests.support.messages import mentions
 
 pytestmark = pytest.mark.integration
 
 VERSIONS = ("released", "today")
-GLOBAL_STEPS = 24
-SETTINGS = f"""\
-[run]
-num_learners = 2
-quorum = 2 # Every round needs an accepted push from each version.
-total_global_steps = {GLOBAL_STEPS}
-num_fragments = 4
-sync_interval = 4
-heartbeat_timeout_s = 30.0
-push_floor_s = 20.0
-[trainer]
-preset = "micro"
-sequence_length = 16
-batch_size = 2
-[fleet]
-data = ["{ROOT / "LICENSE"}"]
-"""
-DEFAULT_RECIPE = SETTINGS.replace("num_fragments = 4\nsync_interval = 4\n", "")
 AUTO_WITH_DECAY = SETTINGS.replace(
     "[run]",
     '[run]\ncodec_up = "auto"\ncodec_down = "auto"\n'
     "error_feedback = true\nerror_feedback_decay = 0.5",
 )
-
-
-def prepare(source: Source, folder: Path, settings: str = SETTINGS) -> Path:
-    (folder / "fleet.toml").write_text(settings)
-    arguments = ("prepare", "--run-dir", "run", "--config", "fleet.toml")
-    source.run("diloco_fleet.cli", *arguments, folder=folder)
-    return folder / "run"
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from tests.compatibility import stored
-from tests.compatibility.test_released_files import copy_of, output_of
-from tests.compatibility.versions import NEWEST_WITH_RUN, TODAY, releases_from
+from tests.compatibility.versions import NEWEST_WITH_RUN, TODAY, copy_of, releases_from
+from tests.support.fleet.command_line import output_of
 
 pytestmark = pytest.mark.parametrize("release", releases_from("0.3.0", NEWEST_WITH_RUN))
 

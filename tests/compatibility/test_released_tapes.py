@@ -8,8 +8,8 @@ import pytest
 
 from synchronizer_server.tape.reader import Tape
 from tests.compatibility import stored
-from tests.compatibility.test_released_files import output_of
 from tests.compatibility.versions import NEWEST, TODAY, in_ci, recorded, unpack
+from tests.support.fleet.command_line import output_of
 
 pytestmark = pytest.mark.parametrize("release", in_ci(NEWEST, first="0.4.0"))
 

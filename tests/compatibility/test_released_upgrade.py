@@ -20,7 +20,7 @@ from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import RunFiles
 from synchronizer_server.store.stored_settings import stored_settings
 from synchronizer_server.tape.reader import Tape
-from tests.compatibility.test_released_fleet import DEFAULT_RECIPE, GLOBAL_STEPS, SETTINGS, prepare
+from tests.compatibility.prepared_run import DEFAULT_RECIPE, GLOBAL_STEPS, SETTINGS, prepare
 from tests.compatibility.versions import FIRST_WITH_RECIPES, TODAY, releases_from
 from tests.support.fleet.view import read_lines
 

@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 
 from learner_client import load_published
 from tests.compatibility import stored
-from tests.compatibility.test_released_fleet import GLOBAL_STEPS, SETTINGS, prepare
+from tests.compatibility.prepared_run import GLOBAL_STEPS, SETTINGS, prepare
 from tests.compatibility.wrapped_loop import WRAPPERS, build
 from tests.support.learner.published_kit import bits, exported
 

@@ -17,7 +17,6 @@ from synchronizer_server.store.stored_settings import stored_settings
 from tests.compatibility import stored
 from tests.compatibility.record_logs import vector_digests
 from tests.compatibility.record_shards import SHARDED, states_of
-from tests.compatibility.test_released_files import output_of
 from tests.compatibility.versions import (
     NEWEST_WITH_RUN,
     OLDEST,
@@ -27,6 +26,7 @@ from tests.compatibility.versions import (
     releases_from,
     resharding_cases,
 )
+from tests.support.fleet.command_line import output_of
 from tests.support.synchronizer.shard_kit import Model, running
 
 RELEASES = releases_from("0.2.0", NEWEST_WITH_RUN)

@@ -158,3 +158,7 @@ def _add_kernels(root: Path) -> None:
     else:
         command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
         subprocess.run(command, cwd=root, check=True)
+
+
+def copy_of(release: str, name: str, folder: Path) -> Path:
+    return shutil.copytree(recorded(release) / name, folder / name)

@@ -29,9 +29,18 @@ from tests.support.deploy.chart import (
     render,
     render_text,
 )
+from tests.support.deploy.chart_values import (
+    CERT_MANAGER,
+    CLUSTERS,
+    COMMAND,
+    DATACENTER,
+    HUB,
+    ISLANDS,
+)
 from tests.support.deploy.manifests import (
     ROOT,
     build,
+    containers,
     environment,
     find,
     name_of,
@@ -43,13 +52,7 @@ from tests.support.deploy.manifests import (
 pytestmark = pytest.mark.integration
 
 
-COMMAND = {"command": ["python", "train.py"]}
-CERT_MANAGER = {"tls": {"mode": "cert-manager"}}
-HOSTS = ["synchronizer-0.hub.example.com", "synchronizer-1.hub.example.com"]
-CLUSTERS = {"datacenters": {"dc-a": 2, "dc-b": 2}, "hub": {"addresses": HOSTS}, **CERT_MANAGER}
-HUB, DATACENTER = {"role": "hub"}, {"role": "datacenter", "datacenter": "dc-a"}
 MONITORING = {"monitoring": {"enabled": True}}
-ISLANDS = {"command": ["torchrun", "train.py"], "learner": {"pods": 3, "gpus": 8, "queue": "gpus"}}
 SENTINEL = {"redis": {"sentinel": True}}
 EXTERNAL = {"url": "rediss://me@redis.example.com:6380", "ports": [6380]}
 CASES = {
@@ -62,10 +65,6 @@ CASES = {
     "hub": COMMAND | CLUSTERS | HUB | MONITORING,
     "datacenter": COMMAND | CLUSTERS | DATACENTER | MONITORING,
 }
-
-
-def containers(resources, name):
-    return [c for pod in pods(resources) for _, c in pod.containers() if c["name"] == name]
 
 
 @pytest.mark.parametrize("case", CASES)

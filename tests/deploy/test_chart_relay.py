@@ -13,17 +13,17 @@ from decoupled_diloco.security.certificates import load_certificate
 from diloco_fleet.commands.certs import command as certs
 from diloco_fleet.commands.relay import command as relay_command
 from tests.compatibility.versions import recorded
-from tests.deploy.test_chart import (
-    CLUSTERS,
-    COMMAND,
-    DATACENTER,
-    HUB,
-    ISLANDS,
+from tests.support.deploy.chart import CHART, IMAGE, helm_template, problems, render, render_text
+from tests.support.deploy.chart_values import CLUSTERS, COMMAND, DATACENTER, HUB, ISLANDS
+from tests.support.deploy.manifests import (
     containers,
-    problems,
+    environment,
+    find,
+    name_of,
+    of_kind,
+    pods,
+    walk,
 )
-from tests.support.deploy.chart import CHART, IMAGE, helm_template, render, render_text
-from tests.support.deploy.manifests import environment, find, name_of, of_kind, pods, walk
 
 pytestmark = pytest.mark.integration
 

@@ -8,9 +8,9 @@ import pytest
 
 from learner_client.config.environment import read_environment
 from synchronizer_server.cli import restore
-from tests.deploy.test_chart import COMMAND, ISLANDS, containers, problems
-from tests.support.deploy.chart import helm_template, install_notes, render
-from tests.support.deploy.manifests import environment, find, name_of, of_kind, walk
+from tests.support.deploy.chart import helm_template, install_notes, problems, render
+from tests.support.deploy.chart_values import COMMAND, ISLANDS
+from tests.support.deploy.manifests import containers, environment, find, name_of, of_kind, walk
 
 pytestmark = pytest.mark.integration
 

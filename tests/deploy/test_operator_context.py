@@ -15,13 +15,14 @@ from safetensors.torch import load_file
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.security.tokens import KnownTokens
 from synchronizer_server.rpc.guard import identify_by
-from tests.fleet.commands.test_operator_cli import Admin, diloco, served
 from tests.support.chaos import fake_cluster
 from tests.support.chaos.fake_cluster import FakeCluster, write_config
+from tests.support.fleet.command_line import diloco
+from tests.support.fleet.fake_admin import Admin, served
 from tests.support.messages import mentions
+from tests.support.synchronizer.access_kit import seeded
 from tests.support.synchronizer.fake_learner import TENSORS, FakeLearner, Fleet, serving
-from tests.support.tls_files import Authority
-from tests.synchronizer.rpc.test_access_tls import Tokens, seeded
+from tests.support.tls_files import Authority, Tokens
 
 BOTH = ("--context", "hub", "--context", "site")
 
@@ -121,7 +122,7 @@ async def secured(root: Path, proof: str) -> AsyncIterator[tuple[Fleet, FakeLear
         flags = [f"--token-file={root}/operator-ada.token"]
     identify = identify_by(KnownTokens(tokens.known) if by_token else None)
     async with serving(security=authority.server(), identify=identify, by_token=by_token) as fleet:
-        yield fleet, await seeded(fleet, learner, "a"), [f"--tls-ca={authority.ca}", *flags]
+        yield fleet, await seeded(fleet, "test", "a", learner), [f"--tls-ca={authority.ca}", *flags]
 
 
 @pytest.mark.asyncio

@@ -7,6 +7,7 @@ import os
 
 import pytest
 
+from benchmarks.harness.s3 import KEY, SECRET, s3_server, using_only
 from diloco_fleet.admin.operator_client import OperatorClient
 from examples.common import synchronizer
 from learner_client import wait_for_settings
@@ -34,3 +35,14 @@ def serve(tmp_path):
             return Run(address, stack.enter_context(OperatorClient(address)))
 
         yield start
+
+
+@pytest.fixture(scope="module")
+def filesystem(tmp_path_factory):
+    """Starts a real S3 server with an empty ``s3://bucket``, and yields a client for it."""
+    import s3fs
+
+    with s3_server(tmp_path_factory.mktemp("s3")) as endpoint, using_only(endpoint):
+        client = s3fs.S3FileSystem(endpoint_url=endpoint, key=KEY, secret=SECRET)
+        client.mkdir("bucket")
+        yield client

@@ -14,15 +14,16 @@ import pytest
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import EXIT_TERMINATED
 from diloco_fleet.run_files import read_fleet
-from tests.extras.test_extras_s3 import BUCKET, filesystem  # noqa: F401 - starts the server
 from tests.support.deploy.readme_image import readme_script
 from tests.support.fleet import optimizer_probe
 from tests.support.fleet.harness import Fleet, diloco, read_lines
 from tests.support.fleet.island_script import ISLAND
+from tests.support.object_storage import BUCKET
 
 pytestmark = [
     pytest.mark.release,
     pytest.mark.skipif(shutil.which("weed") is None, reason="needs weed of SeaweedFS"),
+    pytest.mark.usefixtures("filesystem"),
 ]
 
 SETTINGS = """

@@ -18,7 +18,7 @@ from learner_client.integrations.dcp import load_checkpoint, save_checkpoint
 from learner_client.model.inner_state import decode_state, encode_state
 from learner_client.model.subclasses import decoded
 from learner_client.model.tensors import local_tensor
-from tests.learner.test_loops_in_a_fleet import learner_of, train_until
+from tests.support.learner.fleet_loops import learner_of, train_until
 from tests.support.learner.learner_kit import make_settings
 from tests.support.synchronizer.fake_learner import serving
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.compatibility import record_scripts as scripts
-from tests.compatibility.test_released_scripts import RELEASES, assert_completes_the_epoch
+from tests.compatibility.interrupted_scripts import RELEASES, assert_completes_the_epoch
 from tests.extras.trainers import QUIET
 
 pytestmark = QUIET

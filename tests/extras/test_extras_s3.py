@@ -18,28 +18,22 @@ import safetensors.torch
 from torch.utils.data import DataLoader
 
 from benchmarks.harness.process import check_running, wait_while_running
-from benchmarks.harness.s3 import KEY, SECRET, s3_server, using_only
+from benchmarks.harness.s3 import KEY, SECRET, s3_server
 from decoupled_diloco.errors import EXIT_TERMINATED
 from decoupled_diloco.storage import objects
-from decoupled_diloco.values.urls import Url
 from examples.parquet_rows import ParquetRows
-from tests.learner.integrations.test_parquet_rows import write_files
 from tests.support.learner.corpus_fleet import losses_of, prepare, start_fleet
+from tests.support.learner.parquet_files import write_files
 from tests.support.learner.published_kit import StoredRun, bits, tied_model
-from tests.support.object_storage import survives_the_loss_of_its_store
+from tests.support.object_storage import BUCKET, survives_the_loss_of_its_store
 
-pytestmark = pytest.mark.skipif(
-    shutil.which("weed") is None, reason="needs weed of SeaweedFS; `make test-services` installs it"
-)
-BUCKET = Url("s3://bucket")
-
-
-@pytest.fixture(scope="module", autouse=True)
-def filesystem(tmp_path_factory):
-    with s3_server(tmp_path_factory.mktemp("s3")) as endpoint, using_only(endpoint):
-        client = s3fs.S3FileSystem(endpoint_url=endpoint, key=KEY, secret=SECRET)
-        client.mkdir("bucket")
-        yield client
+pytestmark = [
+    pytest.mark.skipif(
+        shutil.which("weed") is None,
+        reason="needs weed of SeaweedFS; `make test-services` installs it",
+    ),
+    pytest.mark.usefixtures("filesystem"),
+]
 
 
 def program(module, *arguments, **variables):

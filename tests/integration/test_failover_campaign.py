@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from diloco_fleet.report.records import parse_metrics
-from tests.fleet.report.test_run_report import committed, mark, step, text
 from tests.integration.failover_campaign import Evidence, look_at, problems
+from tests.support.fleet.journals import committed, mark, step, text
 from tests.support.messages import lines_mention, mentions
 
 

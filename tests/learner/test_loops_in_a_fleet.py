@@ -14,6 +14,7 @@ from torch.optim import SGD, AdamW
 from learner_client import DilocoError, Learner, OptimizerState, Reason, UsageError
 from learner_client.model import frozen
 from learner_client.step.divergence import MAX_RESTORES
+from tests.support.learner.fleet_loops import learner_of, train_until
 from tests.support.learner.learner_kit import descend, flat, loss_of, make_model, make_settings
 from tests.support.messages import raises
 from tests.support.synchronizer.fake_learner import serving
@@ -22,21 +23,6 @@ from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.asyncio
 SETTINGS = make_settings(num_learners=2, startup_wait_s=0.0, sync_interval=8)
-
-
-def learner_of(fleet, name, model, optimizer=None, **options):
-    tokens = None if optimizer is None else 16
-    return Learner(
-        model, optimizer, address=fleet.address, learner_id=name, tokens_per_step=tokens, **options
-    )
-
-
-async def train_until(condition, *steps):
-    async with asyncio.timeout(120):
-        while not condition():
-            for step in steps:
-                step()
-            await asyncio.sleep(0.01)  # A step blocks the loop that the leader runs in.
 
 
 def partly_frozen(seed=0):

@@ -1,4 +1,4 @@
-"""Rules for all sources: short functions, no pickle, a complete catalogue of reasons."""
+"""Rules for all sources: short functions, no pickle, complete reasons, and the tests' layout."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from tests.support.parsing import parsed
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("decoupled_diloco", "synchronizer_server", "learner_client", "diloco_fleet")
+MIRRORS = dict(zip(("shared", "synchronizer", "learner", "fleet"), PACKAGES, strict=True))
+"""The package that each of these folders of ``tests`` mirrors."""
 SHIPPED = (*PACKAGES, "benchmarks", "scripts", "examples")
 MAX_FUNCTION_LINES = 60
 UNSAFE_MODULES = {"pickle", "_pickle", "cloudpickle", "dill", "shelve", "marshal", "joblib"}
@@ -100,6 +102,17 @@ def foreign_writes(text: str) -> Iterator[str]:
             yield target
 
 
+def imported_tests(text: str) -> Iterator[str]:
+    """Finds the imports of test modules, and of names from them."""
+    if not re.search(r"(?<!def )\btest_", text):
+        return
+    for node in statements(parsed(text)):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            names = [getattr(node, "module", None) or "", *(alias.name for alias in node.names)]
+            if any(part.startswith("test_") for name in names for part in name.split(".")):
+                yield ast.unparse(node)
+
+
 def offenders(check, paths: list[Path]) -> str:
     return "\n".join(
         f"{path.relative_to(ROOT)}: {what}" for path in paths for what in check(path.read_text())
@@ -114,6 +127,31 @@ def test_functions_are_short():
 def test_an_overlong_function_is_caught():
     long_function = "def f():\n" + "    pass\n" * MAX_FUNCTION_LINES
     assert list(too_long(long_function)) == ["function f of 61 lines"]
+
+
+def test_nothing_imports_a_test_module():
+    found = offenders(imported_tests, files("tests", "benchmarks/tests"))
+    assert not found, f"move what the tests share to tests/support:\n{found}"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "from tests.fleet.test_plan import settled",
+        "from tests.fleet import (\n    plans,\n    test_plan,\n)",
+        "def test_it():\n    import tests.fleet.test_plan as plan",
+        "from . import test_plan",
+    ],
+)
+def test_an_import_of_a_test_module_is_caught(text):
+    assert list(imported_tests(text))
+
+
+@pytest.mark.parametrize(("folder", "package"), MIRRORS.items())
+def test_each_folder_of_tests_has_the_path_of_a_package(folder, package):
+    mirror = ROOT / "tests" / folder
+    folders = {path.parent.relative_to(mirror) for path in files(f"tests/{folder}")}
+    assert {x for x in folders if not (ROOT / package / x / "__init__.py").exists()} == set()
 
 
 def test_shared_state_has_one_writer():

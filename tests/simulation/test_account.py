@@ -8,31 +8,15 @@ from diloco_fleet.simulation.run import recipe_of
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.health.shares import Cause
 from synchronizer_server.leader.status import status_message
-from tests.support.marked_fleet import MarkedFleet, Site, marked_fleet
+from tests.support.marked_fleet import (
+    LEASES,
+    Site,
+    listed_as_merged,
+    marked_fleet,
+    samples_in_model,
+    warnings_of,
+)
 from tests.support.tiers import for_release
-
-LEASES = {"data_mode": "leases", "data_lease_length": 32}
-
-
-def listed_as_merged(fleet: MarkedFleet) -> set[int]:
-    data = fleet.engine.deps.committer.cut.record
-    unmerged = [range(x.merged_to, x.stop) for x in data.leases]
-    unmerged += [range(x.start, x.stop) for x in data.data.returned]
-    return set(range(data.data.num_issued)).difference(*unmerged)
-
-
-def warnings_of(fleet: MarkedFleet) -> dict[str, str]:
-    found = fleet.engine.deps.warnings.to_messages()
-    return {x.subject: x.message for x in found if x.reason == "WORK_DISCARDED" and not x.resolved}
-
-
-def samples_in_model(fleet: MarkedFleet) -> list[int]:
-    return [
-        i
-        for x, mark in zip(fleet.steps, fleet.marks().any(0), strict=True)
-        if mark
-        for i in x.samples
-    ]
 
 
 @pytest.mark.parametrize("seed", [1, *for_release(*range(2, 25))])

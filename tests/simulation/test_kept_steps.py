@@ -8,8 +8,15 @@ import pytest
 from diloco_fleet.simulation.faults import Profile
 from diloco_fleet.simulation.run import profile_of, run_seed
 from synchronizer_server.core import events as ev
-from tests.simulation.test_account import LEASES, listed_as_merged, samples_in_model, warnings_of
-from tests.support.marked_fleet import MarkedFleet, Site, marked_fleet
+from tests.support.marked_fleet import (
+    LEASES,
+    MarkedFleet,
+    Site,
+    listed_as_merged,
+    marked_fleet,
+    samples_in_model,
+    warnings_of,
+)
 
 INTERVAL = {"num_fragments": 12, "sync_interval": 12}
 PLAIN_MEAN = {"outer_optimizer": "sgd", "outer_learning_rate": 1.0}

@@ -10,8 +10,7 @@ from diloco_fleet.simulation.convergence import run_until
 from learner_client.data.mixture import Mixture, Source
 from synchronizer_server.core import events
 from synchronizer_server.leader.status import data_status
-from tests.simulation.test_account import samples_in_model
-from tests.support.marked_fleet import Site, marked_fleet
+from tests.support.marked_fleet import Site, marked_fleet, samples_in_model
 from tests.support.tiers import for_release
 
 H = 12

@@ -27,6 +27,7 @@ from learner_client.data.mixture import Mixture
 from learner_client.transport import GrpcTransport
 
 MAX_STEPS = 4096
+LEASES = {"data_mode": "leases", "data_lease_length": 32}
 
 
 @dataclass
@@ -173,3 +174,24 @@ class _Link(GrpcTransport):
                     await asyncio.sleep(self._site.push_s)
 
         return await super().push(delayed())
+
+
+def listed_as_merged(fleet: MarkedFleet) -> set[int]:
+    data = fleet.engine.deps.committer.cut.record
+    unmerged = [range(x.merged_to, x.stop) for x in data.leases]
+    unmerged += [range(x.start, x.stop) for x in data.data.returned]
+    return set(range(data.data.num_issued)).difference(*unmerged)
+
+
+def warnings_of(fleet: MarkedFleet) -> dict[str, str]:
+    found = fleet.engine.deps.warnings.to_messages()
+    return {x.subject: x.message for x in found if x.reason == "WORK_DISCARDED" and not x.resolved}
+
+
+def samples_in_model(fleet: MarkedFleet) -> list[int]:
+    return [
+        i
+        for x, mark in zip(fleet.steps, fleet.marks().any(0), strict=True)
+        if mark
+        for i in x.samples
+    ]

@@ -23,6 +23,9 @@ from learner_client import (
 from synchronizer_server.node.restore import restore_store
 from tests.support.synchronizer.shard_kit import Lockstep, Model, running, settings_for
 
+BUCKET = Url("s3://bucket")
+"""The bucket that the fixture ``filesystem`` creates in tests/extras."""
+
 
 @contextlib.asynccontextmanager
 async def fleet_with_snapshots(

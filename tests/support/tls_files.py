@@ -20,6 +20,8 @@ from cryptography.x509.oid import ExtensionOID
 from decoupled_diloco.security.certificates import KeyPair, issue, new_authority
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.identity import Role
+from decoupled_diloco.security.tokens import new_token, table_line
+from learner_client.config.settings import LearnerSettings
 
 HOSTS = ("localhost", "127.0.0.1")
 
@@ -120,3 +122,32 @@ def passwords_given(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
     monkeypatch.setattr(ssl.SSLContext, "load_cert_chain", noted)
     return passwords
+
+
+def certified(root: Path, role: Role = Role.LEARNER, name: str = "learner-7", **changes):
+    """The settings of a learner that has a certificate for a role and a name."""
+    security = Authority(root).security(role, name)
+    files = {
+        "tls_cert": security.cert,
+        "tls_key": security.key,
+        "tls_ca": root / "authority/ca.crt",
+    }
+    return LearnerSettings(**files, **changes)
+
+
+class Tokens:
+    """A synchronizer's token table, and the holders of the tokens."""
+
+    def __init__(self, root: Path, ca: Path) -> None:
+        self._root = root
+        self._ca = ca
+        self.known = root / "known-tokens"
+        self.known.touch()
+
+    def security(self, role: Role, name: str, *, known: bool = True) -> Security:
+        token = new_token()
+        if known:
+            self.known.write_text(self.known.read_text() + table_line(role, name, token))
+        path = self._root / f"{role}-{name}.token"
+        path.write_text(token)
+        return Security(ca=self._ca, token_file=path)

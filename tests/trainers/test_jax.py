@@ -29,6 +29,7 @@ from learner_client.model.recipes import evaluate
 from learner_client.sync.carrier import ProcessCarrier
 from tests.support.learner.served_synchronizer import served
 from tests.support.run_settings import run_settings
+from tests.trainers.jax_layouts import lay_out
 
 pytestmark = pytest.mark.release
 
@@ -86,11 +87,6 @@ def as_tensor(leaf):
 
 def describe_places(tree):
     return jax.tree.map(lambda x: (x.dtype, x.sharding, x.committed), tree)
-
-
-def lay_out(params, axes=None, tied=None):
-    specs = [x.spec for x in describe_leaves(Tree("params", params).leaves, axes, tied, None)]
-    return build_layout(specs, strategy=Strategy.BALANCED, num_fragments=2, overlap=1)
 
 
 @pytest.fixture

@@ -29,7 +29,7 @@ from tests.support.learner.step_lengths import WAYS, compare_steps, is_about_one
 from tests.support.messages import mentions
 from tests.support.run_settings import run_settings
 from tests.support.synchronizer.fake_learner import serving
-from tests.trainers.test_jax import lay_out
+from tests.trainers.jax_layouts import lay_out
 
 pytestmark = pytest.mark.release
 

@@ -23,10 +23,10 @@ from diloco_fleet.chaos.targets import check_target, resolve_target
 from diloco_fleet.chaos.watch import with_answers
 from diloco_fleet.local.plan import make_plan
 from diloco_fleet.run_files import RunFiles
-from tests.fleet.local.test_plan import settled
 from tests.support.chaos.fake_engine import PROJECT, SLOW, FakeContainer, FakeHost, inject
 from tests.support.chaos.fake_fleet import NAMES, FakeFleet
 from tests.support.chaos.play import conducted, dies, kill, over, play
+from tests.support.fleet.plans import settled
 from tests.support.messages import mentions
 
 RELAY_KILL = load_scenario("relay-kill")

@@ -17,7 +17,6 @@ from typing import Any
 import click
 import grpc
 import pytest
-from click.testing import CliRunner, Result
 
 from decoupled_diloco.layout import TensorSpec
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
@@ -30,26 +29,7 @@ from diloco_fleet.commands import run as run_module
 from diloco_fleet.report import writing as reporting
 from diloco_fleet.run_files import FleetFile, ProcessInfo, RunFiles, hold_run
 from tests.support.cli_surface import SURFACE
-
-
-@click.command(context_settings={"ignore_unknown_options": True, "help_option_names": []})
-@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
-def entry(arguments: tuple[str, ...]) -> None:
-    """The entry point as a process sees it, exit code included."""
-    cli.main(list(arguments))
-
-
-def diloco(*arguments: str) -> Result:
-    return CliRunner().invoke(entry, ["--", *arguments])
-
-
-def refused(result: Result, reason: str, *words: str, code: int = 64) -> None:
-    """One line that names the reason, and its exit code."""
-    assert result.exit_code == code, result.output
-    assert result.stderr.startswith(f"error: {reason}: ")
-    assert result.stderr.count("\n") == 1
-    for word in words:
-        assert word in result.stderr
+from tests.support.fleet.command_line import diloco, refused
 
 
 @pytest.fixture(autouse=True)

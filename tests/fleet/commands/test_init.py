@@ -18,10 +18,10 @@ import yaml
 
 from diloco_fleet.commands import init
 from diloco_fleet.local.settings import resolve
-from tests.fleet.commands.test_cli import diloco, refused
 from tests.support.deploy.chart import render_text
 from tests.support.deploy.manifests import pods, walk
 from tests.support.documents import ROOT, run_shell
+from tests.support.fleet.command_line import diloco, refused
 
 FILES = {"run.toml", "Dockerfile", ".dockerignore", "compose.env", "values.yaml"}
 AWKWARD = ("--note", 'it\'s "$HOME" #1 \\n', "größe: no")

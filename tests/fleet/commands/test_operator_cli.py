@@ -4,102 +4,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from concurrent import futures
-from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
-import click
-import grpc
 import pytest
-from click.testing import CliRunner, Result
 
-from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES, server_options, to_status
+from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
 from decoupled_diloco.v1 import admin_pb2 as pb
-from decoupled_diloco.v1 import admin_pb2_grpc, types_pb2
-from diloco_fleet import cli
 from diloco_fleet.admin.status import StatusClient
 from diloco_fleet.run_files import FleetFile, RunFiles, hold_run
 from synchronizer_server.leader.joining import MAX_LEARNERS
+from tests.support.fleet.command_line import diloco
+from tests.support.fleet.fake_admin import Admin, served
 from tests.support.messages import lines_mention, mentions
-
-
-@click.command(context_settings={"ignore_unknown_options": True, "help_option_names": []})
-@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
-def entry(arguments: tuple[str, ...]) -> None:
-    cli.main(list(arguments))
-
-
-def diloco(*arguments: str) -> Result:
-    return CliRunner().invoke(entry, ["--", *arguments])
-
-
-def refuse(context: grpc.ServicerContext, error: DilocoError) -> None:
-    context.abort_with_status(to_status(error))
-
-
-VERSION = types_pb2.Version(term=2, global_step=17, digest=b"\xab" * 32)
-
-
-class Admin(admin_pb2_grpc.AdminServiceServicer):
-    """A fleet of two live learners, one of them left out."""
-
-    def __init__(self, role: str = "") -> None:
-        self.role = role
-        self.quorum = 1
-        self.asked: list[Any] = []
-        self.slow = 0
-        self.waits: list[list[pb.Wait]] = []
-        self.snapshots: list[pb.SnapshotStatus] = []
-
-    def GetStatus(self, request: Any, context: Any) -> pb.GetStatusResponse:  # noqa: N802
-        learners = [
-            pb.LearnerStatus(learner_id="a", state="live"),
-            pb.LearnerStatus(learner_id="b", state="live"),
-            pb.LearnerStatus(learner_id="c", state="live", quarantine="NON_FINITE"),
-            pb.LearnerStatus(learner_id="d", state="gone"),
-        ]
-        return pb.GetStatusResponse(
-            role=self.role, quorum=self.quorum, learners=learners,
-            waits=self.waits.pop(0) if self.waits else (),
-            snapshot=self.snapshots.pop(0) if self.snapshots else None,
-        )  # fmt: skip
-
-    def SetQuorum(self, request: Any, context: Any) -> pb.SetQuorumResponse:  # noqa: N802
-        self.asked.append(request)
-        self.quorum = request.quorum
-        return pb.SetQuorumResponse(quorum=self.quorum)
-
-    def DrainLearner(self, request: Any, context: Any) -> pb.DrainLearnerResponse:  # noqa: N802
-        self.asked.append(request)
-        if request.learner_id == "e":
-            return pb.DrainLearnerResponse(already_drained=True)
-        if request.learner_id == "d":
-            return pb.DrainLearnerResponse(retired=True)
-        if request.learner_id != "a":
-            refuse(context, DilocoError(Reason.UNKNOWN_LEARNER, "no learner 'z'; learners are a"))
-        return pb.DrainLearnerResponse()
-
-    def RollBackFragment(  # noqa: N802
-        self, request: Any, context: Any
-    ) -> pb.RollBackFragmentResponse:
-        self.asked.append(request)
-        if request.fragment == 99:
-            refuse(context, DilocoError(Reason.UNKNOWN_FRAGMENT, "there is no fragment 99"))
-        if request.fragment == 9:
-            refuse(context, DilocoError(Reason.STALE_BASE, "nothing older is retained"))
-        if self.slow:
-            self.slow -= 1
-            context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "")
-        return pb.RollBackFragmentResponse(version=VERSION)
-
-    def TakeSnapshot(self, request: Any, context: Any) -> pb.TakeSnapshotResponse:  # noqa: N802
-        self.asked.append(request)
-        if self.slow:
-            self.slow -= 1
-            context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "")
-        return pb.TakeSnapshotResponse(snapshot_id="2.17")
 
 
 def waits_for(*missing: str) -> list[pb.Wait]:
@@ -109,18 +25,6 @@ def waits_for(*missing: str) -> list[pb.Wait]:
         pb.Wait(subject="round 17", reason="quorum", detail=detail, seconds=12.0),
         pb.Wait(subject="round 18", reason="pulling", detail="for a", seconds=0.2),
     ]
-
-
-@contextmanager
-def served(servicer: Admin) -> Iterator[str]:
-    """Serves the admin service; yields the address."""
-    pool = futures.ThreadPoolExecutor(max_workers=2)
-    server = grpc.server(pool, options=server_options())
-    admin_pb2_grpc.add_AdminServiceServicer_to_server(servicer, server)
-    port = server.add_insecure_port("127.0.0.1:0")
-    server.start()
-    yield f"127.0.0.1:{port}"
-    server.stop(None).wait()
 
 
 @pytest.fixture

@@ -12,7 +12,8 @@ import pytest
 from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from tests.fleet.commands.test_operator_cli import Admin, diloco, refuse, served
+from tests.support.fleet.command_line import diloco
+from tests.support.fleet.fake_admin import Admin, refuse, served
 from tests.support.messages import mentions
 
 

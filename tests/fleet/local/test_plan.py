@@ -4,39 +4,23 @@ from __future__ import annotations
 
 import random
 from pathlib import Path
-from typing import Any
 
-import click
 import pytest
 
-from decoupled_diloco.config.loading import load_settings
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import is_loopback
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.plan import child_environment, free_ports, make_plan
 from diloco_fleet.local.prepare import existing_run, new_run, with_corpus, write_run
 from diloco_fleet.local.process import ProcessSpec
-from diloco_fleet.local.settings import Resolved, resolve
+from diloco_fleet.local.settings import resolve
 from diloco_fleet.run_files import RunFiles, find_run, hold_run, is_running, read_fleet
 from learner_client.cli import cli as learner_cli
 from learner_client.config.settings import EvaluatorSettings, LearnerSettings
 from learner_client.train.settings import TrainSettings
 from synchronizer_server.cli import cli as synchronizer_cli
 from synchronizer_server.settings import ServerSettings
-
-
-def settled(**flags: object) -> Resolved:
-    return resolve({"device": "cpu", **flags}, {}, None, default_run_id="amber")
-
-
-def parsed(group: click.Group, spec: ProcessSpec, module: str, cls: type[Any]) -> Any:
-    """The settings that a process reads from the command that is planned for it."""
-    assert spec.command[1:3] == ("-m", module)
-    name, *arguments = spec.command[3:]
-    command = group.commands[name]
-    flags = command.make_context(name, list(arguments)).params
-    environ = {k: v for k, v in spec.environment.items() if k.startswith("DILOCO_")}
-    return load_settings(cls, flags=flags, environ=environ, file=None).value
+from tests.support.fleet.plans import parsed, settled
 
 
 def test_every_process_understands_what_it_is_started_with(tmp_path: Path) -> None:

@@ -17,31 +17,16 @@ from diloco_fleet.local.plan import Plan, make_plan
 from diloco_fleet.local.standby import write_standby
 from diloco_fleet.run_files import RunFiles
 from synchronizer_server.cli import cli as synchronizer_cli
-from synchronizer_server.settings import ServerSettings
-from tests.fleet.local.test_plan import parsed, settled
+from tests.support.fleet.plans import parsed, servers, settled, with_program
 from tests.support.messages import raises
 
 PATH = {"PATH": os.environ["PATH"]}
-
-
-def with_program(folder: Path) -> dict[str, str]:
-    """An environment whose PATH holds something called redis-server."""
-    program = folder / "bin" / "redis-server"
-    program.parent.mkdir()
-    program.write_text("#!/bin/sh\n")
-    program.chmod(0o755)
-    return {"PATH": str(program.parent)}
 
 
 def planned(folder: Path, environ: dict[str, str], **flags: object) -> tuple[Plan, RunFiles]:
     files = RunFiles(folder / "run")
     files.root.mkdir(exist_ok=True)
     return make_plan(settled(standby=True, **flags), files, environ), files
-
-
-def servers(plan: Plan) -> list[ServerSettings]:
-    module = "synchronizer_server.cli"
-    return [parsed(synchronizer_cli, spec, module, ServerSettings) for spec in plan.synchronizers]
 
 
 def test_two_synchronizers_know_of_one_another_and_share_key_and_redis(tmp_path: Path) -> None:

@@ -26,12 +26,12 @@ from tests.support.synchronizer.store_scenario import (
     begin,
     bits,
     following,
+    name_of,
     rounds,
     seed,
     state_of,
     takeover,
 )
-from tests.synchronizer.store.test_snapshots import name_of
 
 
 def open_store(files: RunFiles, index: int) -> DiskStore:

@@ -13,7 +13,7 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.commands import run as run_module
 from diloco_fleet.run_files import RunFiles
 from diloco_fleet.view.screen import LineScreen
-from tests.fleet.commands.test_cli import diloco
+from tests.support.fleet.command_line import diloco
 from tests.support.messages import mentions
 
 

@@ -21,15 +21,14 @@ from diloco_fleet.run_files import RunFiles
 from diloco_fleet.view.live import shard_lines
 from synchronizer_server.cli import cli
 from synchronizer_server.settings import ServerSettings
-from tests.fleet.local.test_plan import parsed, settled
-from tests.fleet.local.test_plan_standby import servers, with_program
-from tests.fleet.local.test_supervisor import FINISHES, SERVES, Fleet, once
+from tests.support.fleet.plans import parsed, servers, settled, with_program
+from tests.support.fleet.shell_fleet import FINISHES, SERVES, ShellFleet, once
 from tests.support.messages import lines_mention, raises
 
 
 @pytest.fixture
-def fleet(tmp_path: Path) -> Iterator[Fleet]:
-    fleet = Fleet(tmp_path)
+def fleet(tmp_path: Path) -> Iterator[ShellFleet]:
+    fleet = ShellFleet(tmp_path)
     yield fleet
     for journal in fleet.journals:
         journal.close()

@@ -9,8 +9,7 @@ from diloco_fleet.commands import relay
 from diloco_fleet.local.plan import make_plan
 from diloco_fleet.local.settings import resolve_resumed
 from diloco_fleet.run_files import RunFiles
-from tests.fleet.local.test_plan import settled
-from tests.fleet.local.test_plan_standby import with_program
+from tests.support.fleet.plans import settled, with_program
 from tests.support.messages import raises
 
 

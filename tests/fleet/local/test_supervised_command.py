@@ -21,7 +21,7 @@ from diloco_fleet.local.process import Process, RestartPolicy, State
 from diloco_fleet.local.supervisor import Bounds, Supervisor
 from diloco_fleet.run_files import read_fleet
 from learner_client.launcher.attempt import Attempt, AttemptProgress
-from tests.fleet.local.test_supervisor import SERVES, Fleet, gone, once
+from tests.support.fleet.shell_fleet import SERVES, ShellFleet, gone, once
 
 
 def record(kind, **values):
@@ -38,7 +38,7 @@ STARTS_WORKER = "setsid sh -c 'echo $$ > new; mv new worker; exec sleep 300' & "
 
 @pytest.fixture
 def fleet(tmp_path):
-    return Fleet(tmp_path)
+    return ShellFleet(tmp_path)
 
 
 def command(fleet, name, script):
@@ -312,7 +312,7 @@ def test_workers_in_other_sessions_end_with_the_command(fleet, number, by_pid):
 def test_workers_end_when_the_supervisor_is_killed(tmp_path):
     script = (
         "import sys, pathlib, tests.fleet.local.test_supervised_command as t\n"
-        "t.supervise(t.Fleet(pathlib.Path(sys.argv[1])), t.STARTS_WORKER + t.FOREVER)"
+        "t.supervise(t.ShellFleet(pathlib.Path(sys.argv[1])), t.STARTS_WORKER + t.FOREVER)"
     )
     root = Path(__file__).parents[3]
     with subprocess.Popen([sys.executable, "-c", script, str(tmp_path)], cwd=root) as parent:

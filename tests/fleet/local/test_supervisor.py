@@ -2,146 +2,33 @@
 
 from __future__ import annotations
 
-import json
-import os
 import signal
 import subprocess
 import sys
 import textwrap
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import Reason
-from diloco_fleet.local.journal import FleetJournal
-from diloco_fleet.local.process import ProcessSpec, Restart, RestartPolicy
-from diloco_fleet.local.supervisor import Bounds, Phase, RunOutcome, Supervisor
-from diloco_fleet.run_files import RunFiles, is_synchronizer, read_fleet, shard_name
+from diloco_fleet.local.process import Restart, RestartPolicy
+from diloco_fleet.local.supervisor import Phase
+from diloco_fleet.run_files import read_fleet
+from tests.support.fleet.shell_fleet import FINISHES, SERVES, ShellFleet, gone, once
 from tests.support.messages import mentions
-
-SERVES = 'trap "echo {name} >> order; exit 143" TERM; touch {name}.up; while :; do sleep 0.02; done'
-FINISHES = "echo {name} >> order; exit 0"
-
-
-class Fleet:
-    """Builds a supervisor over scripts and records its messages."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.files = RunFiles(folder)
-        self.said: list[str] = []
-        self.journals: list[FleetJournal] = []
-        for path in (self.files.logs, self.files.metrics):
-            path.mkdir()
-
-    def spec(self, name: str, script: str) -> ProcessSpec:
-        return ProcessSpec(
-            name=name,
-            command=("sh", "-c", f"cd {self.folder}; " + script.replace("{name}", name)),
-            log=self.files.log_of(name),
-            environment=dict(os.environ),
-            finishes=not is_synchronizer(name) and not name.startswith(("redis", "shard")),
-        )
-
-    def supervisor(
-        self,
-        learners: list[str],
-        *,
-        synchronizer: str = SERVES,
-        synchronizers: Mapping[str, str] | None = None,
-        redis: str | None = None,
-        shards: Mapping[str, str] | None = None,
-        leader: Callable[[], str | None] = lambda: None,
-        evaluator: str = FINISHES,
-        restart: Restart = Restart.ALWAYS,
-        max_restarts: int = 5,
-        drain_s: float = 30.0,
-        finish_s: float = 30.0,
-        is_complete: Callable[[], bool] = lambda: False,
-    ) -> Supervisor:
-        return Supervisor(
-            files=self.files,
-            run_id="test",
-            address="127.0.0.1:1",
-            synchronizers=[
-                self.spec(name, script)
-                for name, script in (synchronizers or {"synchronizer": synchronizer}).items()
-            ],
-            redis=self.spec("redis", redis) if redis else None,
-            shards={
-                name: [self.spec(shard_name(replica, 0), script)]
-                for replica, (name, script) in enumerate((shards or {}).items())
-            },
-            leader=leader,
-            evaluator=self.spec("evaluator", evaluator),
-            learners=[self.spec(f"learner-{i}", script) for i, script in enumerate(learners)],
-            policy=RestartPolicy(restart=restart, max_restarts=max_restarts),
-            bounds=Bounds(drain_s=drain_s, finish_s=finish_s, interval_s=0.01),
-            journal=self.open_journal(),
-            is_complete=is_complete,
-            pages=("http://127.0.0.1:2/",),
-        )
-
-    def open_journal(self) -> FleetJournal:
-        self.journals.append(FleetJournal(self.files.metrics_of("fleet"), self.said.append))
-        return self.journals[-1]
-
-    def run(self, supervisor: Supervisor, when: Callable[[], bool] | None = None) -> RunOutcome:
-        """Runs to the end; asks to stop whenever ``when`` holds."""
-
-        def tick() -> None:
-            if when is not None and when():
-                supervisor.request_stop()
-
-        return supervisor.run(tick)
-
-    def order(self) -> list[str]:
-        return (self.folder / "order").read_text().split()
-
-    def up(self, *names: str) -> bool:
-        return all((self.folder / f"{name}.up").exists() for name in names)
-
-    def restarts(self) -> dict[str, int]:
-        entries = read_fleet(self.files.fleet).processes
-        return {entry.name: entry.restarts for entry in entries if entry.restarts}
-
-    def journal(self, kind: str) -> list[str]:
-        lines = self.files.metrics_of("fleet").read_text().splitlines()
-        return [e["process"] for e in map(json.loads, lines) if e["kind"] == kind]
 
 
 @pytest.fixture
-def fleet(tmp_path: Path) -> Iterator[Fleet]:
-    fleet = Fleet(tmp_path)
+def fleet(tmp_path: Path) -> Iterator[ShellFleet]:
+    fleet = ShellFleet(tmp_path)
     yield fleet
     for journal in fleet.journals:
         journal.close()
 
 
-def once(condition: Callable[[], bool]) -> Callable[[], bool]:
-    """Holds the first time that the condition does, and then no more."""
-    held: list[bool] = []
-
-    def holds() -> bool:
-        if held or not condition():
-            return False
-        held.append(True)
-        return True
-
-    return holds
-
-
-def gone(pid: int) -> bool:
-    try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
-        return True
-    return state == "Z"
-
-
-def test_a_complete_run_ends_learners_then_evaluator_then_synchronizer(fleet: Fleet) -> None:
+def test_a_complete_run_ends_learners_then_evaluator_then_synchronizer(fleet: ShellFleet) -> None:
     waits_for_learners = "while [ ! -s order ]; do sleep 0.02; done; " + FINISHES
     waits_for_all = "while [ ! -e synchronizer.up ]; do sleep 0.02; done; " + FINISHES
     outcome = fleet.run(fleet.supervisor([waits_for_all], evaluator=waits_for_learners))
@@ -157,7 +44,7 @@ def test_a_complete_run_ends_learners_then_evaluator_then_synchronizer(fleet: Fl
     ]
 
 
-def test_a_killed_learner_is_started_again_and_counted(fleet: Fleet) -> None:
+def test_a_killed_learner_is_started_again_and_counted(fleet: ShellFleet) -> None:
     script = "if [ ! -e died ]; then touch died; kill -KILL $$; fi; " + FINISHES
     outcome = fleet.run(fleet.supervisor([script]))
     assert outcome.name == "complete"
@@ -167,7 +54,7 @@ def test_a_killed_learner_is_started_again_and_counted(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize("end", ["kill -KILL $$", "exit 143"])
-def test_a_synchronizer_that_ends_by_itself_is_started_again(fleet: Fleet, end: str) -> None:
+def test_a_synchronizer_that_ends_by_itself_is_started_again(fleet: ShellFleet, end: str) -> None:
     """Learners train on meanwhile: they are not touched."""
     script = f"if [ ! -e died ]; then touch died; {end}; fi; " + SERVES
     learner = "while [ ! -e synchronizer.up ]; do sleep 0.02; done; " + FINISHES
@@ -176,7 +63,7 @@ def test_a_synchronizer_that_ends_by_itself_is_started_again(fleet: Fleet, end: 
     assert fleet.restarts() == {"synchronizer": 1}
 
 
-def test_a_learner_that_an_operator_drained_stays_out_and_is_no_failure(fleet: Fleet) -> None:
+def test_a_learner_that_an_operator_drained_stays_out_and_is_no_failure(fleet: ShellFleet) -> None:
     """Exit code 80, whatever the restart policy: the others go on to the end without it."""
     good = "while [ ! -e go ]; do sleep 0.02; done; " + FINISHES
     supervisor = fleet.supervisor(["exit 80", good])
@@ -192,13 +79,15 @@ def test_a_learner_that_an_operator_drained_stays_out_and_is_no_failure(fleet: F
     assert (states["learner-0"], states["learner-1"]) == ("drained", "done")
 
 
-def test_a_fleet_whose_learners_are_all_drained_ends_as_drained(fleet: Fleet) -> None:
+def test_a_fleet_whose_learners_are_all_drained_ends_as_drained(fleet: ShellFleet) -> None:
     outcome = fleet.run(fleet.supervisor(["exit 80", "exit 80"], evaluator=SERVES))
     assert (outcome.name, outcome.exit_code, outcome.error) == ("drained", 143, None)
     assert any("drained every learner" in line for line in fleet.said)
 
 
-def test_a_fleet_that_lost_its_last_learner_fails_though_others_were_drained(fleet: Fleet) -> None:
+def test_a_fleet_that_lost_its_last_learner_fails_though_others_were_drained(
+    fleet: ShellFleet,
+) -> None:
     outcome = fleet.run(fleet.supervisor(["exit 80", "exit 65"], evaluator=SERVES))
     assert outcome.name == "failed"
     assert outcome.error is not None
@@ -206,7 +95,7 @@ def test_a_fleet_that_lost_its_last_learner_fails_though_others_were_drained(fle
 
 
 @pytest.mark.parametrize("code", [64, 65])
-def test_incompatible_learner_is_left_out_with_the_reason(fleet: Fleet, code: int) -> None:
+def test_incompatible_learner_is_left_out_with_the_reason(fleet: ShellFleet, code: int) -> None:
     wrong = f"echo 'error: NO_SHARD_LEFT: all 1 shards are taken' >&2; exit {code}"
     good = "while [ ! -e go ]; do sleep 0.02; done; " + FINISHES
     supervisor = fleet.supervisor([wrong, good])
@@ -222,7 +111,7 @@ def test_incompatible_learner_is_left_out_with_the_reason(fleet: Fleet, code: in
     assert "NO_SHARD_LEFT: all 1 shards are taken" in line
 
 
-def test_a_run_without_any_learner_left_fails_with_the_learners_reason(fleet: Fleet) -> None:
+def test_a_run_without_any_learner_left_fails_with_the_learners_reason(fleet: ShellFleet) -> None:
     wrong = "echo 'error: LAYOUT_MISMATCH: tensor head differs' >&2; exit 65"
     outcome = fleet.run(fleet.supervisor([wrong, wrong], evaluator=SERVES))
     assert (outcome.name, outcome.exit_code) == ("failed", 65)
@@ -231,7 +120,7 @@ def test_a_run_without_any_learner_left_fails_with_the_learners_reason(fleet: Fl
     assert "learner-0: tensor head differs" in outcome.error.message
 
 
-def test_a_run_whose_synchronizer_cannot_start_fails_with_its_reason(fleet: Fleet) -> None:
+def test_a_run_whose_synchronizer_cannot_start_fails_with_its_reason(fleet: ShellFleet) -> None:
     wrong = "echo 'error: STORE_CORRUPT: record 7 is damaged' >&2; exit 74"
     outcome = fleet.run(fleet.supervisor([SERVES], synchronizer=wrong, evaluator=SERVES))
     assert (outcome.name, outcome.exit_code) == ("failed", 74)
@@ -239,14 +128,14 @@ def test_a_run_whose_synchronizer_cannot_start_fails_with_its_reason(fleet: Flee
     assert outcome.error.reason is Reason.STORE_CORRUPT
 
 
-def test_without_the_evaluators_model_the_run_has_failed(fleet: Fleet) -> None:
+def test_without_the_evaluators_model_the_run_has_failed(fleet: ShellFleet) -> None:
     outcome = fleet.run(
         fleet.supervisor([FINISHES], evaluator="echo boom; exit 70", restart=Restart.NEVER)
     )
     assert (outcome.name, outcome.exit_code) == ("failed", 70)
 
 
-def test_never_restarts_nothing(fleet: Fleet) -> None:
+def test_never_restarts_nothing(fleet: ShellFleet) -> None:
     outcome = fleet.run(
         fleet.supervisor(["kill -KILL $$", FINISHES], restart=Restart.NEVER, finish_s=30.0)
     )
@@ -254,13 +143,13 @@ def test_never_restarts_nothing(fleet: Fleet) -> None:
     assert fleet.restarts() == {}
 
 
-def test_a_process_that_always_dies_is_given_up(fleet: Fleet) -> None:
+def test_a_process_that_always_dies_is_given_up(fleet: ShellFleet) -> None:
     outcome = fleet.run(fleet.supervisor(["exit 70"], evaluator=SERVES, max_restarts=1))
     assert (outcome.name, outcome.exit_code) == ("failed", 70)
     assert fleet.restarts() == {"learner-0": 1}
 
 
-def test_a_drain_stops_learners_then_evaluator_then_synchronizer(fleet: Fleet) -> None:
+def test_a_drain_stops_learners_then_evaluator_then_synchronizer(fleet: ShellFleet) -> None:
     names = ("learner-0", "learner-1", "evaluator", "synchronizer")
     outcome = fleet.run(
         fleet.supervisor([SERVES, SERVES], evaluator=SERVES), once(lambda: fleet.up(*names))
@@ -270,7 +159,7 @@ def test_a_drain_stops_learners_then_evaluator_then_synchronizer(fleet: Fleet) -
     assert fleet.order()[2:] == ["evaluator", "synchronizer"]
 
 
-def test_a_stop_after_the_last_global_step_leaves_a_complete_run(fleet: Fleet) -> None:
+def test_a_stop_after_the_last_global_step_leaves_a_complete_run(fleet: ShellFleet) -> None:
     """Learners leave at once, the evaluator is given the time for its model."""
     exports = "touch {name}.up; while [ ! -s order ]; do sleep 0.02; done; " + FINISHES
     dies_of_it = "touch {name}.up; while :; do sleep 0.02; done"
@@ -284,7 +173,7 @@ def test_a_stop_after_the_last_global_step_leaves_a_complete_run(fleet: Fleet) -
     assert not any("SIGTERM" in sentence or "exit code" in sentence for sentence in fleet.said)
 
 
-def test_a_stop_while_the_run_finishes_leaves_a_complete_run(fleet: Fleet) -> None:
+def test_a_stop_while_the_run_finishes_leaves_a_complete_run(fleet: ShellFleet) -> None:
     exports = "while ! grep -q learner-1 order; do sleep 0.02; done; " + FINISHES
     supervisor = fleet.supervisor([FINISHES, SERVES], evaluator=exports)
     names = "learner-1", "synchronizer"
@@ -295,7 +184,7 @@ def test_a_stop_while_the_run_finishes_leaves_a_complete_run(fleet: Fleet) -> No
     assert fleet.order() == ["learner-0", "learner-1", "evaluator", "synchronizer"]
 
 
-def test_a_drain_within_which_the_last_model_was_exported_is_complete(fleet: Fleet) -> None:
+def test_a_drain_within_which_the_last_model_was_exported_is_complete(fleet: ShellFleet) -> None:
     exports = 'trap "echo {name} >> order; exit 0" TERM; touch {name}.up; '
     exports += "while :; do sleep 0.02; done"
     supervisor = fleet.supervisor([SERVES], evaluator=exports)
@@ -305,7 +194,7 @@ def test_a_drain_within_which_the_last_model_was_exported_is_complete(fleet: Fle
     assert (outcome.name, outcome.exit_code) == ("complete", 0)
 
 
-def test_a_drain_kills_what_does_not_stop_in_time(fleet: Fleet) -> None:
+def test_a_drain_kills_what_does_not_stop_in_time(fleet: ShellFleet) -> None:
     deaf = 'trap "" TERM; touch {name}.up; while :; do sleep 0.02; done'
     outcome = fleet.run(
         fleet.supervisor([deaf], evaluator=SERVES, drain_s=3.0),
@@ -318,7 +207,7 @@ def test_a_drain_kills_what_does_not_stop_in_time(fleet: Fleet) -> None:
     assert fleet.order() == ["evaluator", "synchronizer"]
 
 
-def test_a_second_request_kills_at_once(fleet: Fleet) -> None:
+def test_a_second_request_kills_at_once(fleet: ShellFleet) -> None:
     deaf = 'trap "" TERM; touch {name}.up; while :; do sleep 0.02; done'
     supervisor = fleet.supervisor([deaf], synchronizer=deaf, evaluator=deaf)
     outcome = fleet.run(supervisor, lambda: fleet.up("learner-0", "evaluator", "synchronizer"))
@@ -327,7 +216,7 @@ def test_a_second_request_kills_at_once(fleet: Fleet) -> None:
     assert {entry.exit_code for entry in entries} == {-signal.SIGKILL}
 
 
-def test_a_straggler_is_stopped_once_the_others_have_finished(fleet: Fleet) -> None:
+def test_a_straggler_is_stopped_once_the_others_have_finished(fleet: ShellFleet) -> None:
     outcome = fleet.run(fleet.supervisor([FINISHES, SERVES], finish_s=2.0))
     assert outcome.name == "complete"
     assert any(mentions(x, "learner-1", "2 s", "SIGTERM") for x in fleet.said)
@@ -386,7 +275,7 @@ def test_backoff_grows_up_to_a_bound_and_ends() -> None:
     assert delays == [0.5, 1.0, 2.0, 4.0, 8.0, 15.0, 15.0, 15.0, None]
 
 
-def test_a_synchronizer_that_cannot_import_shows_why_and_fails_the_run(fleet: Fleet) -> None:
+def test_a_synchronizer_that_cannot_import_shows_why_and_fails_the_run(fleet: ShellFleet) -> None:
     error = "ModuleNotFoundError: No module named absent"
     outcome = fleet.run(fleet.supervisor([SERVES], synchronizer=f"echo {error}; exit 1"))
     [death] = [line for line in fleet.said if "synchronizer died" in line]

@@ -11,7 +11,7 @@ import pytest
 from decoupled_diloco.errors import Reason
 from diloco_fleet.local.supervisor import RunOutcome
 from diloco_fleet.run_files import read_fleet
-from tests.fleet.local.test_supervisor import FINISHES, SERVES, Fleet, once
+from tests.support.fleet.shell_fleet import FINISHES, SERVES, ShellFleet, once
 
 BOTH = {"synchronizer-0": SERVES, "synchronizer-1": SERVES}
 WRONG = "echo 'error: STORE_CORRUPT: record 7 is damaged' >&2; exit 74"
@@ -19,14 +19,14 @@ EVERYBODY = ("redis", "synchronizer-0", "synchronizer-1", "evaluator", "learner-
 
 
 @pytest.fixture
-def fleet(tmp_path: Path) -> Iterator[Fleet]:
-    fleet = Fleet(tmp_path)
+def fleet(tmp_path: Path) -> Iterator[ShellFleet]:
+    fleet = ShellFleet(tmp_path)
     yield fleet
     for journal in fleet.journals:
         journal.close()
 
 
-def drained(fleet: Fleet, leader: str | None) -> RunOutcome:
+def drained(fleet: ShellFleet, leader: str | None) -> RunOutcome:
     supervisor = fleet.supervisor(
         [SERVES], evaluator=SERVES, synchronizers=BOTH, redis=SERVES, leader=lambda: leader
     )
@@ -35,7 +35,7 @@ def drained(fleet: Fleet, leader: str | None) -> RunOutcome:
 
 @pytest.mark.parametrize(("leader", "follower"), [(0, 1), (1, 0)])
 def test_shutdown_stops_standby_then_leader_then_redis(
-    fleet: Fleet, leader: int, follower: int
+    fleet: ShellFleet, leader: int, follower: int
 ) -> None:
     assert drained(fleet, f"synchronizer-{leader}").name == "drained"
     assert fleet.order() == [
@@ -49,7 +49,7 @@ def test_shutdown_stops_standby_then_leader_then_redis(
     assert tuple(names) == EVERYBODY, "what others meet on is started first"
 
 
-def test_without_a_leader_both_synchronizers_stop_at_once(fleet: Fleet) -> None:
+def test_without_a_leader_both_synchronizers_stop_at_once(fleet: ShellFleet) -> None:
     assert drained(fleet, None).name == "drained"
     order = fleet.order()
     assert order[:2] == ["learner-0", "evaluator"]
@@ -58,7 +58,7 @@ def test_without_a_leader_both_synchronizers_stop_at_once(fleet: Fleet) -> None:
 
 
 def test_dead_leader_and_redis_are_restarted_and_the_run_continues(
-    fleet: Fleet,
+    fleet: ShellFleet,
 ) -> None:
     dies = "if [ ! -e {name}.died ]; then touch {name}.died; kill -KILL $$; fi; " + SERVES
     learner = "while [ ! -e synchronizer-0.up -o ! -e redis.up ]; do sleep 0.02; done; " + FINISHES
@@ -69,7 +69,7 @@ def test_dead_leader_and_redis_are_restarted_and_the_run_continues(
     assert fleet.restarts() == {"synchronizer-0": 1, "redis": 1}
 
 
-def test_run_continues_with_one_synchronizer_and_without_redis(fleet: Fleet) -> None:
+def test_run_continues_with_one_synchronizer_and_without_redis(fleet: ShellFleet) -> None:
     """Neither is started again, for good reasons; the other synchronizer is there."""
     supervisor = fleet.supervisor(
         ["while [ ! -e go ]; do sleep 0.02; done; " + FINISHES],
@@ -90,7 +90,7 @@ def test_run_continues_with_one_synchronizer_and_without_redis(fleet: Fleet) -> 
     )
 
 
-def test_run_fails_when_all_synchronizers_have_failed(fleet: Fleet) -> None:
+def test_run_fails_when_all_synchronizers_have_failed(fleet: ShellFleet) -> None:
     both = dict.fromkeys(BOTH, WRONG)
     outcome = fleet.run(
         fleet.supervisor([SERVES], synchronizers=both, redis=SERVES, evaluator=SERVES)
@@ -100,7 +100,7 @@ def test_run_fails_when_all_synchronizers_have_failed(fleet: Fleet) -> None:
     assert outcome.error.reason is Reason.STORE_CORRUPT
 
 
-def test_a_frozen_follower_is_killed_and_does_not_hold_up_the_end(fleet: Fleet) -> None:
+def test_a_frozen_follower_is_killed_and_does_not_hold_up_the_end(fleet: ShellFleet) -> None:
     deaf = 'trap "" TERM; touch {name}.up; while :; do sleep 0.02; done'
     supervisor = fleet.supervisor(
         [SERVES],

@@ -26,7 +26,7 @@ from diloco_fleet.report.plots import draw_losses
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import RunFiles
 from learner_client.config.environment import read_environment
-from tests.fleet.commands.test_cli import diloco, refused
+from tests.support.fleet.command_line import diloco, refused
 
 PYTHON = sys.executable
 

@@ -6,8 +6,8 @@ from benchmarks.harness.polling import until
 from synchronizer_server.leader.sites import monitor
 from synchronizer_server.leader.status import status_message
 from tests.support.synchronizer.relay_kit import SITE, site_fleet
+from tests.support.synchronizer.scrapes import Scrape
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS
-from tests.synchronizer.http.test_metrics import Scrape
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 

@@ -6,7 +6,7 @@ import pytest
 
 from diloco_fleet.replay.run import hash_of, replay
 from synchronizer_server.tape.reader import Tape
-from tests.fleet.replay.test_recorded import Toy, bench_in
+from tests.support.fleet.recording_bench import Toy, bench_in
 
 pytestmark = pytest.mark.asyncio
 

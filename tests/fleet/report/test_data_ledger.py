@@ -12,7 +12,7 @@ from diloco_fleet.report.data_ledger import DataLedger, compute_ledger
 from diloco_fleet.report.figures import compute_report
 from diloco_fleet.report.records import parse_metrics
 from diloco_fleet.report.text import summary_lines
-from tests.fleet.report.test_warnings import report_of
+from tests.support.fleet.journals import report_from
 
 
 def line(merged: int, *ranges: tuple[int, int, int], **changes: int) -> RoundData:
@@ -91,7 +91,7 @@ def test_the_ledger_includes_named_sources_and_their_faults_of_any_term():
         account(2, issued=100, merged=80, open=20, returned=7, twice=0),
         account(2, merged=80),
     ]
-    report = report_of(synchronizer=journal)
+    report = report_from(synchronizer=journal)
     assert report.data == DataLedger(
         passes=None, leased=115, merged=84, open=31, returned=9, twice=3, skipped=5, unlisted=0
     )

@@ -10,7 +10,7 @@ from decoupled_diloco.values.versions import digest_of, digest_of_slabs
 from diloco_fleet.report.lineage import final_rounds, leaderships, lost_rounds
 from diloco_fleet.report.records import parse_metrics
 from diloco_fleet.report.text import markdown
-from tests.fleet.report.test_run_report import committed, mark, report_of, step, text, undisturbed
+from tests.support.fleet.journals import committed, mark, report_of, step, text, undisturbed
 
 
 def lost(rounds: dict[str, str], *applied: tuple[int, int, str]) -> set[tuple[int, int]]:

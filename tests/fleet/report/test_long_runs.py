@@ -21,7 +21,7 @@ from diloco_fleet.report import records
 from diloco_fleet.report.figures import Report, compute_report, training_losses
 from diloco_fleet.report.plots import loss_curve
 from diloco_fleet.report.records import last_round, last_step, read_metrics
-from tests.fleet.report.test_run_report import committed, mark, step, text
+from tests.support.fleet.journals import committed, mark, step, text
 
 Event = tuple[str, dict[str, Any]]
 

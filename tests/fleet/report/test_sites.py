@@ -11,8 +11,8 @@ from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.report.sites import SiteFigures, site_figures
 from diloco_fleet.report.text import markdown, summary_lines
 from diloco_fleet.view.plain_lines import note_lines
-from tests.fleet.report.test_warnings import report_of, warning
-from tests.fleet.view.test_view import drawn, scene, status
+from tests.support.fleet.journals import report_from, warning
+from tests.support.fleet.scenes import drawn, scene, status
 
 
 def round_line(term, global_step, **more):
@@ -41,7 +41,7 @@ EAST = SiteFigures(name="east", learners=("a", "b"), sums=3, bytes_up=1_500_000,
 
 
 def test_report_adds_up_the_terms_of_all_synchronizers():
-    report = report_of(**{"synchronizer-0": FIRST, "synchronizer-1": SECOND})
+    report = report_from(**{"synchronizer-0": FIRST, "synchronizer-1": SECOND})
     west = SiteFigures(name="west", learners=(), sums=0, bytes_up=5, bytes_down=6)
     assert report.sites == (EAST, west)
     assert "| east | a, b | 3 | 1.5 MB |" in markdown(report)
@@ -56,15 +56,15 @@ def test_summary_of_a_long_journal_keeps_the_sites():
 
 def test_run_without_sites_mentions_none():
     lines = [round_line(1, 1)]
-    assert "site" not in markdown(report_of(synchronizer=lines)).lower()
+    assert "site" not in markdown(report_from(synchronizer=lines)).lower()
     assert "site" not in summary_of(lines).to_json(), "earlier releases refuse the key"
     assert "site" not in drawn(scene()) + "".join(note_lines(scene()))
 
 
 def test_lost_relay_is_a_problem_only_until_it_returns():
     lost = warning("RELAY_LOST", "site east")
-    assert len(report_of(synchronizer=[lost]).problems) == 1
-    assert report_of(synchronizer=[lost, lost | {"kind": "warning_resolved"}]).problems == ()
+    assert len(report_from(synchronizer=[lost]).problems) == 1
+    assert report_from(synchronizer=[lost, lost | {"kind": "warning_resolved"}]).problems == ()
 
 
 def test_view_groups_the_learners_and_describes_each_site():

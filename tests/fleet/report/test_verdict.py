@@ -10,11 +10,10 @@ from decoupled_diloco.values.curves import Curves, Point
 from diloco_fleet.report import curves
 from diloco_fleet.report.text import markdown, summary_lines
 from diloco_fleet.report.verdict import judge_run
-from tests.fleet.report.test_warnings import report_of
-from tests.fleet.report.test_work import account
+from tests.support.fleet.journals import account, report_from
 
 HEALTHY = replace(
-    report_of({"run": {"sync_interval": 12}}),
+    report_from({"run": {"sync_interval": 12}}),
     outcome="complete",
     rounds=60,
     tokens=100,
@@ -79,7 +78,7 @@ def test_a_loss_around_zero_may_swing_but_not_diverge(losses, is_healthy):
 
 def test_the_page_keeps_the_rows_that_programs_read_in_earlier_releases():
     layout = {"kind": "layout", "time": 0, "num_parameters": 9, "num_fragments": 3}
-    report = report_of(fleet=[layout], synchronizer=[account(1, a=[1000, 2700, 0, 300])])
+    report = report_from(fleet=[layout], synchronizer=[account(1, a=[1000, 2700, 0, 300])])
     assert set(markdown(replace(report, outcome="complete", window_s=8.0)).splitlines()) >= {
         "Outcome: complete.",
         "| tokens | 1,000 |",
@@ -92,7 +91,7 @@ def test_the_page_keeps_the_rows_that_programs_read_in_earlier_releases():
 
 def test_the_fates_add_up_to_the_trained_tokens():
     layout = {"kind": "layout", "time": 0, "num_parameters": 9, "num_fragments": 3}
-    report = report_of(fleet=[layout], synchronizer=[account(1, a=[1000, 2702, 0, 152])])
+    report = report_from(fleet=[layout], synchronizer=[account(1, a=[1000, 2702, 0, 152])])
     assert [" ".join(x.split()) for x in summary_lines(report) if x.startswith("tokens")][:4] == [
         "tokens trained 1,000",
         "tokens merged 901 (90.1%)",

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
 from decoupled_diloco.v1 import admin_pb2
@@ -12,29 +10,14 @@ from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.scenario import Hypothesis
 from diloco_fleet.chaos.scenario_file import load_scenario
 from diloco_fleet.chaos.schedule import draw_schedule
-from diloco_fleet.report.figures import compute_report
-from diloco_fleet.report.records import parse_metrics
 from diloco_fleet.report.text import markdown, summary_lines
 from diloco_fleet.view.live import Scene
 from diloco_fleet.view.plain_lines import note_lines
 from diloco_fleet.view.warning_lines import WarningFeed
+from tests.support.fleet.journals import metrics_of, report_from, warning
 
 FAULT = {"kind": "fault", "time": 25, "text": "merging paused for 80 s at global step 20"}
 SPIKE = f"the held-out loss rose from 2.63 to 4.43 after {FAULT['text']}"
-
-
-def metrics_of(**journals):
-    return parse_metrics({k: "\n".join(map(json.dumps, v)) for k, v in journals.items()})
-
-
-def report_of(settings=None, **journals):
-    metrics = metrics_of(**journals)
-    return compute_report(metrics, run_id="run", num_learners=1, settings=settings or {})
-
-
-def warning(reason, subject, kind="warning"):
-    fields = {"reason": reason, "subject": subject, "message": "why", "global_step": 7}
-    return {"kind": kind, "time": 1, **fields}
 
 
 def evaluations(losses, steps=(10, 20, 30, 40)):
@@ -47,7 +30,7 @@ def evaluations(losses, steps=(10, 20, 30, 40)):
 def test_every_warning_is_a_problem_but_a_stall_that_ended():
     ended = [("STALLED", "evaluating"), ("SNAPSHOT_FAILED", "snapshot")]
     events = [warning(*x, kind) for kind in ("warning", "warning_resolved") for x in ended]
-    report = report_of(synchronizer=[*events, warning("STALLED", "hung")])
+    report = report_from(synchronizer=[*events, warning("STALLED", "hung")])
     assert len(report.warnings) == 3
     assert report.problems == (
         "snapshot: SNAPSHOT_FAILED (global step 7, resolved): why",
@@ -58,7 +41,7 @@ def test_every_warning_is_a_problem_but_a_stall_that_ended():
 
 
 def test_held_out_spike_names_its_fault():
-    report = report_of(synchronizer=[FAULT], evaluator=evaluations([2.8, 2.63, 4.43, 2.9]))
+    report = report_from(synchronizer=[FAULT], evaluator=evaluations([2.8, 2.63, 4.43, 2.9]))
     assert report.problems == (f"model: LOSS_SPIKE (global step 30): {SPIKE}",)
 
 
@@ -68,7 +51,7 @@ def test_held_out_spike_names_its_fault():
     ids=["small rise", "restored snapshot"],
 )
 def test_harmless_fault_is_no_problem(evaluator):
-    assert report_of(synchronizer=[FAULT], evaluator=evaluator).problems == ()
+    assert report_from(synchronizer=[FAULT], evaluator=evaluator).problems == ()
 
 
 @pytest.mark.parametrize(("loss", "found"), [(2.0, "1"), (None, "unknown")])
@@ -113,5 +96,5 @@ def test_console_shows_the_remedy_of_a_warning_that_ended_between_two_statuses()
 
 def test_report_gives_the_number_of_fragments_that_was_used():
     layout = {"kind": "layout", "time": 0, "num_parameters": 99, "num_fragments": 14}
-    report = report_of({"run": {"num_fragments": 24}}, fleet=[layout])
+    report = report_from({"run": {"num_fragments": 24}}, fleet=[layout])
     assert "| `num_fragments` | `14` " in markdown(report)

@@ -5,17 +5,13 @@ import json
 from diloco_fleet.report.records import last_round
 from diloco_fleet.report.text import markdown
 from diloco_fleet.report.work import WorkShares
-from tests.fleet.report.test_warnings import report_of
-
-
-def account(term, **learners):
-    return {"kind": "account", "time": 1.0, "term": term, "learners": learners}
+from tests.support.fleet.journals import account, report_from
 
 
 def test_report_gives_the_fates_of_the_fleets_work_and_of_each_learners():
     newest = account(2, a=[30, 90, 10, 0], b=[28, 40, 10, 50], idle=[0, 0, 0, 0])
     older = [account(term, a=[1, 1, 0, 0]) for term in (2, 1)]
-    report = report_of(synchronizer=[older[0], newest, account(2, a="damaged"), older[1]])
+    report = report_from(synchronizer=[older[0], newest, account(2, a="damaged"), older[1]])
     assert report.work == WorkShares(tokens=58, merged=0.65, overwritten=0.1, discarded=0.25)
     assert (report.tokens, report.tokens_merged) == (58, 130)
     assert "| b | 28 | 40.0% | 10.0% | 50.0% |" in markdown(report)
@@ -33,14 +29,14 @@ def test_last_round_is_found_before_the_accounts_of_a_large_fleet(tmp_path):
 
 
 def test_journal_of_an_earlier_release_has_no_account():
-    report = report_of(synchronizer=[])
+    report = report_from(synchronizer=[])
     assert report.work is None
     assert "## Work" not in markdown(report)
 
 
 def test_report_gives_each_sources_share_and_epochs():
     sources = {"web": [600, 300, 7], "code": [40, 100, 0]}
-    report = report_of(synchronizer=[account(1) | {"sources": x} for x in (sources, {"web": 1})])
+    report = report_from(synchronizer=[account(1) | {"sources": x} for x in (sources, {"web": 1})])
     assert [(x.name, x.share, x.epochs) for x in report.sources] == [
         ("web", 0.75, 0.5),
         ("code", 0.25, 2.5),

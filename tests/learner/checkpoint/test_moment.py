@@ -17,7 +17,7 @@ from learner_client.checkpoint.finder import Finder
 from learner_client.checkpoint.transfer import OutgoingTensors
 from learner_client.services.schedule import GlobalSchedule
 from synchronizer_server.node.restore import restore_store
-from tests.learner.checkpoint.test_restarts_in_a_fleet import SETTINGS, Script
+from tests.support.learner.launched_script import SETTINGS, Script
 from tests.support.learner.learner_kit import NAME, alone, descend, make_model
 from tests.support.synchronizer.shard_kit import running
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 from itertools import islice
 
 import pytest
@@ -18,69 +17,14 @@ from learner_client.checkpoint.transfer import OutgoingTensors
 from learner_client.core import sources
 from learner_client.errors import DilocoError, Reason
 from synchronizer_server.node.restore import restore_store
-from tests.support.learner.learner_kit import descend, flat, make_model, make_settings, train
+from tests.support.learner.launched_script import SETTINGS, STALE_ROUNDS, Script
+from tests.support.learner.learner_kit import flat, make_model, make_settings, train
 from tests.support.messages import mentions
 from tests.support.synchronizer.fake_learner import serving
 from tests.support.synchronizer.shard_kit import running
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
-SETTINGS = make_settings(num_learners=3, startup_wait_s=0.0, grace=False)
-"""With a grace window, a restarted leader would wait a heartbeat timeout for absent learners."""
-STALE_ROUNDS = sources.RECENT_SYNCS * SETTINGS.num_fragments
-
-
-class Script:
-    """A process that a launcher has started."""
-
-    def __init__(self, fleet, folder, name="a", **options):
-        self.model = make_model()
-        self.optimizer = torch.optim.AdamW(self.model.parameters())
-        self.journal = folder / f"{name}.jsonl"
-        variables = {
-            "DILOCO_ADDRESS": fleet.address,
-            "DILOCO_LEARNER_ID": name,
-            "DILOCO_CHECKPOINTS": str(folder / "checkpoints"),
-            "DILOCO_JOURNAL": str(self.journal),
-        }
-        self.learner = Learner(
-            self.model, self.optimizer, tokens_per_step=16, environ=variables, **options
-        )
-
-    async def __aenter__(self):
-        await self.learner.__aenter__()
-        return self
-
-    async def __aexit__(self, *error):
-        await self.learner.__aexit__(*error)
-
-    @property
-    def num_steps(self):
-        return max((int(x["step"]) for x in self.optimizer.state.values()), default=0)
-
-    @property
-    def source(self):
-        lines = map(json.loads, self.journal.read_text().splitlines())
-        return [x["source"] for x in lines if x["kind"] == "recovered"][-1]
-
-    async def train_until(self, condition):
-        async with asyncio.timeout(120):
-            while not condition():
-                descend(self.model, self.optimizer)
-                await asyncio.sleep(0.01)  # A step blocks the loop that the leader runs in.
-
-    async def rounds(self, number):
-        goal = self.learner.global_step + number
-        await self.train_until(lambda: self.learner.global_step >= goal)
-
-    @contextlib.asynccontextmanager
-    async def beside(self, peer):
-        entering = asyncio.ensure_future(self.__aenter__())
-        await peer.train_until(entering.done)
-        try:
-            yield await entering
-        finally:
-            await self.learner.aclose()
 
 
 async def trained(fleet, folder, num_rounds=6, **options):

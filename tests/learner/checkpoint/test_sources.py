@@ -10,7 +10,7 @@ import pytest
 
 from learner_client import load_training_state, save_training_state
 from synchronizer_server.node.restore import restore_store
-from tests.learner.checkpoint.test_restarts_in_a_fleet import SETTINGS, STALE_ROUNDS, Script
+from tests.support.learner.launched_script import SETTINGS, STALE_ROUNDS, Script
 from tests.support.learner.learner_kit import descend
 from tests.support.synchronizer.shard_kit import running
 

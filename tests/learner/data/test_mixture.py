@@ -17,9 +17,8 @@ from learner_client.data.mixture import Mixture
 from learner_client.data.order import make_order
 from learner_client.data.record import SourceCount
 from learner_client.integrations.loading import FleetBatchSampler, Source
-from tests.learner.data.test_position import read_ahead, started
 from tests.support.documents import blocks, page
-from tests.support.learner.learner_kit import descend, make_model
+from tests.support.learner.learner_kit import descend, make_model, read_ahead, started
 
 SOURCES = {"web": 4000, "code": 2000}
 

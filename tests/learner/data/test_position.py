@@ -6,7 +6,7 @@ import contextlib
 import json
 import random
 from functools import partial
-from itertools import islice, pairwise
+from itertools import islice
 from types import SimpleNamespace
 
 import pytest
@@ -27,7 +27,7 @@ from learner_client.data.record import EncodedPosition, EpochStart
 from learner_client.data.sources import SourceMeter
 from learner_client.integrations.loading import FleetBatchSampler
 from tests.support.learner.bare_script import bare_script
-from tests.support.learner.learner_kit import alone, descend, make_model
+from tests.support.learner.learner_kit import alone, make_model, read_ahead, started
 from tests.support.messages import mentions
 
 GUESSES = "similar_data", "data_by_steps", "double_skip"
@@ -579,14 +579,6 @@ def test_a_smaller_branch_begins_a_new_stream_at_its_start():
     assert samples_of(branch, DataLoader(Stream(50), 2), 1) == [50, 51]
 
 
-@contextlib.contextmanager
-def started(folder):
-    model = make_model()
-    optimizer = torch.optim.AdamW(model.parameters())
-    with alone(model, optimizer, checkpoints=folder) as learner:
-        yield learner, lambda: descend(model, optimizer)
-
-
 def test_a_trainer_gets_its_epochs_and_prefetched_batches_again(tmp_path):
     with started(tmp_path) as (learner, step):
         batches = learner.resume_loader(range(5))
@@ -610,12 +602,6 @@ def test_the_fleet_sampler_continues_with_another_batch_size(tmp_path):
                 seen += batch
                 step()
     assert sorted(seen) == list(range(index, 60 * count, count))
-
-
-def read_ahead(batches):
-    """Like a trainer, which fetches one batch more than it has trained."""
-    for batch, _ in pairwise(batches):
-        yield batch
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

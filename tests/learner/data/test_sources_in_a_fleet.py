@@ -16,9 +16,9 @@ from learner_client.integrations.loading import FleetBatchSampler, Source
 from synchronizer_server.leader.data_leases import sources_for_learners
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.node.branch import branch_stores
-from tests.learner.checkpoint.test_restarts_in_a_fleet import Script
-from tests.learner.data.test_changing_sites import LEASES, LENGTH, Site, hub_in, restore
+from tests.support.learner.launched_script import Script
 from tests.support.learner.learner_kit import descend
+from tests.support.learner.reading_site import LEASES, LENGTH, Site, hub_in, restore
 from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.asyncio

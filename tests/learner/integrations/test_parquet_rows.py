@@ -5,15 +5,14 @@ from __future__ import annotations
 import itertools
 from types import SimpleNamespace
 
-import pyarrow
 import pytest
-from pyarrow import parquet
 from torch.utils.data import DataLoader
 
 from examples.parquet_rows import ParquetRows
 from learner_client.integrations.loading import FleetBatchSampler, Source
-from tests.learner.data.test_position import started
 from tests.support.documents import blocks, page
+from tests.support.learner.learner_kit import started
+from tests.support.learner.parquet_files import write_files
 
 GROUP_BYTES = 11_000
 """A little more than a cached row group takes."""
@@ -24,14 +23,6 @@ class LoggedRows(ParquetRows):
         with (self._cache / "fetched").open("a") as log:
             log.write(f"{group}\n")
         return super()._fetch(group)
-
-
-def write_files(folder, lengths, first=0):
-    for number, (start, stop) in enumerate(itertools.pairwise([0, *itertools.accumulate(lengths)])):
-        ids = pyarrow.array(range(first + start, first + stop), pyarrow.int64())
-        table = pyarrow.table({"id": ids, "text": ["x" * 1000] * len(ids)})
-        parquet.write_table(table, folder / f"{number}.parquet", row_group_size=10)
-    return f"{folder}/*.parquet"
 
 
 @pytest.mark.parametrize("num_groups", [0, 3])

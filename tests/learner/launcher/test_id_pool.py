@@ -13,8 +13,8 @@ from decoupled_diloco.errors import Reason
 from learner_client.config.settings import LearnerSettings
 from learner_client.launcher import tls_pool
 from learner_client.launcher.identity import identified
-from tests.learner.launcher.test_identity import certified
 from tests.support.messages import raises
+from tests.support.tls_files import certified
 
 
 class Project:

@@ -14,7 +14,7 @@ from learner_client.config.settings import LearnerSettings
 from learner_client.launcher import tls_pool
 from learner_client.launcher.identity import identified
 from tests.support.messages import raises
-from tests.support.tls_files import Authority
+from tests.support.tls_files import Authority, certified
 
 
 def learner_id(given: str, file: Path | None) -> str:
@@ -47,16 +47,6 @@ def test_a_file_without_an_id_is_refused_and_left_alone(tmp_path: Path, content:
 def test_neither_an_id_nor_a_file_is_refused() -> None:
     with pytest.raises(UsageError, match="give --learner-id"):
         learner_id("", None)
-
-
-def certified(root: Path, role: Role = Role.LEARNER, name: str = "learner-7", **changes):
-    security = Authority(root).security(role, name)
-    files = {
-        "tls_cert": security.cert,
-        "tls_key": security.key,
-        "tls_ca": root / "authority/ca.crt",
-    }
-    return LearnerSettings(**files, **changes)
 
 
 def test_a_learner_takes_its_id_from_its_certificate(tmp_path):

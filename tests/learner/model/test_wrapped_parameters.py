@@ -8,7 +8,6 @@ import torch
 from benchmarks.harness.polling import until
 from learner_client import ModuleParameters
 from learner_client.model.wrapped_parameters import module_parameters_in
-from tests.learner.sync.test_kept_steps import Run
 from tests.support.learner.learner_kit import (
     NAME,
     local_vector,
@@ -16,6 +15,7 @@ from tests.support.learner.learner_kit import (
     make_model,
     make_settings,
 )
+from tests.support.learner.played_rounds import Run
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 
 

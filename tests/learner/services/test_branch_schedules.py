@@ -12,10 +12,10 @@ from learner_client.train.schedule import RunSchedule
 from learner_client.train.settings import TrainSettings
 from synchronizer_server.node.branch import branch_stores
 from synchronizer_server.node.restore import restore_store
-from tests.learner.checkpoint.test_restarts_in_a_fleet import Script
 from tests.support.learner.bare_script import bare_script
+from tests.support.learner.launched_script import Script
+from tests.support.synchronizer.branch_kit import names_in, settings, snapshot_of
 from tests.support.synchronizer.shard_kit import running
-from tests.synchronizer.node.test_branch import names_in, settings, snapshot_of
 
 HALFWAY = RunProgress(global_step=110, last_step=120, branch_step=100)
 

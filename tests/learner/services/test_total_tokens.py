@@ -14,10 +14,10 @@ from learner_client.launcher.attempt import Attempt
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.node.branch import branch_stores
 from synchronizer_server.node.restore import restore_store
-from tests.learner.checkpoint.test_restarts_in_a_fleet import Script
+from tests.support.learner.launched_script import Script
 from tests.support.learner.learner_kit import alone, descend, make_model, make_settings
+from tests.support.synchronizer.branch_kit import settings, snapshot_of
 from tests.support.synchronizer.shard_kit import running
-from tests.synchronizer.node.test_branch import settings, snapshot_of
 
 RUN = make_settings(total_tokens=1000)
 

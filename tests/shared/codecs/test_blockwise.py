@@ -12,20 +12,11 @@ from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import UsageError
-from decoupled_diloco.kernels import Floats
 from diloco_fleet.planning.model import CODEC_BITS
-from tests.shared.codecs.test_codecs import gradient
+from tests.support.codec_kit import gradient, through
 
 SIZES = {"int8": range(128), "int4": range(8), "e3m0": (0, 1, 2, 4, 8, 16, 32, 64)}
 each_format = pytest.mark.parametrize("name", SIZES)
-
-
-def through(name: str, vector: Floats) -> Floats:
-    codec = get_codec(name)
-    payload = codec.encode(vector)
-    low, high = codec.payload_bounds(len(vector))
-    assert low <= len(payload) <= high
-    return codec.decode(bytes(payload), len(vector))
 
 
 @each_format

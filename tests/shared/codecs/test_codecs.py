@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from decoupled_diloco.codecs import Codec, codec_names, get_codec, zstd
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.kernels import Floats
+from tests.support.codec_kit import gradient
 from tests.support.kernels import FORMATS, portable
 
 NAMES = ("bf16", "bf16+zstd", "fp32", "fp32+zstd")
@@ -48,12 +49,6 @@ def vector_of(patterns: list[int]) -> Floats:
 def bits(vector: Floats) -> list[int]:
     assert vector.dtype == np.float32
     return [int(word) for word in vector.view(np.uint32)]
-
-
-def gradient(num_elements: int, seed: int = 0) -> Floats:
-    """Values spread like those of an outer gradient: they pack."""
-    generator = torch.Generator().manual_seed(seed)
-    return (torch.randn(num_elements, generator=generator) * 1e-3).numpy()
 
 
 def expected(name: str, vector: Floats) -> Floats:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import get_codec, zstd
 from diloco_fleet.planning.model import CODEC_BITS
-from tests.shared.codecs.test_blockwise import through
+from tests.support.codec_kit import through
 from tests.support.kernels import portable, randn
 
 INT2 = get_codec("int2")

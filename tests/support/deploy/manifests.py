@@ -199,3 +199,7 @@ def quantity(text: str | float) -> float:
         "k": 1e3, "M": 1e6, "G": 1e9, "T": 1e12,
     }  # fmt: skip
     return float(match[1]) * units.get(match[2], 1)
+
+
+def containers(resources, name):
+    return [c for pod in pods(resources) for _, c in pod.containers() if c["name"] == name]

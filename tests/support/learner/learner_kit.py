@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+from itertools import pairwise
+
 import torch
 from torch import nn
 
@@ -76,3 +79,18 @@ def alone(model: nn.Module, optimizer=None, *, total: int = 0, **changes) -> Lea
 
 def flat(model: nn.Module) -> torch.Tensor:
     return nn.utils.parameters_to_vector(model.parameters()).detach()
+
+
+@contextlib.contextmanager
+def started(folder):
+    """Yields a learner without a run that has its checkpoints in a folder, and its inner step."""
+    model = make_model()
+    optimizer = torch.optim.AdamW(model.parameters())
+    with alone(model, optimizer, checkpoints=folder) as learner:
+        yield learner, lambda: descend(model, optimizer)
+
+
+def read_ahead(batches):
+    """Like a trainer, which fetches one batch more than it has trained."""
+    for batch, _ in pairwise(batches):
+        yield batch

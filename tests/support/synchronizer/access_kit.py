@@ -42,9 +42,11 @@ def as_(fleet: Fleet, caller: str, security: Security | None = None) -> Fleet:
     return called
 
 
-async def seeded(fleet: Fleet, caller: str, learner_id: str) -> FakeLearner:
+async def seeded(
+    fleet: Fleet, caller: str, learner_id: str, security: Security | None = None
+) -> FakeLearner:
     """A learner that has joined, reports, and has seeded the run."""
-    learner = FakeLearner(as_(fleet, caller), learner_id)
+    learner = FakeLearner(as_(fleet, caller, security), learner_id)
     await learner.join()
     await learner.open()
     await learner.seed()

@@ -10,6 +10,7 @@ import numpy as np
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
+from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.records import ContributionRecord, DropRecord, RoundRecord
 from synchronizer_server.store import DiskStore
@@ -182,3 +183,7 @@ def assert_holds(store: DiskStore, record: RoundRecord) -> None:
     assert loaded is not None
     assert loaded[0] == record
     assert bits(loaded[1]) == bits(state_of(record))
+
+
+def name_of(record: RoundRecord) -> SnapshotName:
+    return SnapshotName(record.term, record.global_step)

@@ -12,12 +12,12 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRange, DataRecord, WentBack
-from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.stats.totals import make_record, restored_from
+from synchronizer_server.stats.totals import restored_from
 from synchronizer_server.store.record_json import record_from_json, record_to_dict, record_to_json
 from synchronizer_server.tape.inputs import from_json, to_json
 from tests.support.core.leases_kit import ONE, TWO, grant
 from tests.support.core.script import TOKENS, Script, settings
+from tests.support.core.states import record_of
 
 
 def trained() -> Script:
@@ -27,12 +27,6 @@ def trained() -> Script:
 
 def work_of(script: Script) -> Work:
     return script.core.state.account.of("a").work
-
-
-def record_of(script: Script) -> RoundRecord:
-    state = script.core.state
-    versions = state.lineage.vector()
-    return make_record(state, global_step=state.committed, versions=versions, fingerprint="f")
 
 
 def successor(script: Script, **changes) -> Script:

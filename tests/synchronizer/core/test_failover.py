@@ -9,9 +9,9 @@ import pytest
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.state import after_failover
+from tests.support.core.leased_script import TIMEOUT_S, restored, with_a_lease
 from tests.support.core.script import Script, only, pulls
-from tests.synchronizer.core.test_data import TIMEOUT_S, restored, with_a_lease
-from tests.synchronizer.core.test_membership import restored_from, state_of
+from tests.support.core.states import restored_from, state_of
 
 
 def taken_over(after_s: float) -> Script:

@@ -11,14 +11,8 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from tests.support.core.script import ACTIONS, Script, answers, only, pulls, settings
+from tests.support.core.states import restored_from, state_of
 from tests.support.messages import mentions
-
-
-def state_of(s: Script, name: str) -> str:
-    learner = s.core.state.roster.find(name)
-    assert learner is not None
-    return learner.state.value
-
 
 # -- lives --------------------------------------------------------------------------------------
 
@@ -355,19 +349,6 @@ def test_a_run_that_was_complete_is_complete_after_a_restart():
 
 
 # -- restart ------------------------------------------------------------------------------------
-
-
-def restored_from(old: Script) -> Restored:
-    state = old.core.state
-    return Restored(
-        global_step=state.committed,
-        versions=state.lineage.vector(),
-        incarnations={x.learner_id: x.incarnation for x in state.roster},
-        shards={x.learner_id: x.shard for x in state.roster},
-        local_steps={x.learner_id: x.local_step for x in state.roster},
-        tokens_merged={name: x.merged for name, x in state.account.items()},
-        quorum=state.quorum,
-    )
 
 
 def test_restart_resumes_from_persisted_state_and_fences_old_incarnations():

@@ -7,9 +7,9 @@ import pytest
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
 from tests.support.core.models import Model
+from tests.support.core.random_worlds import NUM_WORLDS, random_world
 from tests.support.core.script import Script, answers, only, pulls, settings
 from tests.support.core.simulation import World
-from tests.synchronizer.core.test_random_fleets import NUM_WORLDS, random_world
 
 
 class LosingWorld(World):

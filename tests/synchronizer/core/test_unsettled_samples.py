@@ -24,10 +24,10 @@ from synchronizer_server.store.record_json import (
     record_to_json,
 )
 from synchronizer_server.tape.inputs import from_json, to_json
+from tests.support.core.leased_script import lease, trained
 from tests.support.core.leases_kit import ONE
 from tests.support.core.script import Script, settings
-from tests.synchronizer.core.test_account import record_of
-from tests.synchronizer.core.test_data import lease, trained
+from tests.support.core.states import record_of
 
 CUT, END = 10, 24
 """Local steps. Step n trains the sample n - 1."""

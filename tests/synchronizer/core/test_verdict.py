@@ -13,8 +13,8 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.election import TERM_GAP
 from synchronizer_server.core.health.verdict import Observed, State, Verdict, judge_leader
 from tests.support.core.script import ACTIONS, Script, settings
+from tests.support.core.states import restored_from
 from tests.support.messages import mentions
-from tests.synchronizer.core.test_membership import restored_from
 
 
 def judged(s: Script, **facts: object) -> Verdict:

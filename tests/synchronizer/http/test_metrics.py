@@ -8,7 +8,6 @@ import re
 from collections import defaultdict
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
@@ -18,56 +17,14 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.http.metrics import Metrics, Source
 from synchronizer_server.leader.heartbeats import run_heartbeats
-from synchronizer_server.leader.status import status_message
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.stats import metric_table
-from tests.support.synchronizer.fake_learner import REFUSED, Fleet, make_settings, serving
+from tests.support.synchronizer.fake_learner import REFUSED, make_settings, serving
 from tests.support.synchronizer.fake_watcher import FakeWatcher
+from tests.support.synchronizer.scrapes import ALONE, Scrape, scraped
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.support.synchronizer.vectors import vector_for
-
-ALONE = make_settings(num_learners=1)
-
-Values = dict[tuple[str, frozenset[tuple[str, str]]], float]
-
-
-def scraped(shown: Metrics) -> Values:
-    """What Prometheus would read, by name and labels."""
-    body, content_type = shown.collect()()
-    assert content_type.startswith("text/plain")
-    return {
-        (sample.name, frozenset(sample.labels.items())): sample.value
-        for family in text_string_to_metric_families(body.decode())
-        for sample in family.samples
-    }
-
-
-def metrics_of(fleet: Fleet) -> Metrics:
-    return Metrics(
-        Source(
-            run_id="run",
-            status=lambda: status_message(fleet.engine, {}),
-            engine=lambda: fleet.engine,
-        )
-    )
-
-
-class Scrape:
-    """One scrape: ``scrape("name", label=value)`` is a value, None where there is none."""
-
-    def __init__(self, fleet: Fleet, status: admin_pb2.GetStatusResponse | None = None) -> None:
-        shown = metrics_of(fleet)
-        if status is not None:
-            shown = Metrics(Source(status=lambda: status, engine=lambda: fleet.engine))
-        self.values = scraped(shown)
-
-    def __call__(self, name: str, **labels: str) -> float | None:
-        return self.values.get((name, frozenset(labels.items())))
-
-    def labels(self, name: str, label: str) -> set[str]:
-        return {dict(labels).get(label) for found, labels in self.values if found == name}
-
 
 # -- the table ---------------------------------------------------------------------------------
 

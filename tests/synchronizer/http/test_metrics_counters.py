@@ -13,8 +13,8 @@ from synchronizer_server.http import metrics
 from synchronizer_server.http.metrics import Metrics, Source
 from synchronizer_server.stats import metric_table
 from tests.support.synchronizer.fake_learner import Fleet, make_settings, serving
+from tests.support.synchronizer.scrapes import ALONE, Scrape, Values, metrics_of, scraped
 from tests.support.synchronizer.store_in_memory import StoreInMemory
-from tests.synchronizer.http.test_metrics import ALONE, Scrape, Values, metrics_of, scraped
 
 COUNTERS = {spec.name for spec in metric_table.TABLE if spec.kind is Kind.COUNTER}
 

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.http.metrics import Metrics, source_of
 from tests.support.synchronizer.fake_learner import serving
-from tests.support.synchronizer.node_kit import LeaseStoreFixture, with_virtual_leases
-from tests.synchronizer.http.test_metrics import Scrape, Values, scraped
-from tests.synchronizer.node.test_new_term import RUN, UnansweredLease, lease_store
+from tests.support.synchronizer.node_kit import (
+    LeaseStoreFixture,
+    virtual_nodes,
+    with_virtual_leases,
+)
+from tests.support.synchronizer.scrapes import Scrape, Values, scraped
+from tests.support.synchronizer.unanswered_lease import RUN, UnansweredLease
 
-__all__ = ["lease_store"]
+
+@pytest.fixture
+def lease_store(tmp_path: Path) -> LeaseStoreFixture:
+    return virtual_nodes(tmp_path)
 
 
 ALONE: frozenset[tuple[str, str]] = frozenset()

@@ -12,8 +12,8 @@ from diloco_fleet.admin.status import Seen
 from diloco_fleet.view.live import Scene, render, shard_lines
 from synchronizer_server.http.metrics import Metrics, Source
 from tests.support.messages import lines_mention, mentions
+from tests.support.synchronizer.scrapes import Scrape, scraped
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS, running, training
-from tests.synchronizer.http.test_metrics import Scrape, scraped
 
 STANDBY = pb.GetStatusResponse(
     role="following",

@@ -18,9 +18,9 @@ from synchronizer_server.http import facts
 from synchronizer_server.http.history import History, HistoryView
 from tests.support.programs import report_missing
 from tests.support.synchronizer.browser import NAMES, Tab, browsing, find_chromium
+from tests.support.synchronizer.calls import WEB, wish_for
 from tests.support.synchronizer.fake_learner import FakeLearner, Fleet, make_settings
 from tests.support.synchronizer.page_kit import shown, shown_follower
-from tests.synchronizer.service.test_lease_data import WEB, wish_for
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 

@@ -12,6 +12,7 @@ from decoupled_diloco.storage.curve_files import decode_curves
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.values.curves import MAX_EVALUATIONS, MAX_POINTS, Curves, Point
 from tests.support.synchronizer.access_kit import as_, by_agent, seeded
+from tests.support.synchronizer.calls import record_evaluation, train_rounds
 from tests.support.synchronizer.fake_learner import make_settings, refusal, serving
 from tests.support.synchronizer.replication_kit import Lineage, Standby, hello, leading, raw_stream
 
@@ -20,18 +21,6 @@ pytestmark = pytest.mark.asyncio
 ALONE = make_settings(num_learners=1)
 FULL = tuple(Point(step, step, 1 / 3) for step in range(MAX_EVALUATIONS))
 LARGE = Curves(term=1, evaluations={str(number): FULL for number in range(MAX_POINTS // len(FULL))})
-
-
-def record(fleet, global_step, term=1, **values):
-    request = pb.RecordEvaluationRequest(term=term, global_step=global_step, values=values)
-    return fleet.admin.RecordEvaluation(request, timeout=30)
-
-
-async def train(fleet, learner, num_rounds):
-    for _ in range(num_rounds):
-        wanted = fleet.committed + 1
-        await learner.turn()
-        await fleet.committed_is(wanted)
 
 
 def steps(curve):
@@ -68,17 +57,18 @@ async def test_only_evaluators_and_operators_record_and_only_for_published_copie
     async with serving(settings=ALONE, identify=by_agent) as fleet:
         await seeded(fleet, "learner/a", "a")
         for caller in ("viewer/dashboard", "learner/evaluator"):
-            error = await refusal(record(as_(fleet, caller), 0, loss=1))
+            error = await refusal(record_evaluation(as_(fleet, caller), 0, loss=1))
             assert error.reason is Reason.PERMISSION_DENIED
             assert "'evaluator'" in error.message
         evaluator = as_(fleet, "viewer/evaluator-2")
         for step, term in ((1, 1), (0, 2), (0, 0)):
-            assert (await refusal(record(evaluator, step, term, x=1))).reason is Reason.MALFORMED
-        error = await refusal(record(evaluator, 0, **{"\x1b[2J": 1}))
+            error = await refusal(record_evaluation(evaluator, step, term, x=1))
+            assert error.reason is Reason.MALFORMED
+        error = await refusal(record_evaluation(evaluator, 0, **{"\x1b[2J": 1}))
         assert error.reason is Reason.CONFIG_INVALID
         assert not fleet.engine.curves.current
-        await record(evaluator, 0, loss=1)
-        await record(as_(fleet, "operator/ada"), 0, accuracy=1)
+        await record_evaluation(evaluator, 0, loss=1)
+        await record_evaluation(as_(fleet, "operator/ada"), 0, accuracy=1)
         assert list(fleet.store.read_curves().evaluations) == ["loss", "accuracy"]
 
 
@@ -94,9 +84,9 @@ async def test_no_round_waits_for_the_curves_and_a_failed_write_is_repeated(monk
         (a,) = await fleet.seeded("a")
         with monkeypatch.context() as patch:
             patch.setattr(fleet.store, "keep_curves", hang)
-            recording = record(fleet, 0, loss=3.0)
+            recording = record_evaluation(fleet, 0, loss=3.0)
             await until(entered.is_set)
-            await train(fleet, a, 3)
+            await train_rounds(fleet, a, 3)
             released.set()
             await recording
         await fleet.engine.curves.flush(60)

@@ -22,7 +22,7 @@ from synchronizer_server.capacity import costs
 from synchronizer_server.fragments.merger import Merger, ValidatedGradient
 from synchronizer_server.store.stored_settings import stored_settings
 from synchronizer_server.tape.reader import Tape
-from tests.fleet.replay.test_recorded import Toy, disturbed
+from tests.support.fleet.recording_bench import Toy, disturbed
 from tests.support.messages import raises
 from tests.support.synchronizer.replication_kit import Lineage, Standby, assert_equal, leading
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS, exported, resumed, settings_for

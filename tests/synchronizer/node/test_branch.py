@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import shutil
 
@@ -17,30 +16,20 @@ from learner_client import SnapshotDirectory, load_training_state
 from synchronizer_server.cli import cli
 from synchronizer_server.core.election import TERM_GAP
 from synchronizer_server.node.branch import branch_stores
-from synchronizer_server.node.restore import complete_snapshots, restore_store
+from synchronizer_server.node.restore import restore_store
 from synchronizer_server.store import DiskStore
-from tests.learner.checkpoint.test_restarts_in_a_fleet import Script
-from tests.support.learner.learner_kit import make_settings
+from tests.support.learner.launched_script import Script
+from tests.support.synchronizer.branch_kit import (
+    contents,
+    names_in,
+    settings,
+    snapshot_of,
+    store_a_run,
+)
 from tests.support.synchronizer.shard_kit import running
 from tests.support.synchronizer.store_scenario import RUN, bits
-from tests.synchronizer.node.test_run_identity import contents, store_a_run
 
 LEASES = {"data_mode": "leases", "data_length": 10**6}
-
-
-def settings(run_id="main", **changes):
-    return make_settings(**{"run_id": run_id, "num_learners": 1, "startup_wait_s": 0.0} | changes)
-
-
-async def snapshot_of(replica, script):
-    status = replica.engine.snapshots.status
-    request = asyncio.ensure_future(replica.engine.snapshots.take(status().last + "next"))
-    await script.train_until(lambda: request.done() and status().complete == str(request.result()))
-    return status().complete
-
-
-def names_in(location):
-    return [str(x.name) for x in complete_snapshots(location)]
 
 
 def moments_of(script):

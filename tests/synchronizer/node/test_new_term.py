@@ -12,8 +12,6 @@ import pytest
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim
-from synchronizer_server.membership import MemoryLease
-from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.inline_runner import InlineRunner
 from tests.support.synchronizer.node_kit import (
     KEY,
@@ -24,8 +22,7 @@ from tests.support.synchronizer.node_kit import (
 )
 from tests.support.synchronizer.replication_kit import Lineage, bits, store_with
 from tests.support.synchronizer.store_in_memory import StoreInMemory
-
-RUN = make_settings(num_fragments=3, lease_timeout_s=0.4, replication="one")
+from tests.support.synchronizer.unanswered_lease import RUN, UnansweredLease
 
 
 class FullDisk(StoreInMemory):
@@ -37,22 +34,6 @@ class FullDisk(StoreInMemory):
         if self.full:
             raise DilocoError(Reason.DISK_FULL, "no room for the first record of the term")
         super().begin_term(term, record)  # type: ignore[arg-type]
-
-
-class UnansweredLease(MemoryLease):
-    """A lease store that does not answer writes of the in-sync set."""
-
-    deaf = True
-
-    async def set_in_sync(self, *args: object, **kwargs: object) -> bool:
-        if self.deaf:
-            raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "Redis does not answer")
-        return await super().set_in_sync(*args, **kwargs)  # type: ignore[arg-type]
-
-    async def renew(self, *args: object, **kwargs: object) -> object:  # type: ignore[override]
-        if self.deaf == "altogether":
-            raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "Redis does not answer")
-        return await super().renew(*args, **kwargs)  # type: ignore[arg-type]
 
 
 @pytest.fixture

@@ -20,7 +20,6 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from benchmarks.harness.polling import wait_for
-from benchmarks.harness.process import SYNCHRONIZER, Process
 from decoupled_diloco.codecs import get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import PROTOCOL_VERSION
@@ -41,29 +40,12 @@ from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
 from tests.support.messages import lines_mention
 from tests.support.synchronizer.fake_learner import TENSORS, layout_of, make_settings
+from tests.support.synchronizer.served_process import FLAGS, Served
 from tests.support.synchronizer.vectors import vector_for
 
 pytestmark = pytest.mark.integration
 
 PATIENCE_S = 60.0
-FLAGS = ("--recipe=fast", "--num-fragments=4", "--num-learners=1", "--no-grace", "--drain-s=0.2")
-
-
-class Served(Process):
-    """A synchronizer started with the command line."""
-
-    def __init__(self, stack: contextlib.ExitStack, directory: Path, *flags: str) -> None:
-        place = "--address", "127.0.0.1:0", "--store", directory / "store"
-        stem = directory / f"synchronizer-{len(list(directory.iterdir()))}"
-        super().__init__(stack, [*SYNCHRONIZER, "serve", *place, *FLAGS, *flags], stem)
-
-    @property
-    def port(self) -> int:
-        pattern = r"serving run \S+ on port (\d+)"
-        return int(self.wait_until(lambda: re.search(pattern, self.output()), "its port")[1])
-
-    def channel(self) -> contextlib.AbstractContextManager[grpc.Channel]:
-        return grpc.insecure_channel(f"127.0.0.1:{self.port}")
 
 
 @pytest.fixture

@@ -15,14 +15,11 @@ from torch import nn
 
 from benchmarks.harness.polling import until
 from decoupled_diloco import machine
-from decoupled_diloco.config.loading import load_settings
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.layout import TensorSpec
 from decoupled_diloco.protocol import ours
-from decoupled_diloco.recipes import DECIDING
 from decoupled_diloco.rpc.settings_proto import settings_from_proto, settings_to_proto
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.commands.prepare import _synchronizer_toml
 from diloco_fleet.local.plan import run_flags
 from diloco_fleet.local.prepare import write_settled
 from diloco_fleet.local.restore import begun_at
@@ -30,39 +27,19 @@ from diloco_fleet.local.settings import resolve, resolve_resumed
 from diloco_fleet.run_files import RunFiles
 from synchronizer_server.leader.first_layout import first_layout
 from synchronizer_server.leader.status import status_message
-from synchronizer_server.node.run_settings import SettingsAdopted, choose_settings
+from synchronizer_server.node.run_settings import SettingsAdopted
 from synchronizer_server.replication import messages
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.run_file import read_run
 from synchronizer_server.store.run_layout import layout_from, with_settled_interval
 from synchronizer_server.store.stored_settings import check_settings
 from synchronizer_server.tape.reader import Tape
+from tests.support.synchronizer.recipe_choices import choose, listing, of_recipe
 from tests.support.synchronizer.replication_kit import claim_of
 from tests.support.synchronizer.shard_kit import Replica
 
 RELEASES = sorted((Path(__file__).parents[2] / "compatibility").glob("*/finished"))
 FAST, CLASSIC = RunSettings.from_recipe("fast"), RunSettings()
-
-
-def choose(store, file=None, **flags):
-    def load(defaults):
-        return load_settings(
-            RunSettings, flags=flags, environ={}, file=file, section="run", defaults=defaults
-        )
-
-    return choose_settings(load, store)
-
-
-def listing(folder, **values):
-    """Returns the file that the chart and Compose give to a synchronizer."""
-    file = folder / "synchronizer.toml"
-    resolved = resolve({"total_global_steps": 0, **values}, {}, None, default_run_id="run")
-    file.write_text(_synchronizer_toml(resolved))
-    return file
-
-
-def of_recipe(run):
-    return {name: getattr(run, name) for name in ("recipe", *DECIDING)}
 
 
 @pytest.mark.parametrize(

@@ -19,9 +19,10 @@ from synchronizer_server.cli import cli
 from synchronizer_server.node import snapshot_folder
 from synchronizer_server.node.restore import complete_snapshots, restore_store
 from synchronizer_server.store import DiskStore
-from tests.support.learner.published_kit import StoredRun, tied_model
+from tests.support.learner.published_kit import tied_model
 from tests.support.messages import mentions
 from tests.support.object_storage import begin_snapshot, end_snapshot
+from tests.support.synchronizer.branch_kit import contents, store_a_run
 from tests.support.synchronizer.fake_learner import PATIENCE_S, FakeLearner, refusal, serving
 from tests.support.synchronizer.shard_kit import running, settings_for, training
 from tests.support.synchronizer.store_in_memory import StoreInMemory
@@ -32,18 +33,6 @@ from tests.support.synchronizer.store_scenario import DESCRIPTION, RUN, begin, r
 def snapshots(request, tmp_path):
     folder = tmp_path / "snapshots"
     return folder if request.param == "folder" else Url(f"file://{folder}")
-
-
-def store_a_run(path, uid, num_rounds=2):
-    """Writes a store, and a snapshot beside it. Without a uid, it is like an earlier release's."""
-    described = {UID_KEY: uid} if uid else {}
-    run = StoredRun(path, tied_model(), described=described, snapshots=path.parent / "snapshots")
-    with contextlib.closing(run.store):
-        run.advance(num_rounds).snapshot()
-
-
-def contents(folder):
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 async def snapshot_of(fleet):

@@ -7,15 +7,14 @@ from typing import Any
 
 import pytest
 
-from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.identity import Role
-from decoupled_diloco.security.tokens import KnownTokens, new_token, table_line
+from decoupled_diloco.security.tokens import KnownTokens
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.rpc.guard import identify_by
-from tests.support.synchronizer.access_kit import as_, once, read
+from tests.support.synchronizer.access_kit import as_, once, read, seeded
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
     PATIENCE_S,
@@ -25,36 +24,9 @@ from tests.support.synchronizer.fake_learner import (
     refusal,
     serving,
 )
-from tests.support.tls_files import Authority
+from tests.support.tls_files import Authority, Tokens
 
 pytestmark = pytest.mark.asyncio
-
-
-class Tokens:
-    """A synchronizer's token table, and the holders of the tokens."""
-
-    def __init__(self, root: Path, ca: Path) -> None:
-        self._root = root
-        self._ca = ca
-        self.known = root / "known-tokens"
-        self.known.touch()
-
-    def security(self, role: Role, name: str, *, known: bool = True) -> Security:
-        token = new_token()
-        if known:
-            self.known.write_text(self.known.read_text() + table_line(role, name, token))
-        path = self._root / f"{role}-{name}.token"
-        path.write_text(token)
-        return Security(ca=self._ca, token_file=path)
-
-
-async def seeded(fleet: Fleet, security: Security, learner_id: str) -> FakeLearner:
-    learner = FakeLearner(as_(fleet, "test", security), learner_id)
-    await learner.join()
-    await learner.open()
-    await learner.seed()
-    await until(lambda: fleet.engine.core.state.seeded)
-    return learner
 
 
 def admin_calls(admin: Any) -> dict[str, Any]:
@@ -104,7 +76,7 @@ async def test_a_learner_s_certificate_is_for_one_learner_and_for_no_operator(
         settings=make_settings(num_learners=1),
         security=authority.server(),
     ) as fleet:
-        a = await seeded(fleet, authority.security(Role.LEARNER, "a"), "a")
+        a = await seeded(fleet, "test", "a", authority.security(Role.LEARNER, "a"))
         await is_refused_everything_but_its_own(fleet, a, authority.security(Role.LEARNER, "b"))
         operator = as_(fleet, "test", authority.security(Role.OPERATOR, "ada"))
         request = admin_pb2.SetQuorumRequest(request_id="2", quorum=1)
@@ -126,7 +98,7 @@ async def test_token_authorizes_only_its_owner(tmp_path: Path) -> None:
         by_token=True,
         identify=identify_by(KnownTokens(tokens.known)),
     ) as fleet:
-        a = await seeded(fleet, tokens.security(Role.LEARNER, "a"), "a")
+        a = await seeded(fleet, "test", "a", tokens.security(Role.LEARNER, "a"))
         stolen = tokens.security(Role.LEARNER, "b")
         await is_refused_everything_but_its_own(fleet, a, stolen)
         guessed = tokens.security(Role.OPERATOR, "ada", known=False)

@@ -23,6 +23,15 @@ from decoupled_diloco.v1.probe_pb2 import ProbeRequest
 from synchronizer_server.rpc import probe_budget
 from synchronizer_server.rpc.access import RULES
 from tests.support.synchronizer import fake_donor
+from tests.support.synchronizer.calls import (
+    ask,
+    ends,
+    probe_streams,
+    record_evaluation,
+    silence,
+    train_rounds,
+    wish_for,
+)
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
     FakeLearner,
@@ -31,10 +40,6 @@ from tests.support.synchronizer.fake_learner import (
     serving,
 )
 from tests.support.synchronizer.shard_kit import running, settings_for
-from tests.synchronizer.leader.test_curves import record, train
-from tests.synchronizer.service.test_hostile import ends, silence
-from tests.synchronizer.service.test_lease_data import wish_for
-from tests.synchronizer.service.test_probe import ask, streams
 
 pytestmark = pytest.mark.asyncio
 
@@ -98,16 +103,16 @@ async def test_the_curves_hold_512_names_and_16_384_points(num_names, num_points
 
     async with serving(settings=make_settings(num_learners=1)) as fleet:
         [learner] = await fleet.seeded("a")
-        await train(fleet, learner, num_points)
+        await train_rounds(fleet, learner, num_points)
         for step in range(num_points):
-            assert not (await record(fleet, step, **values)).dropped_names
+            assert not (await record_evaluation(fleet, step, **values)).dropped_names
         assert await count_points() == dict.fromkeys(values, num_points)
-        await record(fleet, num_points, **values, further=1.0)
+        await record_evaluation(fleet, num_points, **values, further=1.0)
         counts = await count_points()
         assert ("further" in counts) == (num_names < 512)
         assert max(counts.values()) <= 256
         assert sum(counts.values()) <= 16_384
-        too_long = await refusal(record(fleet, 0, **{"x" * 65: 1.0}))
+        too_long = await refusal(record_evaluation(fleet, 0, **{"x" * 65: 1.0}))
         assert too_long.reason is Reason.CONFIG_INVALID
 
 
@@ -262,7 +267,7 @@ async def test_probes_may_move_512_mib_for_each_peer_and_2_gib_in_all(monkeypatc
     assert probe_budget.WINDOW_S == 60
     monkeypatch.setattr(probe_budget, "WINDOW_S", 3600.0)  # A busy machine needs over a minute.
     wanted = MIB - ProbeRequest(wanted_bytes=MIB).ByteSize()  # Both directions count.
-    async with streams() as stream_of:
+    async with probe_streams() as stream_of:
         for peer in "abcde":
             call = stream_of(peer)
             for _ in range(512 if peer != "e" else 0):

@@ -29,8 +29,8 @@ from synchronizer_server.replication.follower import Follower
 from synchronizer_server.settings import ServerSettings
 from tests.support.synchronizer import replication_kit as kit
 from tests.support.synchronizer.redis_server import RedisServer, free_port, running_redis
+from tests.support.synchronizer.served_process import Served
 from tests.support.tls_files import Authority, lock_key, passwords_given
-from tests.synchronizer.node.test_process import Served
 
 
 def flags_of(security: Security, ca: Path) -> tuple[str, ...]:

@@ -11,11 +11,11 @@ import pytest
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import get_codec
-from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.channel import error_from_rpc
+from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.rpc import limits
+from tests.support.synchronizer.calls import ends, silence
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
     DROPPED,
@@ -33,12 +33,6 @@ from tests.support.synchronizer.vectors import vector_for
 pytestmark = pytest.mark.asyncio
 
 
-async def silence() -> AsyncIterator[object]:
-    """A request stream that never yields a message."""
-    await asyncio.Event().wait()
-    yield None
-
-
 async def assert_rounds_continue(fleet: Fleet, honest: FakeLearner, count: int = 3) -> None:
     """Checks that the honest learner can still train and that rounds are committed."""
     until_step = fleet.committed + count
@@ -51,19 +45,6 @@ async def assert_rounds_continue(fleet: Fleet, honest: FakeLearner, count: int =
             except TimeoutError:
                 continue
             assert (await honest.push(pull)).outcome == ACCEPTED
-
-
-async def ends(call: grpc.aio.Call) -> DilocoError:
-    """Reads a stream to its end and returns its error."""
-    try:
-        if isinstance(call, grpc.aio.StreamUnaryCall):
-            await call
-        else:
-            async for _ in call:
-                pass
-    except grpc.aio.AioRpcError as error:
-        return error_from_rpc(error)
-    raise AssertionError("ended well")
 
 
 def alone() -> object:

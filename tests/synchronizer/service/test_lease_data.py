@@ -14,6 +14,7 @@ from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.leader import joining
+from tests.support.synchronizer.calls import WEB, request_of, wish_for
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
     FakeLearner,
@@ -34,12 +35,6 @@ LEASES = {"data_mode": "leases", "data_length": 40, "data_lease_length": 10}
 async def fleet() -> AsyncIterator[Fleet]:
     async with serving(settings=make_settings(**LEASES)) as served:
         yield served
-
-
-def request_of(learner: FakeLearner, request_id: str) -> pb.LeaseDataRequest:
-    return pb.LeaseDataRequest(
-        learner_id=learner.learner_id, incarnation=learner.incarnation, request_id=request_id
-    )
 
 
 async def lease(fleet: Fleet, learner: FakeLearner, request_id: str) -> tuple[int, int, int, int]:
@@ -177,15 +172,6 @@ async def test_the_number_of_learner_ids_is_bounded(fleet, monkeypatch):
     assert error.reason is Reason.NO_SHARD_LEFT
     assert "2 learner ids" in error.message
     await fleet.learner("a")
-
-
-def wish_for(learner: FakeLearner, *sources: pb.DataSource) -> pb.LeaseDataRequest:
-    request = request_of(learner, "1")
-    request.wishes.extend(pb.LeaseWish(source=x, num_samples=3) for x in sources)
-    return request
-
-
-WEB = pb.DataSource(name="web", length=50, seed="7")
 
 
 async def test_named_sources_are_leased_idempotently_and_keep_earlier_learners_out(fleet):

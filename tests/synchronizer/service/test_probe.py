@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 
 import pytest
@@ -10,39 +9,21 @@ import pytest
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1.probe_pb2 import ProbeRequest
-from decoupled_diloco.v1.probe_pb2_grpc import ProbeServiceStub
 from synchronizer_server.rpc import limits, probe_budget
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service import probe
 from tests.support.synchronizer.access_kit import by_agent
-from tests.support.synchronizer.fake_learner import refusal, serving
+from tests.support.synchronizer.calls import ask, probe_streams
+from tests.support.synchronizer.fake_learner import refusal
 
 UP, DOWN = ProbeRequest(chunk={"data": bytes(1000)}), ProbeRequest(wanted_bytes=1000)
-
-
-@contextlib.asynccontextmanager
-async def streams():
-    """Yields a function that opens a probe stream as a learner."""
-    async with serving(identify=by_agent) as fleet, contextlib.AsyncExitStack() as stack:
-
-        def of(name):
-            channel = fleet.channel(f"learner/{name}")
-            stack.push_async_callback(channel.close)
-            return ProbeServiceStub(channel).Probe()
-
-        yield of
-
-
-async def ask(call, request=None):
-    await call.write(request or ProbeRequest())
-    return await call.read()
 
 
 @pytest.mark.asyncio
 async def test_bytes_of_both_ways_are_bounded_for_a_peer_and_for_all(monkeypatch):
     monkeypatch.setattr(probe_budget, "PEER_BYTES", 2500)
     monkeypatch.setattr(probe_budget, "TOTAL_BYTES", 3500)
-    async with streams() as of:
+    async with probe_streams() as of:
         assert len((await ask(of("a"), DOWN)).padding) == 1000
         await ask(of("a"), UP)
         assert (await refusal(ask(of("a"), DOWN))).reason is Reason.OUT_OF_MEMORY_BUDGET
@@ -67,7 +48,7 @@ async def test_streams_are_bounded_for_a_peer_and_for_all(monkeypatch):
     monkeypatch.setattr(probe, "PEER_STREAMS", 1)
     monkeypatch.setattr(probe, "TOTAL_STREAMS", 2)
     monkeypatch.setattr(limits, "HELLO_S", 300.0)
-    async with streams() as of:
+    async with probe_streams() as of:
         await ask(first := of("a"))
         assert "streams of learner/a" in (await refusal(of("a").read())).message
         await ask(second := of("b"))
@@ -78,7 +59,7 @@ async def test_streams_are_bounded_for_a_peer_and_for_all(monkeypatch):
 @pytest.mark.asyncio
 async def test_a_silent_stream_is_closed(monkeypatch):
     monkeypatch.setattr(limits, "HELLO_S", 0.01)
-    async with streams() as of:
+    async with probe_streams() as of:
         assert (await refusal(of("a").read())).reason is Reason.NO_PROGRESS
 
 
@@ -86,7 +67,7 @@ async def test_a_silent_stream_is_closed(monkeypatch):
 async def test_padding_does_not_use_up_the_message_rate_of_its_peer(monkeypatch):
     charged = []
     monkeypatch.setattr(limits.Throttle, "delay_s", lambda _, weight: charged.append(weight) or 0)
-    async with streams() as of:
+    async with probe_streams() as of:
         call = of("a")
         for _ in range(3):
             await ask(call, ProbeRequest(chunk={"data": bytes(CHUNK_BYTES)}))

@@ -21,7 +21,7 @@ from synchronizer_server.store.record_json import (
     record_to_json,
 )
 from synchronizer_server.tape.inputs import from_json, to_json
-from tests.synchronizer.store.test_records import EXAMPLE, refused
+from tests.support.synchronizer.example_record import EXAMPLE, refused
 
 STORED = Path(__file__).with_name("record_of_format_4.json")
 TRAINED = (DataRange(0, 29, 30),)

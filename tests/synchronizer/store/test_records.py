@@ -14,7 +14,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.data.records import DataRange, DataRecord, LeaseRecord, WentBack
 from synchronizer_server.core.records import (
@@ -24,6 +23,7 @@ from synchronizer_server.core.records import (
     RoundRecord,
 )
 from synchronizer_server.store.record_json import record_from_json, record_to_dict, record_to_json
+from tests.support.synchronizer.example_record import EXAMPLE, refused
 
 naturals = st.integers(0, 2**63 - 1)
 names = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)
@@ -126,59 +126,6 @@ def records(draw: st.DrawFn) -> RoundRecord:
     )
 
 
-EXAMPLE = RoundRecord(
-    run_id="run-1",
-    group=0,
-    term=2,
-    global_step=7,
-    fragment=1,
-    versions=(Version(1, 6, b"a" * 32), Version(2, 7, b"b" * 32)),
-    contributions=(
-        ContributionRecord(
-            learner_id="a",
-            incarnation=Incarnation(1, 3),
-            base=Version(1, 5, b"c" * 32),
-            local_step=168,
-            num_tokens=768,
-            num_steps=24,
-            weight=0.1,
-        ),
-    ),
-    dropped=(DropRecord(learner_id="b", reason="TOO_LATE"),),
-    incarnations={"a": Incarnation(1, 3)},
-    shards={"a": 0},
-    local_steps={"a": 7},
-    quorum=1,
-    leases=(
-        LeaseRecord(
-            learner_id="a",
-            incarnation=Incarnation(1, 3),
-            lease_id=4,
-            epoch=1,
-            start=0,
-            stop=9,
-            merged_to=4,
-        ),
-    ),
-    num_tokens_merged=768,
-    tokens_merged_by_learner={"a": 768},
-    layout_fingerprint="f",
-    data=DataRecord(
-        length=20,
-        epoch=1,
-        position=11,
-        next_lease_id=5,
-        num_merged=24,
-        num_returned=3,
-        returned=(DataRange(1, 9, 11),),
-        lost={"b": Incarnation(1, 1)},
-        went_back=WentBack(snapshot="1.3", term=2, awaited={"c": Incarnation(1, 3)}),
-    ),
-    tokens_processed_by_learner={"a": 800},
-    drains=(DrainRecord(learner_id="b", reason="new disk", has_left=False),),
-)
-
-
 @given(records())
 def test_a_record_survives_json_exactly(record: RoundRecord) -> None:
     text = record_to_json(record)
@@ -192,12 +139,6 @@ def test_json_is_canonical_whatever_the_order_of_maps() -> None:
     one = replace(EXAMPLE, shards={"a": 0, "b": 1})
     two = replace(EXAMPLE, shards={"b": 1, "a": 0})
     assert record_to_json(one) == record_to_json(two)
-
-
-def refused(text: str | bytes, match: str) -> None:
-    with pytest.raises(DilocoError, match=match) as caught:
-        record_from_json(text)
-    assert caught.value.reason is Reason.STORE_CORRUPT
 
 
 @pytest.mark.parametrize("epoch", [1.0, True])

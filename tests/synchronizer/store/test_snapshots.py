@@ -24,6 +24,7 @@ from tests.support.synchronizer.store_scenario import (
     bits,
     commit,
     following,
+    name_of,
     rounds,
     state_of,
     takeover,
@@ -34,10 +35,6 @@ from tests.support.synchronizer.store_scenario import (
 def reopen(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Reopen]:
     with reopening(request.param, tmp_path, checkpoint_every=3) as restart:
         yield restart
-
-
-def name_of(record: RoundRecord) -> SnapshotName:
-    return SnapshotName(record.term, record.global_step)
 
 
 def manifest_of(record: RoundRecord) -> Manifest:

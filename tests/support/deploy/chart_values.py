@@ -1,0 +1,11 @@
+"""Values of the Helm chart for the deployments that several tests render."""
+
+from __future__ import annotations
+
+COMMAND = {"command": ["python", "train.py"]}
+CERT_MANAGER = {"tls": {"mode": "cert-manager"}}
+HOSTS = ["synchronizer-0.hub.example.com", "synchronizer-1.hub.example.com"]
+CLUSTERS = {"datacenters": {"dc-a": 2, "dc-b": 2}, "hub": {"addresses": HOSTS}, **CERT_MANAGER}
+HUB, DATACENTER = {"role": "hub"}, {"role": "datacenter", "datacenter": "dc-a"}
+
+ISLANDS = {"command": ["torchrun", "train.py"], "learner": {"pods": 3, "gpus": 8, "queue": "gpus"}}
