@@ -10,7 +10,7 @@ import numpy as np
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.security.identity import relay_id
 from decoupled_diloco.values.versions import Version
-from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.fleet import SimulatedFleet
 from diloco_fleet.simulation.lineages import bits_of
 from diloco_fleet.simulation.oracle import BeyondGuaranteesError
 from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
@@ -29,7 +29,7 @@ class StoreLostError(Exception):
     """Every synchronizer that may lead has a shard without its rounds, and reports that."""
 
 
-def run_until(fleet: Fleet, limit_s: float, is_done: Callable[[], bool]) -> bool:
+def run_until(fleet: SimulatedFleet, limit_s: float, is_done: Callable[[], bool]) -> bool:
     """Advances virtual time by at most ``limit_s``; returns whether ``is_done`` came true."""
     scheduler = fleet.scheduler
     end = scheduler.now + limit_s
@@ -40,7 +40,7 @@ def run_until(fleet: Fleet, limit_s: float, is_done: Callable[[], bool]) -> bool
     return False
 
 
-def check_convergence(fleet: Fleet) -> set[tuple[int, Version]]:
+def check_convergence(fleet: SimulatedFleet) -> set[tuple[int, Version]]:
     """Checks that the fleet merges again and, once training stops, agrees on one state.
 
     Returns:
@@ -75,7 +75,7 @@ def check_convergence(fleet: Fleet) -> set[tuple[int, Version]]:
     raise AssertionError("the published copies do not become equal")
 
 
-def _check_sums_resume(fleet: Fleet) -> None:
+def _check_sums_resume(fleet: SimulatedFleet) -> None:
     names = {f"sums_of_{relay_id(x.site)}" for x in fleet.relays if fleet.oracle.may_sum}
     before = fleet.counts.copy()
     if names:
@@ -85,14 +85,14 @@ def _check_sums_resume(fleet: Fleet) -> None:
         assert have_resumed, "a site sends no sums after the faults"
 
 
-def _have_rounds_of_two_runs(fleet: Fleet) -> bool:
+def _have_rounds_of_two_runs(fleet: SimulatedFleet) -> bool:
     """Returns whether a standby must refuse to follow until an operator empties its store."""
     with_rounds = (x for x in fleet.synchronizers if (fleet.tip_of(x) or (0, 0))[1])
     runs = [x.store.read_run() for x in with_rounds]
     return any(x != runs[0] for x in runs)
 
 
-def _awaits_promotion(fleet: Fleet) -> bool:
+def _awaits_promotion(fleet: SimulatedFleet) -> bool:
     """Returns whether a store says that it needs an operator, and an empty peer is the reason.
 
     Only that peer could have shown whether a power cut has taken rounds from the store.
@@ -103,7 +103,7 @@ def _awaits_promotion(fleet: Fleet) -> bool:
     )
 
 
-def _is_store_lost(fleet: Fleet) -> bool:
+def _is_store_lost(fleet: SimulatedFleet) -> bool:
     """Returns whether only a restore or a forced promotion can bring a leader back."""
     oracle = fleet.oracle
     in_sync = fleet.lease_store.data.in_sync
@@ -116,7 +116,7 @@ def _is_store_lost(fleet: Fleet) -> bool:
     return bool(eligible) and all(oracle.shards.lacking(x) for x in eligible)
 
 
-def _check_store_lost(fleet: Fleet) -> None:
+def _check_store_lost(fleet: SimulatedFleet) -> None:
     """Checks that a lost store is reported with its remedy, and stops nothing but merging."""
     if not _is_store_lost(fleet):
         return
@@ -140,7 +140,7 @@ def _check_store_lost(fleet: Fleet) -> None:
     raise StoreLostError
 
 
-def _is_quiet(fleet: Fleet) -> bool:
+def _is_quiet(fleet: SimulatedFleet) -> bool:
     """Returns whether no round is in progress and all stores and learners are up to date."""
     leader = fleet.leader()
     if leader is None or (engine := leader.engine) is None:
@@ -156,7 +156,7 @@ def _is_quiet(fleet: Fleet) -> bool:
     )
 
 
-def _check_end_state(fleet: Fleet) -> set[tuple[int, Version]]:
+def _check_end_state(fleet: SimulatedFleet) -> set[tuple[int, Version]]:
     leader = fleet.leader()
     oracle = fleet.oracle
     assert leader is not None, "a quiet fleet has a leader"
@@ -193,7 +193,7 @@ def _check_end_state(fleet: Fleet) -> set[tuple[int, Version]]:
 
 
 def _check_shards(
-    fleet: Fleet, synchronizer: SimulatedSynchronizer, versions: tuple[Version, ...]
+    fleet: SimulatedFleet, synchronizer: SimulatedSynchronizer, versions: tuple[Version, ...]
 ) -> None:
     """Checks that each shard has its ranges of the newest record, on its volume and in memory."""
     lacking = fleet.oracle.shards.lacking(synchronizer.identity.store_id)

@@ -16,7 +16,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.values.versions import Version
-from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.fleet import SimulatedFleet
 from diloco_fleet.simulation.learner import Push, SimulatedLearner
 from diloco_fleet.simulation.loop import Process
 from diloco_fleet.simulation.machine import Machine
@@ -110,7 +110,7 @@ class Faults(Process):
         limit_s: virtual time after which the faults stop at the latest.
     """
 
-    def __init__(self, fleet: Fleet, rng: random.Random, profile: Profile) -> None:
+    def __init__(self, fleet: SimulatedFleet, rng: random.Random, profile: Profile) -> None:
         super().__init__(fleet.scheduler, "faults")
         self.fleet = fleet
         self.rng = rng

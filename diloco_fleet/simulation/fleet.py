@@ -23,7 +23,7 @@ from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
 from synchronizer_server.store import Durability
 
 
-class Fleet:
+class SimulatedFleet:
     """A simulated fleet without any faults; `Faults` adds those.
 
     Args:

@@ -26,7 +26,7 @@ from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from decoupled_diloco.values.versions import Version
 from diloco_fleet.simulation.faults import POINTS, Faults, Profile, around, poll
-from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.fleet import SimulatedFleet
 from diloco_fleet.simulation.loop import Process
 from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
 from synchronizer_server.core.election import TERM_GAP
@@ -49,7 +49,7 @@ class LostHub(Faults):
         rng: decides the faults and variants.
     """
 
-    def __init__(self, fleet: Fleet, rng: random.Random) -> None:
+    def __init__(self, fleet: SimulatedFleet, rng: random.Random) -> None:
         super().__init__(fleet, rng, Profile.LOST_HUB)
         self.limit_s = 120.0
         fleet.oracle.has_forced_promotion = True

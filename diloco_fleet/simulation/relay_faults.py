@@ -9,7 +9,7 @@ from enum import StrEnum, auto
 from typing import Final
 
 from diloco_fleet.simulation.faults import Faults, Profile, poll
-from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.fleet import SimulatedFleet
 from diloco_fleet.simulation.loop import Process
 from diloco_fleet.simulation.relay import SimulatedRelay
 from diloco_fleet.simulation.shard_faults import ShardFaults
@@ -39,7 +39,7 @@ class RelayFault(StrEnum):
     CUT_FROM_LEARNERS = auto()
 
 
-def hit(fleet: Fleet, relay: SimulatedRelay, fault: RelayFault, seconds: float) -> None:
+def hit(fleet: SimulatedFleet, relay: SimulatedRelay, fault: RelayFault, seconds: float) -> None:
     """Injects a fault that lasts for some virtual seconds."""
     learners = fleet.learners_of(relay.site)
     peers: dict[RelayFault, Sequence[Process]] = {
@@ -61,7 +61,7 @@ def hit(fleet: Fleet, relay: SimulatedRelay, fault: RelayFault, seconds: float) 
 
 
 def at_point(
-    fleet: Fleet, point: str, action: Callable[[SimulatedRelay], None], nth: int = 1
+    fleet: SimulatedFleet, point: str, action: Callable[[SimulatedRelay], None], nth: int = 1
 ) -> None:
     """Calls ``action`` once, with the relay that passes a point for the nth time from now."""
 
@@ -80,7 +80,7 @@ def at_point(
 class RelayFaults(Faults):
     """Like `Faults`, but most faults hit a relay, or another process while a relay works."""
 
-    def __init__(self, fleet: Fleet, rng: random.Random, profile: Profile) -> None:
+    def __init__(self, fleet: SimulatedFleet, rng: random.Random, profile: Profile) -> None:
         super().__init__(fleet, rng, profile)
         self.limit_s += 8.0  # a relay attaches only once the run has begun
 

@@ -16,7 +16,7 @@ from decoupled_diloco.recipes import CLASSIC, FAST
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.simulation.convergence import StoreLostError, check_convergence, run_until
 from diloco_fleet.simulation.faults import Faults, Profile
-from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.fleet import SimulatedFleet
 from diloco_fleet.simulation.loop import Scheduler
 from diloco_fleet.simulation.lost_hub import LostHub
 from diloco_fleet.simulation.oracle import BeyondGuaranteesError
@@ -147,7 +147,7 @@ def _draw(
     is_hub_lost: bool,
     has_shards: bool,
     has_relays: bool,
-) -> tuple[Profile, Fleet, Faults | LostHub]:
+) -> tuple[Profile, SimulatedFleet, Faults | LostHub]:
     """Returns a seed's profile, its fleet and its faults."""
     rng = random.Random(seed)
     profile = Profile.LOST_HUB if is_hub_lost else profile_of(seed)
@@ -180,7 +180,7 @@ def _draw(
     drawn = replace(drawn, **{"weighting": weighting, **settings})
     if num_synchronizers == 1:
         durability = "disk"
-    fleet = Fleet(
+    fleet = SimulatedFleet(
         drawn,
         num_synchronizers,
         rng,
@@ -246,7 +246,7 @@ def draw_sharded_settings(rng: random.Random, settings: RunSettings) -> RunSetti
 
 
 @contextlib.contextmanager
-def running(fleet: Fleet) -> Iterator[None]:
+def running(fleet: SimulatedFleet) -> Iterator[None]:
     """Starts a fleet, and unwinds all its tasks afterwards.
 
     Meanwhile the garbage collector is off, because the moment at which it finalizes a generator
@@ -286,7 +286,9 @@ class _FailOnLoggedException(logging.Handler):
             self._scheduler.fail(record.exc_info[1])
 
 
-def _outcome(seed: int, profile: Profile, fleet: Fleet, rounds_lost: int) -> SimulationOutcome:
+def _outcome(
+    seed: int, profile: Profile, fleet: SimulatedFleet, rounds_lost: int
+) -> SimulationOutcome:
     leader = fleet.leader()
     engine = None if leader is None else leader.engine
     measured_h = 0.0 if engine is None else engine.totals.measured_h

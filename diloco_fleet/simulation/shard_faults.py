@@ -9,7 +9,7 @@ from enum import StrEnum, auto
 from typing import Final
 
 from diloco_fleet.simulation.faults import Faults, Profile, around, poll
-from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.fleet import SimulatedFleet
 from diloco_fleet.simulation.loop import Process
 from diloco_fleet.simulation.shard import SimulatedShard
 from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
@@ -76,7 +76,7 @@ class ShardFault(StrEnum):
     EMPTY_VOLUME = auto()
 
 
-def hit(fleet: Fleet, shard: SimulatedShard, fault: ShardFault, seconds: float) -> None:
+def hit(fleet: SimulatedFleet, shard: SimulatedShard, fault: ShardFault, seconds: float) -> None:
     """Injects a fault that lasts for some virtual seconds."""
     peers: dict[ShardFault, Sequence[Process]] = {
         ShardFault.CUT_FROM_SYNCHRONIZER: [x for x in fleet.synchronizers if shard in x.shards],
@@ -101,7 +101,7 @@ def hit(fleet: Fleet, shard: SimulatedShard, fault: ShardFault, seconds: float) 
 
 
 def at_point(
-    fleet: Fleet,
+    fleet: SimulatedFleet,
     point: Point,
     action: Callable[[SimulatedSynchronizer, SimulatedShard | None], None],
     nth: int = 1,
@@ -141,7 +141,7 @@ def without_standby(points: Sequence[Point]) -> list[Point]:
 class ShardFaults(Faults):
     """Like `Faults`, but most faults hit a shard."""
 
-    def __init__(self, fleet: Fleet, rng: random.Random, profile: Profile) -> None:
+    def __init__(self, fleet: SimulatedFleet, rng: random.Random, profile: Profile) -> None:
         super().__init__(fleet, rng, profile)
         self.limit_s *= 2  # every round takes more messages
 

@@ -148,7 +148,7 @@ def train(script, folder: Path, address: str, size: int, before_batch) -> list[i
 
 
 @contextlib.contextmanager
-def serving(store: Path) -> Iterator[published_kit.Fleet]:
+def serving(store: Path) -> Iterator[published_kit.LoopbackLeader]:
     """Serves a recorded store within this process."""
     settings = stored_settings(store) | SETTINGS
     with (

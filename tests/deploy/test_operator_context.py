@@ -21,7 +21,7 @@ from tests.support.fleet.command_line import diloco
 from tests.support.fleet.fake_admin import Admin, served
 from tests.support.messages import mentions
 from tests.support.synchronizer.access_kit import seeded
-from tests.support.synchronizer.fake_learner import TENSORS, FakeLearner, Fleet, serving
+from tests.support.synchronizer.fake_learner import TENSORS, FakeLearner, LoopbackLeader, serving
 from tests.support.tls_files import Authority, Tokens
 
 BOTH = ("--context", "hub", "--context", "site")
@@ -109,7 +109,9 @@ def test_a_missing_permission_is_named(clusters: dict[str, FakeCluster]) -> None
 
 
 @asynccontextmanager
-async def secured(root: Path, proof: str) -> AsyncIterator[tuple[Fleet, FakeLearner, list[str]]]:
+async def secured(
+    root: Path, proof: str
+) -> AsyncIterator[tuple[LoopbackLeader, FakeLearner, list[str]]]:
     """Yields a seeded leader with TLS, its learner, and the flags that identify an operator."""
     authority = Authority(root)
     tokens = Tokens(root, authority.ca)

@@ -22,7 +22,7 @@ GLOBAL_STEPS = 80
 PEAK = 1e-2
 
 
-class Fleet(FleetView):
+class FineTuningFleet(FleetView):
     def ended(self) -> str:
         return ""
 
@@ -49,7 +49,7 @@ def test_fleet_survives_a_kill_and_exports_the_weights_of_its_learners(tmp_path)
     # The output lies in the run directory, by whose name the view knows the processes.
     tiny, output = tmp_path / "tiny", tmp_path / "run/output"
     save_tiny_gpt2(tiny)
-    fleet = Fleet(RunFiles(tmp_path / "run"), standby=False)
+    fleet = FineTuningFleet(RunFiles(tmp_path / "run"), standby=False)
     # With a quorum of both, the run cannot end before the killed learner is back.
     flags = f"--learners 2 --quorum 2 --global-steps {GLOBAL_STEPS} --pace 0.05"
     command = [*DILOCO, "run", "--run-dir", fleet.files.root, *flags.split()]

@@ -20,7 +20,7 @@ from torch import nn
 
 from diloco_fleet.simulation.convergence import check_convergence, run_until
 from diloco_fleet.simulation.faults import Faults, Profile, around
-from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.fleet import SimulatedFleet
 from diloco_fleet.simulation.learner import FlatModel, SimulatedLearner
 from diloco_fleet.simulation.oracle import BeyondGuaranteesError
 from diloco_fleet.simulation.run import draw_settings, recipe_of, running
@@ -109,7 +109,11 @@ class RecoveryFaults(Faults):
     """Adds faults during a peer's recovery and, without a standby, restores of a snapshot."""
 
     def __init__(
-        self, fleet: Fleet, rng: random.Random, profile: Profile, snapshots: SnapshotDirectory
+        self,
+        fleet: SimulatedFleet,
+        rng: random.Random,
+        profile: Profile,
+        snapshots: SnapshotDirectory,
     ) -> None:
         super().__init__(fleet, rng, profile)
         self.limit_s *= 2
@@ -156,7 +160,7 @@ class RecoveryFaults(Faults):
                 learner.start()
 
 
-def check_snapshots(fleet: Fleet, snapshots: SnapshotDirectory) -> None:
+def check_snapshots(fleet: SimulatedFleet, snapshots: SnapshotDirectory) -> None:
     """Checks that each participant of a complete snapshot holds nothing above its cut."""
     for manifest in (x for y in fleet.synchronizers for x in y.store.snapshots.complete()):
         name = manifest.name
@@ -179,7 +183,7 @@ def run_recovery_seed(seed: int, folder: Path) -> Counter[str]:
         snapshot_timeout_s=4.0,
         keep_snapshots=rng.choice((1, 3)),
     )
-    fleet = Fleet(settings, rng.choice((1, 2)), rng)
+    fleet = SimulatedFleet(settings, rng.choice((1, 2)), rng)
     fleet.learners = [RecoveringLearner(x, snapshots, captured) for x in fleet.learners]
     faults = RecoveryFaults(fleet, rng, profile, snapshots)
     with running(fleet):

@@ -19,7 +19,7 @@ from decoupled_diloco.v1.admin_pb2 import PromoteRequest
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from diloco_fleet.simulation.convergence import check_convergence
 from diloco_fleet.simulation.faults import Faults, Profile
-from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.fleet import SimulatedFleet
 from diloco_fleet.simulation.learner import SimulatedLearner
 from diloco_fleet.simulation.lineages import bits_of
 from diloco_fleet.simulation.loop import Process
@@ -30,7 +30,7 @@ LIMIT_S = 120.0
 FOREVER_S = 1e6
 
 
-class DirectedFleet(Fleet):
+class DirectedFleet(SimulatedFleet):
     """A fleet whose only faults are those of the test."""
 
     def until(self, is_done):

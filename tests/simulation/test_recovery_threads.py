@@ -15,7 +15,7 @@ from decoupled_diloco.errors import UsageError
 from decoupled_diloco.rpc.calls import num_calls
 from learner_client import Learner, OptimizerState
 from learner_client.core.progress import Watchdog, note_progress
-from tests.support.synchronizer.fake_learner import Fleet, make_settings, serving
+from tests.support.synchronizer.fake_learner import LoopbackLeader, make_settings, serving
 
 pytestmark = pytest.mark.asyncio
 
@@ -41,7 +41,7 @@ class Watched(OptimizerState):
 class Trainee:
     """A learner with its own loop in a thread of its own."""
 
-    def __init__(self, fleet: Fleet, name: str, **changes: object) -> None:
+    def __init__(self, fleet: LoopbackLeader, name: str, **changes: object) -> None:
         torch.manual_seed(1)
         self.model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 12), nn.Linear(12, 16))
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-3, fused=True)
@@ -102,7 +102,7 @@ LIMIT_S = 60.0
 """Every deadline of a recovery, on a clock that the test advances."""
 
 
-async def pass_time(fleet: Fleet, new: Trainee, *, awaits_notice: bool) -> None:
+async def pass_time(fleet: LoopbackLeader, new: Trainee, *, awaits_notice: bool) -> None:
     """Skips a third of the limit, and waits for the messages that are due in that time."""
     core = fleet.engine.core
     recoveries = core._recoveries._recoveries.values()

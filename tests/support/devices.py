@@ -23,7 +23,7 @@ def on_device(tmp_path):
     from benchmarks.harness.standin.observations import check_hazards
     from diloco_fleet.doctor.nodes import read_nodes
 
-    class Fleet(DeviceFleet):
+    class LocalDeviceFleet(DeviceFleet):
         def start(self, *arguments, ranks=0, **options):
             if TEST_DEVICE == "cuda" and ranks > torch.cuda.device_count():
                 pytest.skip(f"it needs {ranks} GPUs in one machine")
@@ -40,7 +40,7 @@ def on_device(tmp_path):
         pytest.skip("another process acts for this node")
     with ExitStack() as stack:
         try:
-            fleet = Fleet(stack, tmp_path, TEST_DEVICE)
+            fleet = LocalDeviceFleet(stack, tmp_path, TEST_DEVICE)
         except UnavailableError as error:
             report_missing("g++", error.message)
         yield fleet

@@ -19,7 +19,7 @@ import torch
 from decoupled_diloco.layout import Role, TensorSpec
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.simulation.convergence import run_until
-from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.fleet import SimulatedFleet
 from diloco_fleet.simulation.loop import Process
 from diloco_fleet.simulation.run import running
 from learner_client import Learner, Runtime
@@ -49,7 +49,7 @@ class MarkedStep(NamedTuple):
     epochs: list[int]
 
 
-class MarkedFleet(Fleet):
+class MarkedFleet(SimulatedFleet):
     """A leader, a standby, and learners ``l0``, ``l1`` and so on. Step i moves element i."""
 
     def __init__(self, sites: Sequence[Site], seed: int, **changes) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.fleet import SimulatedFleet
 from diloco_fleet.simulation.lasting.cases import Case, Fault, Harm, Party
 from diloco_fleet.simulation.loop import Process
 from diloco_fleet.simulation.machine import Machine
@@ -30,7 +30,7 @@ Cast = Mapping[Party, Sequence[Process]]
 """The processes of each party."""
 
 
-def new_fleet(case: Case, rng: random.Random) -> Fleet:
+def new_fleet(case: Case, rng: random.Random) -> SimulatedFleet:
     """Returns a fleet with the default recipe, the default timeouts and leased data."""
     hub = case.hub
     sites = ("", "east", "east") if hub.has_relay else ("", "")
@@ -40,7 +40,7 @@ def new_fleet(case: Case, rng: random.Random) -> Fleet:
         quorum=1 if case.num_sites == 1 else len(sites),
         data_mode="leases",
     )
-    fleet = Fleet(settings, 1 + hub.has_standby, rng, 2 * hub.has_shards, sites=sites)
+    fleet = SimulatedFleet(settings, 1 + hub.has_standby, rng, 2 * hub.has_shards, sites=sites)
     for learner in fleet.learners:
         learner.step_s = STEP_S
         learner.is_hostile = False
@@ -48,7 +48,7 @@ def new_fleet(case: Case, rng: random.Random) -> Fleet:
     return fleet
 
 
-def cast_of(fleet: Fleet) -> Cast:
+def cast_of(fleet: SimulatedFleet) -> Cast:
     """Names the processes of a healthy fleet by their present roles."""
     leader = fleet.leader()
     assert leader is not None, "a healthy fleet has a leader"
@@ -66,7 +66,7 @@ def cast_of(fleet: Fleet) -> Cast:
     }
 
 
-def inject(fleet: Fleet, cast: Cast, fault: Fault) -> None:
+def inject(fleet: SimulatedFleet, cast: Cast, fault: Fault) -> None:
     """Begins a fault, which never ends."""
     if fault.peer is None:
         for process in cast[fault.party]:
@@ -78,7 +78,7 @@ def inject(fleet: Fleet, cast: Cast, fault: Fault) -> None:
             _harm_link(fleet, b, a, fault.harm)
 
 
-def _harm_link(fleet: Fleet, sender: Process, receiver: Process, harm: Harm) -> None:
+def _harm_link(fleet: SimulatedFleet, sender: Process, receiver: Process, harm: Harm) -> None:
     if harm is Harm.CUT:
         fleet.environment.rpc.silence(sender.name, receiver.name)
         return
@@ -89,7 +89,7 @@ def _harm_link(fleet: Fleet, sender: Process, receiver: Process, harm: Harm) -> 
     link.latency_s = _SLOW_LATENCY_S
 
 
-def _harm_process(fleet: Fleet, process: Process, harm: Harm) -> None:
+def _harm_process(fleet: SimulatedFleet, process: Process, harm: Harm) -> None:
     if harm is Harm.FROZEN:
         process.freeze(_FOREVER_S)
         for other in fleet.processes:  # It answers no ping either.

@@ -18,7 +18,7 @@ from decoupled_diloco.rpc.channel import ADMIN_DEADLINE_S
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from diloco_fleet.simulation.convergence import run_until
-from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.fleet import SimulatedFleet
 from diloco_fleet.simulation.lasting.cases import SITES, SLOWING, Case, Harm, Party
 from diloco_fleet.simulation.lasting.injection import STEP_S, cast_of, inject, new_fleet
 from diloco_fleet.simulation.lasting.survival import Need, can_call, unmet_needs
@@ -128,7 +128,7 @@ class _Operator(Process):
     No link to it is ever cut.
     """
 
-    def __init__(self, fleet: Fleet, case: Case) -> None:
+    def __init__(self, fleet: SimulatedFleet, case: Case) -> None:
         super().__init__(fleet.scheduler, "operator")
         self._fleet = fleet
         self._case = case

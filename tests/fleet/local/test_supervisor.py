@@ -228,8 +228,8 @@ def test_nothing_outlives_a_supervisor_that_is_killed(tmp_path: Path) -> None:
         import sys
         from pathlib import Path
         sys.path.insert(0, {str(Path(__file__).parents[3])!r})
-        from tests.fleet.local.test_supervisor import Fleet, SERVES
-        fleet = Fleet(Path({str(tmp_path)!r}))
+        from tests.support.fleet.shell_fleet import SERVES, ShellFleet
+        fleet = ShellFleet(Path({str(tmp_path)!r}))
         fleet.supervisor([SERVES, SERVES], evaluator=SERVES).run(lambda: None)
     """)
     parent = subprocess.Popen([sys.executable, "-c", script], start_new_session=True)

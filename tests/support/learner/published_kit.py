@@ -26,7 +26,7 @@ from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.store import DiskStore, Manifest
 from synchronizer_server.store.logs import at_once
 from tests.support.synchronizer import store_scenario
-from tests.support.synchronizer.fake_learner import Fleet, make_settings
+from tests.support.synchronizer.fake_learner import LoopbackLeader, make_settings
 
 
 def tied_model(seed: int = 0, dtype: torch.dtype = torch.float32) -> nn.Module:
@@ -142,7 +142,7 @@ class StoredRun:
 
 
 @contextlib.contextmanager
-def synchronizer(store=None, **settings) -> Iterator[Fleet]:
+def synchronizer(store=None, **settings) -> Iterator[LoopbackLeader]:
     """The real engine behind a loopback port; ``fleet.wait`` runs a coroutine in its loop."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, daemon=True)
@@ -152,7 +152,9 @@ def synchronizer(store=None, **settings) -> Iterator[Fleet]:
         return asyncio.run_coroutine_threadsafe(work, loop).result(30)
 
     defaults = {"num_learners": 2, "num_fragments": 3, "overlap": 1, "startup_wait_s": 0.1}
-    fleet = Fleet(make_settings(**(defaults | settings)), **({"store": store} if store else {}))
+    fleet = LoopbackLeader(
+        make_settings(**(defaults | settings)), **({"store": store} if store else {})
+    )
     fleet.wait = wait
     try:
         wait(fleet.start())

@@ -13,7 +13,7 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.identity import Identity, Proof, parse_principal, unauthenticated
 from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2_grpc
-from tests.support.synchronizer.fake_learner import FakeLearner, Fleet
+from tests.support.synchronizer.fake_learner import FakeLearner, LoopbackLeader
 
 
 class CallDetails(NamedTuple):
@@ -33,7 +33,7 @@ def by_agent(context: grpc.aio.ServicerContext) -> Identity:
     return Identity(*named, Proof.CERTIFICATE)
 
 
-def as_(fleet: Fleet, caller: str, security: Security | None = None) -> Fleet:
+def as_(fleet: LoopbackLeader, caller: str, security: Security | None = None) -> LoopbackLeader:
     """Returns the same fleet, called under the given identity."""
     called = copy.copy(fleet)
     channel = fleet.channel(caller, security)
@@ -43,7 +43,7 @@ def as_(fleet: Fleet, caller: str, security: Security | None = None) -> Fleet:
 
 
 async def seeded(
-    fleet: Fleet, caller: str, learner_id: str, security: Security | None = None
+    fleet: LoopbackLeader, caller: str, learner_id: str, security: Security | None = None
 ) -> FakeLearner:
     """A learner that has joined, reports, and has seeded the run."""
     learner = FakeLearner(as_(fleet, caller, security), learner_id)

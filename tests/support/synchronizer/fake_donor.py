@@ -13,7 +13,12 @@ from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from tests.support.synchronizer.fake_learner import PATIENCE_S, FakeLearner, Fleet, make_settings
+from tests.support.synchronizer.fake_learner import (
+    PATIENCE_S,
+    FakeLearner,
+    LoopbackLeader,
+    make_settings,
+)
 
 STATE = bytes(range(256)) * 300
 
@@ -23,7 +28,7 @@ def recovering(**changes: object) -> dict[str, object]:
     return {"settings": make_settings(**(values | changes))}
 
 
-async def trained(fleet: Fleet, *names: str) -> list[FakeLearner]:
+async def trained(fleet: LoopbackLeader, *names: str) -> list[FakeLearner]:
     """Learners that have trained, with one round merged."""
     learners = await fleet.seeded(*names)
     core = fleet.engine.core
@@ -45,7 +50,7 @@ async def trained(fleet: Fleet, *names: str) -> list[FakeLearner]:
     return learners
 
 
-def vector(fleet: Fleet) -> list[int]:
+def vector(fleet: LoopbackLeader) -> list[int]:
     return [v.global_step for v in fleet.engine.updates.versions()]
 
 
@@ -140,7 +145,7 @@ async def donate(learner: FakeLearner, payload: bytes = STATE) -> None:
     assert await Donor(learner, offer(learner, asked, payload), *chunks(payload)).end() is None
 
 
-def huge(fleet: Fleet):
+def huge(fleet: LoopbackLeader):
     """A layout whose inner state may be large."""
 
     class Huge:

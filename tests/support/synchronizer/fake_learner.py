@@ -85,7 +85,7 @@ async def refusal(call: Awaitable[object]) -> DilocoError:
 
 
 @dataclass
-class Fleet:
+class LoopbackLeader:
     """One synchronizer at work in this process."""
 
     settings: RunSettings = field(default_factory=make_settings)
@@ -105,7 +105,7 @@ class Fleet:
     on_event: object = None
     _skipped_s = 0.0
 
-    async def start(self) -> Fleet:
+    async def start(self) -> LoopbackLeader:
         self._runners = [
             self.tensors_runner or ThreadRunner("tensors"),
             self.store_runner or ThreadRunner("store"),
@@ -226,9 +226,9 @@ class Fleet:
 
 
 @contextlib.asynccontextmanager
-async def serving(**changes: object) -> AsyncIterator[Fleet]:
+async def serving(**changes: object) -> AsyncIterator[LoopbackLeader]:
     """Serves a fleet, then stops it and checks that it had no internal error."""
-    fleet = await Fleet(**changes).start()
+    fleet = await LoopbackLeader(**changes).start()
     try:
         yield fleet
         assert fleet.engine.failure is None
@@ -239,7 +239,7 @@ async def serving(**changes: object) -> AsyncIterator[Fleet]:
 class FakeLearner:
     """A scripted learner that records the messages it receives."""
 
-    def __init__(self, fleet: Fleet, learner_id: str) -> None:
+    def __init__(self, fleet: LoopbackLeader, learner_id: str) -> None:
         self.fleet = fleet
         self.learner_id = learner_id
         self.request_id = f"request-{learner_id}"

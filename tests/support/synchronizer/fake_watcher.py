@@ -17,7 +17,7 @@ from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import DigestKind, Version, copy_digest, digest_of
-from tests.support.synchronizer.fake_learner import Fleet
+from tests.support.synchronizer.fake_learner import LoopbackLeader
 
 
 class FakeWatcher:
@@ -26,7 +26,7 @@ class FakeWatcher:
     With ``checks_xxh3=False`` it is a watcher of release 0.1.0, which knows only SHA-256.
     """
 
-    def __init__(self, fleet: Fleet, **request: object) -> None:
+    def __init__(self, fleet: LoopbackLeader, **request: object) -> None:
         self.held: dict[int, tuple[Version, torch.Tensor]] = {}
         self.kinds: list[tuple[int, int]] = []
         self.caught_up: list[types_pb2.Clock] = []

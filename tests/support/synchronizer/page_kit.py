@@ -21,7 +21,7 @@ from synchronizer_server.http.metrics import Exposition, Metrics, Source, source
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.service.synchronizer import SynchronizerService
-from tests.support.synchronizer.fake_learner import PATIENCE_S, Fleet, serving
+from tests.support.synchronizer.fake_learner import PATIENCE_S, LoopbackLeader, serving
 from tests.support.synchronizer.node_kit import Process, running_nodes
 
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -121,7 +121,7 @@ async def shown(
     limits: dict[str, Any] | None = None,
     more: dict[str, Any] | None = None,
     **changes: Any,
-) -> AsyncIterator[tuple[Fleet, Viewer]]:
+) -> AsyncIterator[tuple[LoopbackLeader, Viewer]]:
     """A fleet with a page."""
     history, board = History(), Switchboard()
     async with serving(on_event=history.record, **changes) as fleet:

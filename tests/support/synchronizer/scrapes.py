@@ -7,7 +7,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from decoupled_diloco.v1 import admin_pb2
 from synchronizer_server.http.metrics import Metrics, Source
 from synchronizer_server.leader.status import status_message
-from tests.support.synchronizer.fake_learner import Fleet, make_settings
+from tests.support.synchronizer.fake_learner import LoopbackLeader, make_settings
 
 ALONE = make_settings(num_learners=1)
 
@@ -25,7 +25,7 @@ def scraped(shown: Metrics) -> Values:
     }
 
 
-def metrics_of(fleet: Fleet) -> Metrics:
+def metrics_of(fleet: LoopbackLeader) -> Metrics:
     return Metrics(
         Source(
             run_id="run",
@@ -38,7 +38,9 @@ def metrics_of(fleet: Fleet) -> Metrics:
 class Scrape:
     """One scrape: ``scrape("name", label=value)`` is a value, None where there is none."""
 
-    def __init__(self, fleet: Fleet, status: admin_pb2.GetStatusResponse | None = None) -> None:
+    def __init__(
+        self, fleet: LoopbackLeader, status: admin_pb2.GetStatusResponse | None = None
+    ) -> None:
         shown = metrics_of(fleet)
         if status is not None:
             shown = Metrics(Source(status=lambda: status, engine=lambda: fleet.engine))

@@ -17,7 +17,7 @@ from tests.support.core.leases_kit import ONE, grant, reloaded
 LEASE_LENGTH, SYNC_INTERVAL = 64, 4
 
 
-class Fleet:
+class FailingLearners:
     """Learners that take turns at one step, and are restarted at once when they fail.
 
     ``fails(name, samples, num_steps)`` returns ``raises``, ``is killed`` or a false value.
@@ -78,7 +78,7 @@ def ranges_in(batch):
 @pytest.mark.parametrize("num_learners", [1, 3])
 @pytest.mark.parametrize(("batch_size", "bad"), [(1, 0), (8, 0), (8, 900), (8, 127), (48, 900)])
 def test_a_bad_record_costs_three_failures_and_a_quarter_batch(num_learners, batch_size, bad):
-    fleet = Fleet(
+    fleet = FailingLearners(
         lambda _, samples, __: bad in samples and "raises",
         num_learners=num_learners,
         batch_size=batch_size,
@@ -90,7 +90,9 @@ def test_a_bad_record_costs_three_failures_and_a_quarter_batch(num_learners, bat
 
 
 def test_a_batch_of_many_leases_gets_past_a_bad_record():
-    fleet = Fleet(lambda _, samples, __: 900 in samples and "raises", batch_size=400).run(150)
+    fleet = FailingLearners(lambda _, samples, __: 900 in samples and "raises", batch_size=400).run(
+        150
+    )
     assert 900 in fleet.set_aside
     assert fleet.num_failures == 3
 
@@ -102,21 +104,25 @@ def test_preemptions_set_nothing_aside_and_do_not_hide_a_bad_record(seed):
     def fails(_name, samples, _step):
         return "raises" if 900 in samples else rng.random() < 0.02 and "is killed"
 
-    set_aside = Fleet(fails).run(600).set_aside
+    set_aside = FailingLearners(fails).run(600).set_aside
     assert 900 in set_aside
     assert len(set_aside) <= 2
-    assert not Fleet(lambda *_: rng.random() < 0.2 and "is killed").run(300).set_aside
+    assert not FailingLearners(lambda *_: rng.random() < 0.2 and "is killed").run(300).set_aside
 
 
 @pytest.mark.parametrize("step", [0, 3, 8, 16, 24, 25, 32, 40])
 def test_a_script_that_always_raises_at_one_step_sets_nothing_aside(step):
-    fleet = Fleet(lambda _, __, num_steps: num_steps == step and "raises", num_learners=1).run(250)
+    fleet = FailingLearners(
+        lambda _, __, num_steps: num_steps == step and "raises", num_learners=1
+    ).run(250)
     assert fleet.num_failures > 5
     assert not fleet.set_aside
 
 
 def test_data_that_only_one_site_cannot_read_is_trained_on_by_the_others():
-    fleet = Fleet(lambda name, samples, _: name == "a" and min(samples) > 500 and "raises").run(200)
+    fleet = FailingLearners(
+        lambda name, samples, _: name == "a" and min(samples) > 500 and "raises"
+    ).run(200)
     assert not fleet.set_aside
     assert set(fleet.merged) >= set(range(504))
 

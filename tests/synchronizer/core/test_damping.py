@@ -16,7 +16,7 @@ H, P, LIFE = 12, 4, Incarnation(1, 1)
 UNDAMPED = [1.0] * P
 
 
-class Fleet:
+class PlannedLearners:
     """Planned learners, of which ``names`` have contributed ``sizes`` tokens per sync."""
 
     def __init__(self, names="ab", sizes=(), planned=8):
@@ -56,7 +56,7 @@ class Fleet:
 @pytest.mark.parametrize(("a", "b"), [(1, 1), (1, 10), (30, 30)], ids=["even", "fast", "slow link"])
 @pytest.mark.parametrize("outage", [1, 4, 100])
 def test_only_pushes_far_above_their_usual_length_are_damped(a, b, outage, restarts):
-    fleet = Fleet()
+    fleet = PlannedLearners()
     assert fleet.syncs(50, a=a, b=b) == 50 * UNDAMPED
     if restarts:
         fleet.restart()
@@ -65,7 +65,7 @@ def test_only_pushes_far_above_their_usual_length_are_damped(a, b, outage, resta
 
 
 def test_leader_that_restarts_during_the_long_pushes_damps_the_rest():
-    fleet = Fleet()
+    fleet = PlannedLearners()
     fleet.syncs(20, a=1)
     for _ in range(P):
         fleet.restart()
@@ -73,31 +73,31 @@ def test_leader_that_restarts_during_the_long_pushes_damps_the_rest():
 
 
 def test_uneven_link_and_fast_newcomer_are_not_damped():
-    fleet = Fleet()
+    fleet = PlannedLearners()
     assert {fleet.round({"a": x}) for x in [1, 1, 7, 2, 1, 5] * 10} == {1.0}
     assert fleet.syncs(9, a=1, b=20) == 9 * UNDAMPED
 
 
 def test_short_push_of_a_restarted_learner_does_not_hide_an_outage():
-    fleet = Fleet()
+    fleet = PlannedLearners()
     fleet.syncs(3, a=1, b=1)
     assert fleet.syncs(a=100, b=1) == pytest.approx([101 / 1001] * P)
 
 
 def test_series_of_outages_stays_damped():
-    fleet = Fleet()
+    fleet = PlannedLearners()
     fleet.syncs(9, a=1)
     assert max(fleet.syncs(8, a=100)) < 0.15
 
 
 def test_lasting_slowdown_becomes_usual():
-    fleet = Fleet()
+    fleet = PlannedLearners()
     fleet.syncs(9, a=1)
     assert fleet.syncs(6, a=4) == [0.5] * 4 * P + 2 * UNDAMPED
 
 
 def test_fleet_is_damped_while_less_than_half_of_it_is_live():
-    fleet = Fleet("abcdefgh")
+    fleet = PlannedLearners("abcdefgh")
     assert fleet.syncs(live="abcd", a=1) == UNDAMPED
     assert fleet.syncs(20, live="a", a=1) == [math.sqrt(1 / 8)] * 20 * P
     assert fleet.syncs(live="abcdefgh", a=1) == UNDAMPED
@@ -114,21 +114,21 @@ def test_fleet_is_damped_while_less_than_half_of_it_is_live():
     ],
 )
 def test_shrunken_fleet_is_measured_in_tokens(sizes, live, factor):
-    fleet = Fleet("abcd"[: len(sizes)], sizes, planned=len(sizes))
+    fleet = PlannedLearners("abcd"[: len(sizes)], sizes, planned=len(sizes))
     assert fleet.syncs(live=live, a=1) == [factor] * P
 
 
 def test_large_guest_of_a_complete_fleet_is_not_missed():
-    assert Fleet("abc", (100, 100, 1400), planned=2).syncs(live="ab", a=1) == UNDAMPED
+    assert PlannedLearners("abc", (100, 100, 1400), planned=2).syncs(live="ab", a=1) == UNDAMPED
 
 
 def test_learners_that_never_came_or_were_not_planned_are_not_missed():
-    assert Fleet("a").syncs(a=1) == UNDAMPED
-    assert Fleet("abcdefghijklmnop").syncs(live="abcd", a=1) == UNDAMPED
+    assert PlannedLearners("a").syncs(a=1) == UNDAMPED
+    assert PlannedLearners("abcdefghijklmnop").syncs(live="abcd", a=1) == UNDAMPED
 
 
 @pytest.mark.parametrize(("drained", "factor"), [("bcdefgh", 1), ("cdefgh", 1), ("efgh", 0.5)])
 def test_drained_learners_are_not_missed(drained, factor):
-    fleet = Fleet("abcdefgh")
+    fleet = PlannedLearners("abcdefgh")
     fleet.restart(drained)
     assert fleet.syncs(live="a", a=1) == [factor] * P

@@ -12,7 +12,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.http import metrics
 from synchronizer_server.http.metrics import Metrics, Source
 from synchronizer_server.stats import metric_table
-from tests.support.synchronizer.fake_learner import Fleet, make_settings, serving
+from tests.support.synchronizer.fake_learner import LoopbackLeader, make_settings, serving
 from tests.support.synchronizer.scrapes import ALONE, Scrape, Values, metrics_of, scraped
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 
@@ -57,13 +57,13 @@ def test_any_learner_id_is_escaped_in_its_label(name):
 async def test_counters_of_a_term_begin_at_zero_whatever_the_run_had_counted():
     """A record lags behind the last scrape, so resuming from it would look like a counter reset."""
     store = StoreInMemory()
-    first = await Fleet(settings=ALONE, store=store).start()
+    first = await LoopbackLeader(settings=ALONE, store=store).start()
     [learner] = await first.seeded("a")
     for step in range(1, 4):
         await learner.turn()
         await first.committed_is(step)
     await first.stop()
-    second = await Fleet(settings=ALONE, store=store).start()
+    second = await LoopbackLeader(settings=ALONE, store=store).start()
     try:
         assert (await second.status()).totals.tokens_merged == 3 * 64, "it is not forgotten"
         values = Scrape(second).values

@@ -19,7 +19,7 @@ from synchronizer_server.http.history import History, HistoryView
 from tests.support.programs import report_missing
 from tests.support.synchronizer.browser import NAMES, Tab, browsing, find_chromium
 from tests.support.synchronizer.calls import WEB, wish_for
-from tests.support.synchronizer.fake_learner import FakeLearner, Fleet, make_settings
+from tests.support.synchronizer.fake_learner import FakeLearner, LoopbackLeader, make_settings
 from tests.support.synchronizer.page_kit import shown, shown_follower
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
@@ -46,7 +46,7 @@ def fleet_of(num_learners: int) -> dict[str, object]:
     return {"settings": settings, "limits": {"pause_s": PAUSE_S}}
 
 
-async def round_of(fleet: Fleet, *learners: FakeLearner) -> None:
+async def round_of(fleet: LoopbackLeader, *learners: FakeLearner) -> None:
     """One round to which all of them contribute."""
     for learner in learners:
         await learner.step()

@@ -23,7 +23,7 @@ from tests.support.synchronizer import replication_kit as kit
 from tests.support.synchronizer.fake_learner import (
     TENSORS,
     FakeLearner,
-    Fleet,
+    LoopbackLeader,
     make_settings,
     serving,
 )
@@ -60,7 +60,7 @@ async def test_learners_are_served_the_chosen_strategy(large_model):
 async def test_a_stored_run_keeps_its_layout(monkeypatch, strategy, floor):
     monkeypatch.setattr(strategies, "_MIN_CUT_ELEMENTS", floor)
     store = StoreInMemory()
-    first = await Fleet(store=store, settings=make_settings(strategy=strategy)).start()
+    first = await LoopbackLeader(store=store, settings=make_settings(strategy=strategy)).start()
     await first.seeded("a")
     await first.stop()
     async with serving(store=store) as fleet:

@@ -24,7 +24,7 @@ from tests.support.synchronizer.fake_learner import (
     DROPPED,
     RESUME,
     FakeLearner,
-    Fleet,
+    LoopbackLeader,
     chunk_at,
     make_settings,
     serving,
@@ -40,7 +40,7 @@ NUM_ROUNDS = 40
 class Chaotic(FakeLearner):
     """Answers each pull in one of many ways, most of them wrong."""
 
-    def __init__(self, fleet: Fleet, learner_id: str, rng: random.Random) -> None:
+    def __init__(self, fleet: LoopbackLeader, learner_id: str, rng: random.Random) -> None:
         super().__init__(fleet, learner_id)
         self._rng = rng
         self.num_joins = 0
@@ -122,7 +122,7 @@ async def answered(learner: FakeLearner, pull: pb.Pull) -> pb.PushResponse:
             assert error_from_rpc(error).reason is Reason.OUT_OF_MEMORY_BUDGET  # noqa: PT017
 
 
-async def train(fleet: Fleet, learner: FakeLearner) -> int:
+async def train(fleet: LoopbackLeader, learner: FakeLearner) -> int:
     """Behaves until enough rounds are there; returns how many of its pushes were accepted."""
     num_accepted = 0
     while fleet.committed < NUM_ROUNDS:

@@ -25,7 +25,7 @@ from tests.support.synchronizer.fake_learner import (
     DROPPED,
     REFUSED,
     FakeLearner,
-    Fleet,
+    LoopbackLeader,
     make_settings,
     refusal,
     serving,
@@ -40,12 +40,12 @@ SETTINGS = {
 }  # fmt: skip
 
 
-def fleet_on(path: Path, **changes: object) -> Fleet:
+def fleet_on(path: Path, **changes: object) -> LoopbackLeader:
     store = DiskStore(path / "store", "run", durability="async")
-    return Fleet(settings=make_settings(**SETTINGS), store=store, **changes)
+    return LoopbackLeader(settings=make_settings(**SETTINGS), store=store, **changes)
 
 
-async def back(fleet: Fleet, learner_id: str) -> FakeLearner:
+async def back(fleet: LoopbackLeader, learner_id: str) -> FakeLearner:
     """The same process comes back: same id, same request id."""
     learner = FakeLearner(fleet, learner_id)
     await learner.join()
@@ -53,7 +53,7 @@ async def back(fleet: Fleet, learner_id: str) -> FakeLearner:
     return learner
 
 
-async def turns(fleet: Fleet, learners: list[FakeLearner], num_rounds: int) -> None:
+async def turns(fleet: LoopbackLeader, learners: list[FakeLearner], num_rounds: int) -> None:
     """Rounds with one contributor each, in turn, with pushes that depend on the round alone."""
     for _ in range(num_rounds):
         step = fleet.committed + 1
@@ -67,7 +67,7 @@ async def turns(fleet: Fleet, learners: list[FakeLearner], num_rounds: int) -> N
         await fleet.committed_is(step)
 
 
-def states_of(fleet: Fleet) -> list[bytes]:
+def states_of(fleet: LoopbackLeader) -> list[bytes]:
     """Published copy, residual and momentum of every fragment, bit for bit."""
     states = [fleet.engine.updates.state(i) for i in range(fleet.layout.num_fragments)]
     vectors = [t for s in states for t in (s.published, s.residual, s.momentum)]
@@ -200,14 +200,14 @@ async def test_an_empty_store_of_a_run_that_has_merged_is_never_seeded_again() -
     membership = MemoryMembership()
     await membership.mark_seeded(1)
     with pytest.raises(DilocoError) as caught:
-        await Fleet(membership=membership).start()
+        await LoopbackLeader(membership=membership).start()
     assert caught.value.reason is Reason.STORE_LOST
     assert "new run_id" in caught.value.message
 
 
 async def test_a_restart_marks_the_seed_that_the_membership_missed() -> None:
     store, membership = StoreInMemory(), MemoryMembership()
-    first = await Fleet(store=store).start()
+    first = await LoopbackLeader(store=store).start()
     await first.seeded("a")
     await first.stop()
     async with serving(store=store, membership=membership):
@@ -219,18 +219,18 @@ async def test_settings_that_change_the_layout_of_a_run_are_refused(
     changes: dict[str, object],
 ) -> None:
     store = StoreInMemory()
-    first = await Fleet(store=store).start()
+    first = await LoopbackLeader(store=store).start()
     await first.seeded("a")
     await first.stop()
     with pytest.raises(DilocoError) as caught:
-        await Fleet(store=store, settings=make_settings(**changes)).start()
+        await LoopbackLeader(store=store, settings=make_settings(**changes)).start()
     assert caught.value.reason is Reason.CONFIG_CONFLICT
     assert "'balanced' with 4 fragments" in caught.value.message
 
 
 async def test_the_quorum_of_an_operator_outlives_a_restart() -> None:
     store, membership = StoreInMemory(), MemoryMembership()
-    first = await Fleet(store=store, membership=membership).start()
+    first = await LoopbackLeader(store=store, membership=membership).start()
     await first.seeded("a")
     await first.stop()
     await membership.set_quorum(3, 1)
@@ -246,7 +246,7 @@ async def test_without_membership_the_quorum_comes_from_the_record_then_the_sett
         raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "redis does not answer")
 
     store = StoreInMemory()
-    first = await Fleet(store=store).start()
+    first = await LoopbackLeader(store=store).start()
     if operator_set:
         first.engine.handle(ev.QuorumSet(quorum=3))
     await first.seeded("a")
@@ -260,12 +260,12 @@ async def test_without_membership_the_quorum_comes_from_the_record_then_the_sett
 @pytest.mark.parametrize("layout", [None, {}, {"tensors": [{}], "fingerprint": "x"}])
 async def test_a_layout_that_cannot_be_read_is_a_corrupt_store(layout: object) -> None:
     store = StoreInMemory()
-    first = await Fleet(store=store).start()
+    first = await LoopbackLeader(store=store).start()
     await first.seeded("a")
     await first.stop()
     store.volume.plant(store.volume.root / "run.json", encode_run("run", {"layout": layout}))
     with pytest.raises(DilocoError) as caught:
-        await Fleet(store=store).start()
+        await LoopbackLeader(store=store).start()
     assert caught.value.reason is Reason.STORE_CORRUPT
 
 
@@ -293,7 +293,9 @@ async def test_a_record_holds_what_happened_in_its_round(tmp_path: Path) -> None
 
 async def test_a_hung_learner_does_not_block_the_drain_forever() -> None:
     """A drain waits for rounds in flight; a crash of the process in it loses nothing either."""
-    fleet = await Fleet(settings=make_settings(num_learners=1, strategy="balanced")).start()
+    fleet = await LoopbackLeader(
+        settings=make_settings(num_learners=1, strategy="balanced")
+    ).start()
     (a,) = await fleet.seeded("a")
     fleet.shorten(push_floor_s=0.3, push_timeout_s=0.3)
     await a.step()
@@ -304,7 +306,7 @@ async def test_a_hung_learner_does_not_block_the_drain_forever() -> None:
 
 async def test_a_join_during_the_drain_must_retry_later() -> None:
     settings = make_settings(num_learners=2, grace=False)
-    fleet = await Fleet(settings=settings).start()
+    fleet = await LoopbackLeader(settings=settings).start()
     (a,) = await fleet.seeded("a")
     await a.step()
     pull = await a.expect("pull")

@@ -40,7 +40,7 @@ from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
     PATIENCE_S,
     FakeLearner,
-    Fleet,
+    LoopbackLeader,
     make_settings,
     refusal,
     serving,
@@ -119,7 +119,7 @@ def guard_of(identify: Identify) -> Guard:
 # -- over gRPC -----------------------------------------------------------------------------------
 
 
-async def answer_to(fleet: Fleet, caller: str, name: str) -> DilocoError | None:
+async def answer_to(fleet: LoopbackLeader, caller: str, name: str) -> DilocoError | None:
     """Calls a method with an empty message, and returns its error or None."""
     channel = fleet.channel(caller)
     try:

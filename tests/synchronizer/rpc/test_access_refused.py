@@ -18,7 +18,7 @@ from decoupled_diloco.security.tokens import KnownTokens, new_token, table_line
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2_grpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.rpc.guard import identify_by
-from tests.support.synchronizer.fake_learner import PATIENCE_S, Fleet, serving
+from tests.support.synchronizer.fake_learner import PATIENCE_S, LoopbackLeader, serving
 from tests.support.tls_files import Authority
 
 pytestmark = pytest.mark.asyncio
@@ -40,7 +40,7 @@ async def status_of(call: grpc.aio.UnaryUnaryCall) -> grpc.StatusCode:
     return grpc.StatusCode.OK
 
 
-def without_certificate(fleet: Fleet, authority: Authority) -> grpc.aio.Channel:
+def without_certificate(fleet: LoopbackLeader, authority: Authority) -> grpc.aio.Channel:
     """Opens TLS without a client certificate, which the project's own clients never do."""
     credentials = grpc.ssl_channel_credentials(authority.ca.read_bytes())
     options = channel_options(fleet.address, "test")
@@ -131,7 +131,7 @@ async def test_stolen_token_grants_only_its_owners_access(tmp_path: Path) -> Non
 DENY_ALL, DENIED = "UNAUTHENTICATED", "PERMISSION_DENIED"
 
 
-async def called(fleet: Fleet, security: Security, method: str) -> str:
+async def called(fleet: LoopbackLeader, security: Security, method: str) -> str:
     """Returns the status of a call. A Join claims to be learner a."""
     channel = fleet.channel("test", security)
     admin = admin_pb2_grpc.AdminServiceStub(channel)

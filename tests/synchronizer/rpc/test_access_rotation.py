@@ -18,7 +18,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.security.identity import Identity, Role
 from learner_client import Learner
 from synchronizer_server.rpc.guard import identify_by
-from tests.support.synchronizer.fake_learner import Fleet, make_settings, serving
+from tests.support.synchronizer.fake_learner import LoopbackLeader, make_settings, serving
 from tests.support.tls_files import Authority
 
 pytestmark = pytest.mark.asyncio
@@ -75,7 +75,7 @@ def model() -> nn.Module:
 
 @contextlib.asynccontextmanager
 async def training(
-    fleet: Fleet, certificates: Certificates, changes: list[Any]
+    fleet: LoopbackLeader, certificates: Certificates, changes: list[Any]
 ) -> AsyncIterator[list[Learner]]:
     """Three learners that step all the time."""
     async with contextlib.AsyncExitStack() as stack:
@@ -108,7 +108,7 @@ def accepted(learners: list[Learner]) -> list[int]:
     return [learner.status.pushes.get("ACCEPTED", 0) for learner in learners]
 
 
-async def assert_progress(fleet: Fleet, learners: list[Learner]) -> None:
+async def assert_progress(fleet: LoopbackLeader, learners: list[Learner]) -> None:
     """Checks that rounds are published and that every learner contributes to them."""
     step, pushes = fleet.committed, accepted(learners)
     async with asyncio.timeout(PATIENCE_S):

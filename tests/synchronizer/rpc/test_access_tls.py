@@ -19,7 +19,7 @@ from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
     PATIENCE_S,
     FakeLearner,
-    Fleet,
+    LoopbackLeader,
     make_settings,
     refusal,
     serving,
@@ -44,7 +44,9 @@ def admin_calls(admin: Any) -> dict[str, Any]:
     }
 
 
-async def is_refused_everything_but_its_own(fleet: Fleet, a: FakeLearner, other: Security) -> None:
+async def is_refused_everything_but_its_own(
+    fleet: LoopbackLeader, a: FakeLearner, other: Security
+) -> None:
     """Checks that learner b can neither change the run nor impersonate learner a."""
     thief = as_(fleet, "test", other)
     for method, call in admin_calls(thief.admin).items():

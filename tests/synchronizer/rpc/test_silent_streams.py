@@ -15,7 +15,7 @@ from decoupled_diloco.rpc.channel import error_from_rpc, open_channel
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.rpc import limits
-from tests.support.synchronizer.fake_learner import Fleet, make_settings, serving
+from tests.support.synchronizer.fake_learner import LoopbackLeader, make_settings, serving
 from tests.support.synchronizer.replication_kit import Lineage, Standby, leading
 
 pytestmark = pytest.mark.asyncio
@@ -104,7 +104,7 @@ async def given_up(calls: list[asyncio.Future[object]], number: int) -> None:
     assert [error.reason for error in ended] == [Reason.TOO_MANY_STREAMS] * number
 
 
-async def silent_pushes(fleet: Fleet, number: int) -> list[asyncio.Future[object]]:
+async def silent_pushes(fleet: LoopbackLeader, number: int) -> list[asyncio.Future[object]]:
     """Opens pushes that reach the synchronizer and send nothing."""
     before = fleet.engine.limits._serial
     calls = [asyncio.ensure_future(_answer(fleet)) for _ in range(number)]
@@ -112,5 +112,5 @@ async def silent_pushes(fleet: Fleet, number: int) -> list[asyncio.Future[object
     return calls
 
 
-async def _answer(fleet: Fleet) -> object:
+async def _answer(fleet: LoopbackLeader) -> object:
     return await fleet.stub.Push(silence())

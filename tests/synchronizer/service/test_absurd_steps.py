@@ -17,7 +17,7 @@ from synchronizer_server.core.roster import MOST_STEPS_AHEAD
 from synchronizer_server.core.state import Restored
 from synchronizer_server.store import DiskStore
 from tests.support.core.script import Script, settings
-from tests.support.synchronizer.fake_learner import Fleet, make_settings
+from tests.support.synchronizer.fake_learner import LoopbackLeader, make_settings
 
 
 def known_step(s: Script, name: str) -> int:
@@ -109,9 +109,9 @@ def restored_with(local_step: int) -> Restored:
 async def test_learner_continues_after_the_maximum_step_was_reported(tmp_path: Path) -> None:
     """Checked over gRPC, in the next incarnation and after a restart of the synchronizer."""
 
-    def fleet() -> Fleet:
+    def fleet() -> LoopbackLeader:
         store = DiskStore(tmp_path / "store", "run", durability="disk")
-        return Fleet(settings=make_settings(num_learners=2, grace=False), store=store)
+        return LoopbackLeader(settings=make_settings(num_learners=2, grace=False), store=store)
 
     first = await fleet().start()
     _, victim = await first.seeded("honest", "victim")

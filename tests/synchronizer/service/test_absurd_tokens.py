@@ -9,7 +9,7 @@ import pytest
 from benchmarks.harness.polling import until
 from decoupled_diloco.values.counts import MAX_COUNT
 from synchronizer_server.store import DiskStore
-from tests.support.synchronizer.fake_learner import ACCEPTED, Fleet, make_settings
+from tests.support.synchronizer.fake_learner import ACCEPTED, LoopbackLeader, make_settings
 
 pytestmark = pytest.mark.asyncio
 
@@ -19,9 +19,9 @@ _SPOILS = 1 + 2**63 // MAX_COUNT
 
 @pytest.mark.parametrize("durability", ["disk", "async"])
 async def test_token_count_overflow_does_not_fail_a_round(tmp_path: Path, durability: str) -> None:
-    def fleet() -> Fleet:
+    def fleet() -> LoopbackLeader:
         store = DiskStore(tmp_path / "store", "run", durability=durability)
-        return Fleet(settings=make_settings(num_learners=2, grace=False), store=store)
+        return LoopbackLeader(settings=make_settings(num_learners=2, grace=False), store=store)
 
     first = await fleet().start()
     _, evil = await first.seeded("honest", "evil")

@@ -22,7 +22,7 @@ from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
     REFUSED,
     FakeLearner,
-    Fleet,
+    LoopbackLeader,
     chunk_at,
     make_settings,
     refusal,
@@ -33,7 +33,9 @@ from tests.support.synchronizer.vectors import vector_for
 pytestmark = pytest.mark.asyncio
 
 
-async def assert_rounds_continue(fleet: Fleet, honest: FakeLearner, count: int = 3) -> None:
+async def assert_rounds_continue(
+    fleet: LoopbackLeader, honest: FakeLearner, count: int = 3
+) -> None:
     """Checks that the honest learner can still train and that rounds are committed."""
     until_step = fleet.committed + count
     async with asyncio.timeout(PATIENCE_S):

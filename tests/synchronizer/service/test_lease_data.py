@@ -18,7 +18,7 @@ from tests.support.synchronizer.calls import WEB, request_of, wish_for
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
     FakeLearner,
-    Fleet,
+    LoopbackLeader,
     make_settings,
     refusal,
     serving,
@@ -32,21 +32,23 @@ LEASES = {"data_mode": "leases", "data_length": 40, "data_lease_length": 10}
 
 
 @pytest_asyncio.fixture
-async def fleet() -> AsyncIterator[Fleet]:
+async def fleet() -> AsyncIterator[LoopbackLeader]:
     async with serving(settings=make_settings(**LEASES)) as served:
         yield served
 
 
-async def lease(fleet: Fleet, learner: FakeLearner, request_id: str) -> tuple[int, int, int, int]:
+async def lease(
+    fleet: LoopbackLeader, learner: FakeLearner, request_id: str
+) -> tuple[int, int, int, int]:
     got = await fleet.stub.LeaseData(request_of(learner, request_id), timeout=PATIENCE_S)
     return got.lease_id, got.epoch, got.start, got.stop
 
 
-async def refused(fleet: Fleet, request: pb.LeaseDataRequest) -> DilocoError:
+async def refused(fleet: LoopbackLeader, request: pb.LeaseDataRequest) -> DilocoError:
     return await refusal(fleet.stub.LeaseData(request, timeout=PATIENCE_S))
 
 
-def core_of(fleet: Fleet) -> CoreState:
+def core_of(fleet: LoopbackLeader) -> CoreState:
     return fleet.engine.core.state
 
 

@@ -19,7 +19,7 @@ from tests.support.messages import mentions, numbers
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
     FakeLearner,
-    Fleet,
+    LoopbackLeader,
     make_settings,
     refusal,
     serving,
@@ -29,12 +29,12 @@ from tests.support.synchronizer.store_in_memory import StoreInMemory
 pytestmark = pytest.mark.asyncio
 
 
-def set_quorum(fleet: Fleet, quorum: int, request_id: str = "q") -> object:
+def set_quorum(fleet: LoopbackLeader, quorum: int, request_id: str = "q") -> object:
     request = pb.SetQuorumRequest(request_id=request_id, quorum=quorum)
     return fleet.admin.SetQuorum(request, timeout=PATIENCE_S)
 
 
-def drain(fleet: Fleet, learner_id: str, request_id: str = "d") -> object:
+def drain(fleet: LoopbackLeader, learner_id: str, request_id: str = "d") -> object:
     request = pb.DrainLearnerRequest(
         request_id=request_id, learner_id=learner_id, reason="new\ndisk"
     )
@@ -42,7 +42,7 @@ def drain(fleet: Fleet, learner_id: str, request_id: str = "d") -> object:
 
 
 def roll_back(
-    fleet: Fleet, fragment: int, *, request_id: str = "r", reason: str = "it went bad"
+    fleet: LoopbackLeader, fragment: int, *, request_id: str = "r", reason: str = "it went bad"
 ) -> object:
     request = pb.RollBackFragmentRequest(request_id=request_id, fragment=fragment, reason=reason)
     return fleet.admin.RollBackFragment(request, timeout=PATIENCE_S)
@@ -94,7 +94,7 @@ async def test_the_quorum_outlives_a_restart_in_the_membership_or_in_the_record(
 ) -> None:
     store, membership = StoreInMemory(), MemoryMembership()
     settings = make_settings(num_learners=2)
-    first = await Fleet(settings=settings, store=store, membership=membership).start()
+    first = await LoopbackLeader(settings=settings, store=store, membership=membership).start()
     a, b = await first.seeded("a", "b")
     await set_quorum(first, 2)
     for learner in (a, b):
@@ -120,7 +120,7 @@ async def test_a_learner_is_asked_to_leave_on_its_report_stream() -> None:
         assert "learners are a" in error.message
 
 
-async def lose(fleet: Fleet, learner: FakeLearner, *, says_goodbye: bool = False) -> None:
+async def lose(fleet: LoopbackLeader, learner: FakeLearner, *, says_goodbye: bool = False) -> None:
     if says_goodbye:
         goodbye = {"learner_id": learner.learner_id, "incarnation": learner.incarnation}
         await fleet.stub.Leave(synchronizer_pb2.LeaveRequest(**goodbye), timeout=PATIENCE_S)
@@ -218,7 +218,7 @@ def states(status: pb.GetStatusResponse) -> dict[str, str]:
     return {x.learner_id: x.state for x in status.learners}
 
 
-async def trained(fleet: Fleet, rounds: int) -> FakeLearner:
+async def trained(fleet: LoopbackLeader, rounds: int) -> FakeLearner:
     (a,) = await fleet.seeded("a")
     for step in range(1, rounds + 1):
         await a.turn()
@@ -293,7 +293,7 @@ async def test_rounds_continue_after_a_rollback() -> None:
 
 
 async def test_impossible_rollback_is_refused_and_pending_one_fails_at_the_end() -> None:
-    fleet = await Fleet(settings=make_settings(num_learners=1)).start()
+    fleet = await LoopbackLeader(settings=make_settings(num_learners=1)).start()
     assert (await refusal(roll_back(fleet, 0))).reason is Reason.STARTING
     await trained(fleet, 5)
     error = await refusal(roll_back(fleet, 4))

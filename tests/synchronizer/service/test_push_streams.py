@@ -21,7 +21,7 @@ from tests.support.synchronizer.fake_learner import (
     REFUSED,
     RESUME,
     FakeLearner,
-    Fleet,
+    LoopbackLeader,
     chunk_at,
     make_settings,
     serving,
@@ -49,7 +49,7 @@ class BrokenPush:
         await self._channel.close()
 
 
-def staged_bytes(fleet: Fleet) -> int:
+def staged_bytes(fleet: LoopbackLeader) -> int:
     return sum(t.stager.num_bytes for t in fleet.engine.pending_pushes if t.stager is not None)
 
 

@@ -28,7 +28,7 @@ from tests.support.synchronizer.fake_donor import (
     trained,
     vector,
 )
-from tests.support.synchronizer.fake_learner import FakeLearner, Fleet, refusal, serving
+from tests.support.synchronizer.fake_learner import FakeLearner, LoopbackLeader, refusal, serving
 
 pytestmark = pytest.mark.asyncio
 
@@ -326,7 +326,7 @@ async def test_invalid_recovery_is_refused_with_a_reason() -> None:
 
 
 async def test_stopping_synchronizer_ends_both_streams() -> None:
-    fleet = await Fleet(**recovering()).start()
+    fleet = await LoopbackLeader(**recovering()).start()
     (a,) = await trained(fleet, "a")
     x = await fleet.learner("x")
     recipient = Recipient(x)

@@ -17,7 +17,7 @@ from synchronizer_server.leader.streams import ReportStream
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
     FakeLearner,
-    Fleet,
+    LoopbackLeader,
     make_settings,
     refusal,
     serving,
@@ -27,7 +27,7 @@ from tests.support.synchronizer.store_in_memory import StoreInMemory
 pytestmark = pytest.mark.asyncio
 
 
-async def ends_with(fleet: Fleet, *messages: pb.ReportRequest) -> DilocoError:
+async def ends_with(fleet: LoopbackLeader, *messages: pb.ReportRequest) -> DilocoError:
     """Sends these messages on a report stream and returns its error."""
     call = fleet.stub.Report(iter(messages))
 
@@ -88,7 +88,7 @@ async def test_invalid_report_ends_the_stream_and_changes_nothing(
 
 async def test_incarnation_from_before_a_restart_must_rejoin() -> None:
     store = StoreInMemory()
-    fleet = await Fleet(store=store).start()
+    fleet = await LoopbackLeader(store=store).start()
     (a,) = await fleet.seeded("a")
     await fleet.stop()
     async with serving(store=store) as again:
@@ -210,7 +210,7 @@ async def fill(stream: ReportStream) -> None:
 async def test_internal_error_during_a_report_stops_the_engine(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    fleet = await Fleet().start()
+    fleet = await LoopbackLeader().start()
     a = await fleet.learner("a")
     handle = fleet.engine.core.handle
 

@@ -17,7 +17,7 @@ from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
     REFUSED,
     FakeLearner,
-    Fleet,
+    LoopbackLeader,
     chunk_at,
     refusal,
     serving,
@@ -29,7 +29,7 @@ from tests.support.synchronizer.vectors import vector_for
 pytestmark = pytest.mark.asyncio
 
 
-def is_seeded(fleet: Fleet) -> bool:
+def is_seeded(fleet: LoopbackLeader) -> bool:
     return fleet.engine.core.state.seeded
 
 
@@ -177,7 +177,7 @@ async def test_first_learner_is_asked_to_retry_while_the_leaders_disk_is_full(
         await fleet.seeded("a")
 
 
-async def watch_state(fleet: Fleet) -> str:
+async def watch_state(fleet: LoopbackLeader) -> str:
     """Returns the seed's wait reason after the store has failed."""
     await until(lambda: fleet.engine.core.state.seed_retry_at is not None)
     assert not is_seeded(fleet)

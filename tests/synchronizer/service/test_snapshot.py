@@ -22,7 +22,7 @@ from synchronizer_server.store.snapshots import DiskSnapshots
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
     FakeLearner,
-    Fleet,
+    LoopbackLeader,
     make_settings,
     refusal,
     serving,
@@ -32,12 +32,14 @@ from tests.support.synchronizer.store_in_memory import StoreInMemory
 pytestmark = pytest.mark.asyncio
 
 
-def asked(fleet: Fleet, request_id: str = "one") -> asyncio.Future[admin_pb2.TakeSnapshotResponse]:
+def asked(
+    fleet: LoopbackLeader, request_id: str = "one"
+) -> asyncio.Future[admin_pb2.TakeSnapshotResponse]:
     request = admin_pb2.TakeSnapshotRequest(request_id=request_id)
     return asyncio.ensure_future(fleet.admin.TakeSnapshot(request, timeout=PATIENCE_S))
 
 
-async def begin(fleet: Fleet, *learners: FakeLearner) -> tuple[str, int]:
+async def begin(fleet: LoopbackLeader, *learners: FakeLearner) -> tuple[str, int]:
     """A snapshot begins with the round of these learners; returns its name and cut."""
     answer = asked(fleet)
     await until(lambda: fleet.engine.core.snapshots.wanted)
@@ -50,7 +52,7 @@ async def returns(learner: FakeLearner, cut: int, term: int | None = None) -> No
     await learner.step(snapshot=cut, term=learner.term if term is None else term)
 
 
-async def over(fleet: Fleet) -> admin_pb2.SnapshotStatus:
+async def over(fleet: LoopbackLeader) -> admin_pb2.SnapshotStatus:
     await until(lambda: fleet.engine.core.snapshots.pending is None)
     return (await fleet.status()).snapshot
 
@@ -265,7 +267,7 @@ async def test_restart_resumes_from_a_snapshot_and_reports_it(tmp_path: Path) ->
     def store() -> DiskStore:
         return DiskStore(tmp_path / "store", "run", snapshots=tmp_path / "snapshots")
 
-    fleet = await Fleet(settings=settings, store=store()).start()
+    fleet = await LoopbackLeader(settings=settings, store=store()).start()
     a, b = await fleet.seeded("a", "b")
     name, cut = await begin(fleet, a, b)
     published = fleet.published()

@@ -16,7 +16,7 @@ from decoupled_diloco.values.versions import Version
 from synchronizer_server.leader.watching import watch
 from tests.support.synchronizer.fake_learner import (
     FakeLearner,
-    Fleet,
+    LoopbackLeader,
     make_settings,
     refusal,
     serving,
@@ -30,7 +30,7 @@ DELTA, FULL = pb.UPDATE_KIND_DELTA, pb.UPDATE_KIND_FULL
 Held = dict[int, tuple[Version, torch.Tensor]]
 
 
-async def rounds(fleet: Fleet, learner: FakeLearner, num_rounds: int) -> None:
+async def rounds(fleet: LoopbackLeader, learner: FakeLearner, num_rounds: int) -> None:
     for _ in range(num_rounds):
         before = fleet.committed
         await learner.turn()
@@ -204,7 +204,7 @@ async def test_invalid_watch_is_refused_with_a_reason() -> None:
 
 async def test_watchers_are_notified_of_a_stop_and_follow_the_next_synchronizer() -> None:
     store = StoreInMemory()
-    fleet = await Fleet(**alone(), store=store).start()
+    fleet = await LoopbackLeader(**alone(), store=store).start()
     (a,) = await fleet.seeded("a")
     watcher = FakeWatcher(fleet).start()
     await rounds(fleet, a, 3)
