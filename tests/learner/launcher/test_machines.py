@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import math
+import signal
 import socket
 import struct
 import threading
@@ -13,6 +14,14 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from benchmarks.harness.polling import wait_for
+from decoupled_diloco.errors import (
+    EXIT_INCOMPATIBLE,
+    EXIT_OK,
+    EXIT_RETRY,
+    EXIT_TERMINATED,
+    EXIT_TOLD_TO_LEAVE,
+    EXIT_USAGE,
+)
 from learner_client.config.launcher_link import FROM_ROOT, HELLO, LAUNCHER_VARIABLE, TO_ROOT
 from learner_client.launcher import machines
 from learner_client.launcher.attempt import AttemptProgress
@@ -20,6 +29,9 @@ from learner_client.launcher.machines import Machines
 from learner_client.launcher.output import failure_in
 from learner_client.launcher.verdict import judge
 
+RAISED = 1
+"""Python's exit code after an uncaught exception."""
+KILLED = 128 + signal.SIGKILL
 SO_ATTACH_FILTER = 26
 DROP_EVERY_PACKET = struct.pack("HBBI", 0x06, 0, 0, 0)
 
@@ -46,7 +58,7 @@ class Machine:
         """Does what the container does once its command has ended."""
         with self._open:
             self.rank.close()
-            if code not in {0, 80} and not self.stopped.is_set():
+            if code not in {EXIT_OK, EXIT_TOLD_TO_LEAVE} and not self.stopped.is_set():
                 self.launcher.report_failure()
             return self.launcher.agree(code)
 
@@ -92,15 +104,15 @@ def end(members, codes):
 @pytest.mark.parametrize(
     ("own", "agreed"),
     [
-        ([0, 0, 0], [0, 0, 0]),
-        ([1, 0, 0], [1, 75, 75]),
-        ([0, 0, 1], [75, 75, 1]),
-        ([64, 75, 0], [64, 75, 75]),
-        ([0, 137, 65], [75, 137, 65]),
-        ([143, 143, 143], [143, 143, 143]),
-        ([80, 0, 1], [80, 80, 80]),
-        ([0, 80, 0], [0, 80, 0]),
-        ([1, 80, 0], [1, 75, 75]),
+        ([EXIT_OK] * 3, [EXIT_OK] * 3),
+        ([RAISED, EXIT_OK, EXIT_OK], [RAISED, EXIT_RETRY, EXIT_RETRY]),
+        ([EXIT_OK, EXIT_OK, RAISED], [EXIT_RETRY, EXIT_RETRY, RAISED]),
+        ([EXIT_USAGE, EXIT_RETRY, EXIT_OK], [EXIT_USAGE, EXIT_RETRY, EXIT_RETRY]),
+        ([EXIT_OK, KILLED, EXIT_INCOMPATIBLE], [EXIT_RETRY, KILLED, EXIT_INCOMPATIBLE]),
+        ([EXIT_TERMINATED] * 3, [EXIT_TERMINATED] * 3),
+        ([EXIT_TOLD_TO_LEAVE, EXIT_OK, RAISED], [EXIT_TOLD_TO_LEAVE] * 3),
+        ([EXIT_OK, EXIT_TOLD_TO_LEAVE, EXIT_OK], [EXIT_OK, EXIT_TOLD_TO_LEAVE, EXIT_OK]),
+        ([RAISED, EXIT_TOLD_TO_LEAVE, EXIT_OK], [RAISED, EXIT_RETRY, EXIT_RETRY]),
     ],
 )
 def test_all_machines_succeed_or_none_does(island, own, agreed):
@@ -113,7 +125,7 @@ def test_every_machine_learns_that_one_was_killed(island, lost):
     assert not any(x.has_seen_failure() for x in members)
     members.pop(lost).kill()
     wait_for(lambda: all(x.has_seen_failure() for x in members), "all have noticed")
-    assert end(members, [0, 0]) == [75, 75]
+    assert end(members, [EXIT_OK, EXIT_OK]) == [EXIT_RETRY, EXIT_RETRY]
 
 
 def test_a_machine_that_falls_silent_is_lost_and_a_quiet_one_is_not(island, monkeypatch):
@@ -125,7 +137,7 @@ def test_a_machine_that_falls_silent_is_lost_and_a_quiet_one_is_not(island, monk
     monkeypatch.setattr(machines, "_SILENCE_S", 1)
     quiet, cut = island(), island(cut_off)
     wait_for(lambda: all(x.has_seen_failure() for x in cut), "both sides have noticed")
-    assert end(quiet, [0, 0, 0]) == [0, 0, 0]
+    assert end(quiet, [EXIT_OK] * 3) == [EXIT_OK] * 3
 
 
 def test_losing_a_machine_whose_ranks_have_exited_interrupts_no_other(island):
@@ -135,25 +147,26 @@ def test_losing_a_machine_whose_ranks_have_exited_interrupts_no_other(island):
     lost.kill()
     assert not root.has_seen_failure()
     assert not other.has_seen_failure()
-    assert end([root, other], [0, 0]) == [75, 75], "its replacement must not stay alone"
+    agreed = end([root, other], [EXIT_OK, EXIT_OK])
+    assert agreed == [EXIT_RETRY, EXIT_RETRY], "its replacement must not stay alone"
 
 
 def test_ranks_that_a_stop_has_ended_are_missed(island):
     root, _, stopped = island()
     stopped.stopped.set()
-    assert stopped.end(143) == 143
+    assert stopped.end(EXIT_TERMINATED) == EXIT_TERMINATED
     wait_for(root.has_seen_failure, "rank 0 may be waiting for them")
 
 
 def test_a_machine_that_is_stopped_while_it_waits_does_not_succeed(island):
     root, other, stopped = island()
     stopped.stopped.set()
-    assert stopped.end(0) == 143
+    assert stopped.end(EXIT_OK) == EXIT_TERMINATED
     assert not root.has_seen_failure()
-    assert end([root, other], [0, 0]) == [75, 75]
+    assert end([root, other], [EXIT_OK, EXIT_OK]) == [EXIT_RETRY, EXIT_RETRY]
 
 
-@pytest.mark.parametrize("code", [0, 1, 80, 143])
+@pytest.mark.parametrize("code", [EXIT_OK, RAISED, EXIT_TOLD_TO_LEAVE, EXIT_TERMINATED])
 def test_a_machine_alone_keeps_its_code_and_ignores_a_caller_without_the_token(code):
     with contextlib.ExitStack() as stack:
         machine = Machine(stack)
@@ -163,8 +176,10 @@ def test_a_machine_alone_keeps_its_code_and_ignores_a_caller_without_the_token(c
         assert machine.end(code) == code
 
 
-@pytest.mark.parametrize(("before", "expected"), [("", 75), ("[rank1]: KeyError: 'x'\n", 1)])
+@pytest.mark.parametrize(
+    ("before", "expected"), [("", EXIT_RETRY), ("[rank1]: KeyError: 'x'\n", RAISED)]
+)
 def test_a_command_that_had_to_be_ended_counts_only_if_a_rank_had_raised(before, expected):
     output = f"{before}SignalException: Process 7 got signal: 15"
     failure = failure_in(output, has_remote_ranks=False, was_ended=True)
-    assert judge(1, failure, AttemptProgress(), is_stopped=False).exit_code == expected
+    assert judge(RAISED, failure, AttemptProgress(), is_stopped=False).exit_code == expected
