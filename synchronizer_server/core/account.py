@@ -1,16 +1,17 @@
 """The account of work: what became of the tokens that each learner has trained.
 
-A step trains every fragment, and has one of three fates in each:
+An inner step trains every fragment. In each fragment, the step ends up in one of three states:
 
 - *merged*: a committed push includes it.
-- *overwritten*: it was taken between a push and its update, within the delay that ``overlap``
-  allows. This is the ordinary price of never waiting. A learner that keeps its delayed steps
-  does not pay it, which shows in a push that begins where its last one ended.
+- *overwritten*: the step ran between a push and its update, within the delay that ``overlap``
+  allows. This is the normal cost of never waiting. A learner that keeps its delayed steps avoids
+  the cost: each of its pushes begins where the previous push ended.
 - *discarded*: it was lost to a longer delay, a missed round or a crash.
 
-Each round *settles* the learners' work on its fragment, and later work is pending. The account
-needs only step reports and the headers of pushes, which every release sends to the leader, whatever
-route its tensors take. It costs constant time per report, and per learner in a round.
+Each round *settles* the learners' work on its fragment, which means that it assigns these states.
+Later work is pending. The account needs only step reports and push headers. Learners of every
+release send both to the leader, even if their tensors go to shards or a relay. A report costs
+constant time, and a round costs constant time per learner.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class LearnerAccount:
     Attributes:
         trained, merged, overwritten: see `Work`.
         settled: the sum of ``settled_by_fragment``.
-        settled_by_fragment: how many of the trained tokens have met their fate in each fragment.
+        settled_by_fragment: how many of the trained tokens are settled in each fragment.
         pushed_steps: by fragment, the local step of its last committed push in this term.
         tokens_per_sync: its usual tokens in H steps of the median learner; 0 if it is unknown.
         num_averaged: the pushes in that moving average.
@@ -72,7 +73,7 @@ class LearnerAccount:
 
     @property
     def discarded(self) -> int:
-        """See `Work`. It falls if a late push delivers work that a round had gone without."""
+        """See `Work`. It decreases when a late push delivers work that had missed a round."""
         return _countable(self.settled - self.merged - self.overwritten)
 
     @property
@@ -82,7 +83,7 @@ class LearnerAccount:
 
     @property
     def record(self) -> AccountRecord:
-        """The part of a round record that complements ``trained`` and ``merged``."""
+        """The account as a round record stores it, apart from ``trained`` and ``merged``."""
         return AccountRecord(
             overwritten=self.overwritten,
             discarded=self.discarded,
@@ -134,7 +135,7 @@ class Account:
         return _countable(sum(x.merged for x in self._learners.values()))
 
     def on_joined(self, event: LearnerJoined, rules: Rules) -> None:
-        """Takes a new incarnation. The next rounds settle what an earlier one left pending."""
+        """Registers a new incarnation. The next rounds settle its predecessor's pending work."""
         own = self._learners.setdefault(event.learner_id, LearnerAccount())
         # The steps that a restore has undone are no longer part of the run.
         is_rejoin = event.previous is not None and event.previous.term >= self.restored_term
@@ -146,7 +147,7 @@ class Account:
             own.covered_since = event.incarnation
 
     def on_stream_opened(self, learner_id: str) -> None:
-        """Takes a new report stream. The one before may have lost its last reports."""
+        """Registers a new report stream. The previous stream may have lost its last reports."""
         own = self._learners[learner_id]
         own.continues |= own.has_reported
 
@@ -181,7 +182,10 @@ class Account:
     def _credit(
         self, own: LearnerAccount, push: ContributionRecord, fragment: int, usual_steps: int
     ) -> None:
-        """Books a push, and the gap before it. ``usual_steps`` is the round's median length."""
+        """Counts a push as merged, and the unmerged steps before it as overwritten or discarded.
+
+        ``usual_steps`` is the median number of inner steps in the round's pushes.
+        """
         settings = self._pace.settings
         # An error in this estimate does not add up: the fragment's next round settles the rest.
         num_later = max(own.local_step - push.local_step, 0) * push.num_tokens // push.num_steps
@@ -190,7 +194,7 @@ class Account:
         num_ordinary = settings.overlap * push.num_tokens // min(push.num_steps, usual_steps)
         is_seamless = own.pushed_steps.get(fragment) == push.local_step - push.num_steps
         if is_seamless and settings.keeps_delayed_steps:
-            num_lost = 0  # It is only the error of the estimate, which the next round takes back.
+            num_lost = 0  # The gap is only an estimation error, which the next round corrects.
         own.pushed_steps[fragment] = push.local_step
         own.merged = _countable(own.merged + push.num_tokens)
         own.overwritten = _countable(own.overwritten + min(num_lost, num_ordinary))
@@ -241,7 +245,8 @@ class Account:
             if mark.has_reached:
                 own.coverage.add_interval(before.local_step, mark.local_step)
         self.num_trained = _countable(self.num_trained + trained)
-        # A record gives only the sum of the pending work. A fragment's part grows with its age.
+        # A record stores only the total of the pending work. Spread it so that the fragments that
+        # were merged longest ago get the most.
         num_left = max(num_fragments * trained - merged - record.overwritten - record.discarded, 0)
         for age in reversed(range(num_fragments)):
             num_pending = min(2 * num_left // (age + 2), trained)

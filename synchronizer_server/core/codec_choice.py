@@ -68,7 +68,8 @@ class CodecChoice:
     def has_carried(self, learner_id: str, num_bytes: int, within_s: float) -> bool:
         """Whether a link's recent pushes show that it carries so many bytes in that time.
 
-        Fewer bytes show nothing, because they may all have arrived together with their headers.
+        Returns False if the recent pushes total fewer bytes. Such small pushes may have arrived
+        together with their headers, which makes the link look faster than it is.
         """
         is_measured = self._recent_bytes.get(learner_id, 0) >= num_bytes
         return is_measured and num_bytes * self._byte_s[learner_id] <= within_s

@@ -28,10 +28,11 @@ def credible(
 ) -> PushOpened:  # fmt: skip
     """Returns the header with clamped counters; plausible counters are unchanged.
 
-    - The local step is at most the last reported one, plus the steps that fit twice into the time
-      since, plus 8 for reports in flight.
-    - Steps are at most those since the learner's last contribution to the fragment: counters run
-      from there, or from an update applied after it. Tokens shrink with them.
+    - The local step is at most the last reported one, plus twice the steps that fit into the time
+      since that report, plus 8 for reports in flight.
+    - The step count is at most the number of steps since the learner's last contribution to the
+      fragment, because its counters restart there or at a later update. The token count is scaled
+      down with the step count.
     - Tokens per step are at most twice the most that the learner ever reported, and with two or
       more other learners, at most 16 times their median.
 

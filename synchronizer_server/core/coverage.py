@@ -11,7 +11,9 @@ _MAX_INTERVALS: Final = 4096
 
 
 class Coverage:
-    """The union of a process's committed pushes. Data leases settle its steps in order.
+    """Tracks which local steps the committed pushes of one process have covered.
+
+    Data leases use this to *settle* the steps in order, as either merged or lost.
 
     An interval ``(start, stop)`` holds the steps after ``start``, up to and including ``stop``. The
     pushes of a healthy learner overlap, so it has a single interval.
@@ -26,7 +28,7 @@ class Coverage:
         self._closed: dict[int, int] = {}
         """By fragment, the step up to which no further work can reach it."""
         self._missed: dict[int, tuple[int, int]] = {}
-        """By fragment, the global and the local step of a round that went without the process."""
+        """By fragment, the global and the local step of a round that the process missed."""
 
     def on_merged(self, fragment: int, start: int, stop: int) -> None:
         """Records the interval of a committed push."""
@@ -42,7 +44,7 @@ class Coverage:
             start = min(start, intervals[first][0])
             stop = max(stop, intervals[last - 1][1])
         intervals[first:last] = [(start, stop)]
-        # The samples of a forgotten interval are only trained again.
+        # Forgetting an interval is safe: its samples are just trained again.
         del intervals[:-_MAX_INTERVALS]
 
     def on_missed(
@@ -50,8 +52,8 @@ class Coverage:
     ) -> None:
         """Records a round that is committed without the process.
 
-        Its work is gone only once it has applied that round's update. Until then, a push on the
-        older base can still deliver it.
+        The process loses its work on the fragment only when it applies that round's update. Until
+        then, a push from the older base can still deliver the work.
 
         Args:
             fragment: the round's fragment.
@@ -79,13 +81,13 @@ class Coverage:
         return self.reached_from(self.settled_step)
 
     def reached_from(self, step: int) -> int:
-        """Returns the step up to which every unsettled one after ``step`` is in a fragment."""
+        """Like `reached_step`, but considers only the steps after ``step``."""
         step = max(step, self.settled_step)
         count = bisect_right(self._intervals, step, key=itemgetter(0))
         return max(step, self._intervals[count - 1][1]) if count else step
 
     def settle(self, step: int) -> bool:
-        """Settles the steps up to a closed one. Returns whether each of them reached a fragment."""
+        """Settles all steps through ``step``. Returns whether each of them reached a fragment."""
         has_reached = step <= self.reached_step
         self.settled_step = max(self.settled_step, step)
         del self._intervals[: bisect_right(self._intervals, step, key=itemgetter(1))]

@@ -1,8 +1,8 @@
 """Decides by how much a round's merged gradient is scaled down after a fault.
 
 The outer optimizer is tuned for the usual pushes of the whole fleet. It overshoots on the long
-pushes that follow an outage, and on the noisy mean of a small remainder of the tokens. See
-docs/outer-optimizers.md#damping.
+pushes that follow an outage, and on the noisy mean that results when only a small part of the fleet
+is left. See docs/outer-optimizers.md#damping.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ class _PushLengths:
 
     Attributes:
         usual: the median, over recent syncs, of each sync's longest push; None in the first sync.
-            The longest covers an uneven link, and the median ignores earlier outages.
+            Using the longest push allows for an uneven link, and the median ignores earlier
+            outages.
     """
 
     usual: float | None = None
@@ -67,7 +68,10 @@ class Damper:
         return self._length_factor(round_.accepted.values()) * self._fleet_factor(round_)
 
     def _length_factor(self, pushes: Iterable[ContributionRecord]) -> float:
-        """Restores the usual mean norm, given that a norm grows with the root of the steps."""
+        """Returns the factor that scales unusually long pushes back to the usual mean norm.
+
+        It assumes that a norm grows with the square root of the number of steps.
+        """
         interval = self._state.settings.sync_interval
         pushes_per_sync = max(self._state.num_fragments, _MIN_PUSHES_PER_SYNC)
         usual_norm = norm = 0.0
@@ -95,13 +99,17 @@ class Damper:
         return lengths
 
     def _fleet_factor(self, round_: Round) -> float:
-        """Scales the step with the root of the batch, as is usual for a learning rate."""
+        """Returns the factor for a shrunken fleet: the square root of the share that is left.
+
+        This is the usual rule for scaling a learning rate with the batch size.
+        """
         state = self._state
         live = {*round_.live, *round_.accepted}
         num_vacant = state.settings.num_learners - len(live)
         if num_vacant <= 0:
             return 1.0
-        # Learners that never arrived or were drained are not missed. Both facts survive a restart.
+        # Learners that were drained or never contributed do not count as absent. The round record
+        # stores both facts, so they survive a restart.
         sizes = {
             x.learner_id: max(own.tokens_per_sync, 1.0)
             for x in state.roster
@@ -113,7 +121,7 @@ class Damper:
             return 1.0
         present = [size for name, size in sizes.items() if name in live] or absent
         lost_tokens = min(len(absent), num_vacant) * statistics.fmean(absent)
-        # The loss counts in whole learners of the remaining size. Otherwise noise would decide
-        # whether one of two equal learners is less than half of the fleet.
+        # Round the lost tokens to a whole number of average remaining learners. Otherwise noise
+        # would decide whether one of two equal learners is less than half of the fleet.
         full = len(live) + round(lost_tokens / statistics.fmean(present))
         return math.sqrt(len(live) / full) if _TOLERANCE * len(live) < full else 1.0

@@ -42,7 +42,7 @@ UNKNOWN_STORE: Final = (
     "this store is empty, and Redis lists only other stores for this run_id; if this is a new run, "
     "choose another run_id"
 )
-"""The reason for waiting of a store that Redis has never seen. Peers compare it."""
+"""Why a synchronizer waits if Redis has never seen its store. Peers match this exact text."""
 
 _FOREIGN_LEASE: Final = (
     "a synchronizer with another key holds the leader lease of this run_id in Redis; if that is "
@@ -53,7 +53,7 @@ _NO_KNOWN_STORE: Final = (
     "another run_id for a new run, or start with the stores of that run"
 )
 _TIMEOUTS_TO_REFUSAL: Final = 3
-"""A lease that a dead process left has expired by then, and a live standby has taken it."""
+"""By then, a dead leader's lease has expired and a live standby has acquired it."""
 
 _POLLS_PER_TIMEOUT: Final = 4
 _POLLS_DURING_OFFER: Final = 16
@@ -143,8 +143,8 @@ class ReplicaState:
         begun_term: highest term that our store has begun, even without a record; 0 for none.
         in_sync: whether our store had all published rounds at our last contact with the leader.
             True for a leader's store and for one that never followed.
-        may_have_lost_rounds: whether a power cut may have taken rounds from our store, which the
-            in-sync set does not know.
+        may_have_lost_rounds: whether our store may have lost rounds in a power cut. The in-sync set
+            would not show that loss.
         leader_seen_at: time of the last message on the replication stream, seconds; None if no
             stream is open.
         may_lead: False while the store cannot serve or an operator forbids leading.
@@ -435,18 +435,18 @@ class LeaseCore:
         effects = self.on_no_answer(now)
         if self.role is Role.FOLLOWING and not self.promotion.term:
             self.why_waiting = _FOREIGN_LEASE
-            if not self.highest.term:  # A synchronizer that has met its own leader outwaits it.
+            if not self.highest.term:  # If we have seen our run's leader, keep waiting instead.
                 self._refuse_in_time(Reason.RUN_MISMATCH, _FOREIGN_LEASE, now)
         return effects
 
     def _refuse_in_time(self, reason: Reason, message: str, now: float) -> None:
-        """Gives up once a reason that keeps this process from leading has lasted."""
+        """Sets `refusal` once ``reason`` has kept us from leading for several lease timeouts."""
         since = self._excluded_since.setdefault(reason, now)
         if now >= since + _TIMEOUTS_TO_REFUSAL * self.timeout_s:
             self.refusal = DilocoError(reason, message)
 
     def on_replica_changed(self, **changes: Unpack[_ReplicaChanges]) -> None:
-        """Takes the fields of `ReplicaState` that have changed. The next poll acts on them."""
+        """Updates the given fields of `ReplicaState`. The next poll acts on them."""
         self.replica = replace(self.replica, **changes)
 
     def on_lease_read(self, reading: LeaseReading, now: float) -> list[Effect]:
@@ -577,7 +577,7 @@ class LeaseCore:
         return reading.in_sync is not None and self._used_term() >= reading.term + TERM_GAP
 
     def needs_peers(self, reading: LeaseReading) -> bool:
-        """Whether another in-sync store may hold rounds that a power cut has taken from ours."""
+        """Whether another in-sync store may hold rounds that our store lost in a power cut."""
         return self.replica.may_have_lost_rounds and reading.in_sync != frozenset({self.store_id})
 
     # -- following -------------------------------------------------------------------------------
@@ -644,11 +644,11 @@ class LeaseCore:
         )
 
     def _wait_as_unknown(self, now: float) -> list[Effect]:
-        """Waits for a leader that fills our empty store, unless no peer can become one."""
+        """Waits for a leader to fill our empty store. Gives up if no peer can lead either."""
         self.why_waiting = UNKNOWN_STORE
         num_unknown = sum(peer.is_unknown for peer in self._peers or ())
         self._peers = None
-        # The verdict outlasts the peers' answers, because they end for the same reason.
+        # Keep the verdict even if the peers stop answering, because they exit for the same reason.
         if Reason.STORE_LOST in self._excluded_since or num_unknown >= max(self._num_peers, 1):
             self._refuse_in_time(Reason.STORE_LOST, _NO_KNOWN_STORE, now)
         return self._ask_peers()
@@ -734,7 +734,7 @@ class LeaseCore:
     def _on_renewed(self, reading: LeaseReading) -> list[Effect]:
         holder = reading.holder
         if holder is not None and self.leads(holder.term) and holder.leader_id == self.leader_id:
-            # A leader that yields has only read its lease.
+            # A yielding leader reads its lease without renewing it, so use the time that is left.
             left_s = min(reading.remaining_s, self.timeout_s)
             self.held_until = max(self.held_until, reading.asked_at + left_s)
             return [PersistPromotion(0)] if self.is_forced else []

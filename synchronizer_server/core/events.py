@@ -158,7 +158,7 @@ class StepReported(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LossJudged(Event):
-    """A learner whose loss is far above its peers' was found to harm them, or gets a trial.
+    """A learner with an unusually high loss is judged to harm its peers, or begins its trial.
 
     Attributes:
         divergence: human-readable evidence; empty when the trial begins.
@@ -187,7 +187,7 @@ class DataRequested(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataReturned(Event):
-    """A learner gave back the untrained ends of leases, because it no longer reads the sources."""
+    """A learner returned the untrained rest of its leases in sources that it no longer reads."""
 
     learner_id: str
     incarnation: Incarnation
@@ -196,7 +196,7 @@ class DataReturned(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataFailed(Event):
-    """A learner's script raised on these samples, after so many steps of its process."""
+    """A learner's script raised on these samples, after its process ran ``num_steps`` steps."""
 
     learner_id: str
     incarnation: Incarnation
@@ -259,7 +259,7 @@ class PushProgressed(Event):
 
 @frequent
 class PushHeld(Event):
-    """The leader began or ceased to make a push wait. That time is not the learner's.
+    """The leader started or stopped holding up a push. The wait does not count as lateness.
 
     Attributes:
         key: identifies the push.
@@ -285,7 +285,7 @@ class PushStaged(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PushRelayed(Event):
-    """Like `PushStaged`, at a relay. The core weighs the push, but accepts it only with its sum."""
+    """A push is staged at a relay. The core fixes its weight now, and accepts it at `SumStaged`."""
 
     key: PushKey
     norm: float
@@ -347,7 +347,7 @@ class SumLost(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardsChanged(Event):
-    """The shards began or ceased to serve. No round pulls while they do not.
+    """The shards became available or unavailable. No round pulls while they are unavailable.
 
     Attributes:
         problem: human-readable cause; empty if they serve.

@@ -37,12 +37,13 @@ class Extensions:
     """The extensions of one record.
 
     Attributes:
-        seed, trained: those of the default source; see `SourceRecord`.
+        seed, trained: the default source's fields of the same names; see `SourceRecord`.
         details: a result of `write_details` for the same source.
         sources: the named sources.
         merged_to: by learner id, the places up to which its leases of them are merged. The leases
             in ``sources`` may lag behind these.
-        seeds_agree: by the name of a nameless source, whether all scripts have given its seed.
+        seeds_agree: for each source that the scripts did not name, whether they all gave the same
+            seed.
         unknown: the JSON text of each extension of a later release, by its key.
     """
 
@@ -55,7 +56,7 @@ class Extensions:
     unknown: Mapping[str, str] = field(default_factory=dict)
 
     def write_json(self) -> dict[str, object]:
-        """Returns the JSON values of those that are not empty."""
+        """Returns the JSON values of the extensions that are not empty."""
         known = {
             "seed": self.seed,
             "trained": form_of(Rows).write(write_ranges(self.trained)),

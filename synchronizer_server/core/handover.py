@@ -7,8 +7,8 @@ or wait for a disk that never answers. One rule covers all such faults:
    learners that are training. `StallDetector` decides this, and the leader tells its standbys.
 2. A standby *offers* to lead if it could be elected and its disk works. If the leader lacks
    learners, a quorum of them must also be asking the standby for a leader. `Relief` decides this.
-3. The leader steps down at the first offer. If it hears nothing from a standby that may take over,
-   the leader stops renewing its lease instead, because it may be the one that is cut off.
+3. The leader steps down at the first offer. If none of the standbys that may take over answers, the
+   leader stops renewing its lease instead, because it may be the one that is cut off.
 
 The usual election follows, so a wrong verdict costs a failover and never a round.
 """
@@ -33,7 +33,7 @@ _SLOWEST_S_PER_ELEMENT: Final = 1e-6
 """Several times what one core needs to flatten an element, or a slow disk to write it."""
 
 _TIMEOUTS_TO_COUNT: Final = 0.5
-"""A learner that reaches the leader too has joined it by then, which ends the stall."""
+"""A caller counts after this many timeouts. If it could reach the leader, it would have joined."""
 
 _TIMEOUTS_TO_FORGET: Final = TIMEOUTS_BETWEEN_PROBES + 2
 _TIMEOUTS_TO_RETRY: Final = 100.0
@@ -59,9 +59,9 @@ class Stall:
 class StallDetector:
     """Judges the progress of one term. Call `check` several times per lease timeout.
 
-    A long round is no stall by itself. Learners may take any time to step, a push or a standby has
-    its own deadlines while its bytes arrive, and the time allowed for the hub's own work grows with
-    the size of a fragment and with the time that recent rounds needed.
+    A long round is not necessarily a stall. Learners may need any time for a step, and pushes and
+    standbys have their own deadlines while their bytes arrive. The time allowed for the hub's own
+    work grows with the size of a fragment and with the duration of recent rounds.
     """
 
     def __init__(self, state: CoreState, now: float) -> None:
@@ -137,13 +137,13 @@ class StallDetector:
         return "room or a check for the pushes" if is_holding else ""
 
     def _is_reached(self, learner: Learner) -> bool:
-        """Whether a live learner gets our messages. Its heartbeats prove only the other way."""
+        """Whether a live learner receives our messages. Heartbeats prove only the reverse path."""
         rounds = self._state.rounds
         return not (rounds and learner.reports_preparing and _ignores(learner, rounds[0]))
 
 
 def _ignores(learner: Learner, round_: Round) -> bool:
-    """Whether the learner has left a pull of this round unanswered, and still does."""
+    """Whether the learner ignored a pull of this round, and has not answered another since."""
     if (pending := round_.pending.get(learner.learner_id)) is not None:
         return pending.is_pulled_again and pending.progressed_at is None
     is_accepted = learner.learner_id in round_.accepted
@@ -153,9 +153,9 @@ def _ignores(learner: Learner, round_: Round) -> bool:
 class Relief:
     """Decides whether a standby would do better than its stalled leader.
 
-    A *caller* is a learner that asks this standby for a leader during the stall. If a handover has
-    not helped, then the fault lies elsewhere. A former leader therefore waits for its successor's
-    first rounds, or else for a time that doubles, before it offers to lead again.
+    A *caller* is a learner that asks this standby for a leader during the stall. If a handover does
+    not help, the leader was not at fault. A former leader therefore offers to lead again only after
+    its successor has merged rounds, or after a pause that doubles with each handover.
 
     Args:
         timeout_s: the lease timeout, seconds.
@@ -170,7 +170,7 @@ class Relief:
         self._rests_until = -math.inf
 
     def on_notice(self, num_callers_needed: int | None) -> None:
-        """Takes `Stall.num_callers_needed` from the leader, or None if it is not stalled."""
+        """Records the leader's `Stall.num_callers_needed`, or None if it is not stalled."""
         self._num_needed = num_callers_needed
         if num_callers_needed is None:
             self._calls.clear()

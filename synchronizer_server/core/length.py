@@ -12,18 +12,19 @@ _MOST_WHILE_WAITING: Final = 0.02
 
 
 class RunLength:
-    """Follows the trained tokens from round to round, and turns ``total_tokens`` into a last step.
+    """Tracks the trained tokens from round to round, and turns ``total_tokens`` into a last step.
 
-    Nothing here is stored. The last round's record has the tokens, and a leader that begins at
-    such a record knows that the run is complete.
+    None of this state is persisted. Each round record holds the token count, so a leader that
+    starts from the last round's record can tell that the run is complete.
 
     Args:
         settings: settings of the run.
-        global_step: that of the record at which the term begins.
+        global_step: the global step of the record at which the term begins.
         num_tokens: the trained tokens in that record.
 
     Attributes:
-        last_step: the last global step; None if the run has no end, or its tokens are not trained.
+        last_step: the last global step; None if the run has no end, or has not yet reached
+            ``total_tokens``.
         num_tokens: the trained tokens when the newest round was published.
     """
 
@@ -38,7 +39,7 @@ class RunLength:
             self.last_step = global_step
 
     def on_published(self, num_tokens: int, num_fragments: int, now: float) -> None:
-        """Takes the trained tokens at the next round's publication."""
+        """Records that a round was published when ``num_tokens`` tokens had been trained."""
         self._note_backlog(num_tokens, num_fragments)
         self._global_step += 1
         self.num_tokens = num_tokens
@@ -64,7 +65,7 @@ class RunLength:
         return max(self._total_tokens - num_tokens, 0) * (now - since) / (num_tokens - before)
 
     def _note_backlog(self, num_tokens: int, num_fragments: int) -> None:
-        """Asks for a full sync if more than a usual one was trained since the last round.
+        """Delays the end by a sync if over a sync's tokens were trained since the last round.
 
         That happens in an outage, and before the first round. A round merges only one fragment,
         so an earlier end would discard that work in the others.

@@ -90,7 +90,7 @@ class Lineage:
         return Ancestry.FOREIGN if foreign or newer else Ancestry.STALE
 
     def own(self, fragment: int, version: Version) -> Version:
-        """Returns the retained version that a base stands for, which may have other numbers."""
+        """Returns the retained version that matches a base. Its term and step may differ."""
         return self._match(fragment, version) or version
 
     def contribute(self, fragment: int, learner_id: str, global_step: int) -> None:

@@ -1,12 +1,14 @@
 """Keeps slow links from setting the pace of the fleet, and gives them turns to contribute.
 
-A link is *slow* if its pushes hold rounds that have their quorum. While the other learners can form
-one, rounds *spare* it: they wait for it only as long as that delays nothing. If that is too short,
-the learner *rests*, and is not pulled. The rest earns it a *turn*, for which a round waits longer.
-Rests grow until a turn is long enough for a push, and shrink with each push that is on time.
+A link is *slow* if its pushes delay rounds that already have their quorum. As long as the other
+learners can form a quorum, rounds *spare* a slow learner: they wait for its push only while the
+wait delays nothing. If the push needs longer, the learner *rests*, which means that rounds do not
+pull it. After the rest it gets a *turn*: a round that waits longer for it, in proportion to the
+rest. Rests grow until a turn is long enough for a push, and shrink with each push that is on time.
 
-A slow link that has recently kept up is *congested*, and any other is *always slow*. Turns are
-rare, so rounds do wait for links that are always slow if those carry much of the training.
+A slow link that has recently kept up is *congested*, and any other slow link is *always slow*.
+Turns are rare, so rounds stop sparing the always slow learners if these make up a large share of
+the fleet.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ _SHARE_OF_TIME: Final = 0.05
 """The share of the time for which turns may delay the rounds, for all slow links together."""
 
 _SHARE_TO_WAIT_FOR: Final = 0.25
-"""The share of the learners from which links that are always slow set the pace."""
+"""If at least this share of the learners is always slow, rounds wait for them as usual."""
 
 _PUSHES_TO_KEEP_UP: Final = 8
 _PUSHES_TO_MEASURE: Final = 4
@@ -77,7 +79,7 @@ class SlowLinks:
     # -- decisions -------------------------------------------------------------------------------
 
     def spared(self, quorum: int, now: float) -> set[str]:
-        """Returns the ids of the learners that rounds do not wait for as usual."""
+        """Returns the ids of the slow learners that rounds should not wait for."""
         learners = self._roster.taking_part()
         slow = {x.learner_id for x in learners} & self.slow
         always_slow = {x for x in slow if not self._has_kept_up(self._links[x], now)}
@@ -108,7 +110,7 @@ class SlowLinks:
         return found
 
     def _is_resting(self, learner_id: str, rounds: Sequence[Round], now: float) -> bool:
-        """A long rest is interrupted once per sync, to find out whether the congestion is over."""
+        """Whether to skip this learner. It is still tried once per sync, to test its link."""
         link = self._links[learner_id]
         ends_at = min(link.turn_at, link.tried_at + self._pace.full_sync_s())
         return link.rest_s > 0.0 and (now < ends_at or any(learner_id in r.pending for r in rounds))
@@ -139,7 +141,7 @@ class SlowLinks:
     def on_accepted(
         self, round_: Round, learner_id: str, pending: Pending, now: float, *, is_needed: bool
     ) -> None:
-        """Records an accepted push. One that the quorum needed is always on time."""
+        """Records an accepted push. A push that the quorum needed always counts as on time."""
         link = self._links[learner_id]
         took_s = pending.took_s(now)
         on_time_s = self._pace.on_time_s(round_.on_time_s)
@@ -160,8 +162,9 @@ class SlowLinks:
     def on_late(self, learner_id: str, pending: Pending, now: float) -> None:
         """Records that a round with its quorum has waited in vain for a push.
 
-        A learner that has never kept up gets its growing push limit until it has been measured.
-        One that has sent nothing at all may be frozen, and is left to the quarantine.
+        A learner that has never kept up is not marked as slow here. Its push limit grows instead,
+        until its transfers have been measured. A learner that has sent nothing at all may be
+        frozen, which the quarantine handles.
         """
         link = self._links[learner_id]
         link.num_on_time = 0
@@ -171,7 +174,7 @@ class SlowLinks:
             self._on_behind(learner_id, pending, now, most_s)
 
     def on_full(self, round_: Round) -> None:
-        """Records what was on time in a round that is now merged."""
+        """Remembers the duration of the slowest on-time push of a full round."""
         self._on_time_s = round_.on_time_s
 
     def _on_time(self, learner_id: str, now: float) -> None:
@@ -202,7 +205,7 @@ class SlowLinks:
         link.tried_at = now
 
     def _rest_for(self, delay_s: float) -> float:
-        """The rest that earns a turn with this delay, seconds."""
+        """Returns how long a learner must rest before its turn may delay a round by ``delay_s``."""
         return delay_s * self._num_sharing / _SHARE_OF_TIME
 
     def _has_kept_up(self, link: _Link, now: float) -> bool:

@@ -1,7 +1,7 @@
 """The usual norm of a fragment's outer gradients, and the bound that follows from it.
 
-The norm after n inner steps grows like a walk: about sqrt(n) if the steps are independent, and at
-most n if they agree. Norms are therefore compared after division by sqrt(n).
+The norm after n inner steps grows like the length of a random walk: about sqrt(n) if the steps are
+independent, and at most n if they agree. Norms are therefore compared after division by sqrt(n).
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class NormScale:
         return self._factor * scale * math.sqrt(num_steps)
 
     def find_exceeded(self, fragment: int, norm: float, num_steps: int) -> float | None:
-        """Returns the `bound` if a norm is above it. A usual norm needs no medians for that."""
+        """Returns the `bound` if a norm is above it. Skips the medians if the norm is small."""
         least = min(map(itemgetter(1), self._accepted.get(fragment, ())), default=0.0)
         if norm <= self._factor * least * math.sqrt(num_steps):
             return None
@@ -79,10 +79,11 @@ class NormScale:
     def is_shared(self, fragment: int, learner_id: str, voters: Collection[str]) -> bool:
         """Whether most learners have moved about as far as this one in their latest pushes.
 
-        The fleet's level is the highest norm that more than half of the voters reach, so of two
-        both must reach it. A level above the bound is the new usual norm, and the whole factor
-        applies to it. Below the bound its square root applies, so that a fleet that lands near the
-        bound is not cut in two. A sole voter sets the level itself, unless it `is_outlier`.
+        The fleet's level is the highest norm that more than half of the voters reach, which with
+        two voters is the lower norm. If that level is above the bound, it is the new usual norm,
+        and the learner may exceed it by ``factor``. Otherwise the learner may exceed it by the
+        square root of ``factor``, so that a fleet near the bound is not split into accepted and
+        refused learners. A sole voter sets the level itself, unless it `is_outlier`.
 
         Args:
             fragment: a fragment whose `bound` applies.
@@ -103,5 +104,5 @@ class NormScale:
         self._rounds_refused[learner_id] = self._rounds_refused.get(learner_id, 0) + 1
 
     def is_outlier(self, learner_id: str) -> bool:
-        """Whether it was outvoted in more rounds in a row than a lead over its peers explains."""
+        """Whether the learner was outvoted too many rounds in a row to be just ahead of peers."""
         return self._rounds_refused.get(learner_id, 0) >= _OUTLIER_ROUNDS

@@ -7,7 +7,8 @@ Time for which the leader holds a push, waiting for staging room or validation, 
   scheduler pulls other learners meanwhile, so endless progress cannot hold the round.
 - Once the round has its quorum, a push gets its adaptive limit or twice the time that the quorum's
   slowest push took, whichever is longer. Progress does not extend that.
-- A push that keeps another learner out of the staging room must give way after a long turn.
+- A push that occupies staging room while another learner waits for room is dropped once its *turn*,
+  a generous time limit, is over.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class Deadline(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PushDeadlines:
-    """Derives the deadlines from the state. None is earlier than the push's adaptive limit."""
+    """Derives the deadlines from the state. No deadline is before the push's adaptive limit."""
 
     state: CoreState
 
@@ -54,7 +55,8 @@ class PushDeadlines:
         found = {k: self._of_push(x, quorum_s) for k, x in round_.pending.items()}
         if (wanted_since := self._room_wanted_since()) is not None:
             usual_s = _TIMES_THE_USUAL_TURN * (self.usual_transfer_s() or 0.0)
-            # Doubling lets pushes of any size through in the end, even before one was measured.
+            # The turn doubles so that a push of any size eventually fits, even if none has been
+            # timed.
             turn_s = max(self.state.settings.push_timeout_s, usual_s) * 2.0**round_.num_turns_ended
             message = f"kept other learners waiting for staging room for {turn_s:.2f} s"
             for learner_id, pending in round_.pending.items():
@@ -87,7 +89,7 @@ class PushDeadlines:
         waiting = [(k, x.held_since) for k, x in pushes if x.held_for == WAIT_FOR_ROOM]
         if not waiting:
             return None
-        # A learner that has room may be waiting only for its own share, max_peer_mb.
+        # Ignore learners that already hold room. They may just be at their own limit, max_peer_mb.
         has_room = {k for k, x in pushes if x.header is not None and x.held_for != WAIT_FOR_ROOM}
         return min((since for k, since in waiting if k not in has_room), default=None)
 

@@ -138,7 +138,7 @@ class PushHandler:
     def on_staged(
         self, event: PushStaged | PushRelayed, sender: Learner | None, now: float
     ) -> bool:
-        """Accepts or refuses a push that is complete and valid. One at a relay is only weighed.
+        """Accepts or refuses a push that is complete and valid. A relayed push is only weighed.
 
         Returns True if it is accepted and its round still waits for other pushes.
         """
@@ -196,9 +196,10 @@ class PushHandler:
         no evidence against any of them.
 
         Returns:
-            How many contributions the round may fall short of the quorum. An accepted learner is
-            not asked again, so one that raised its norm a step before it would be refused in this
-            round for ever. Where no other learner can take its place, the round goes without it.
+            How many contributions the round may fall short of the quorum. Suppose one learner's
+            norm jumps a step before its peers' norms do. The peers are already accepted and are not
+            pulled again, so this round would refuse that learner forever. If no other learner can
+            replace it, the round merges without it.
         """
         refused = sorted(round_.above_bound - round_.accepted.keys())
         round_.above_bound.clear()

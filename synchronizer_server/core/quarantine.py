@@ -1,6 +1,6 @@
 """Quarantine: temporarily excludes a learner whose pushes keep failing or harm its peers.
 
-Only consecutive failures count, and only those caused by the learner: invalid content and pushes
+Only consecutive failures count, and only if the learner caused them: invalid content and pushes
 that never arrive. A late push, a declined pull or an older base is normal in a healthy fleet.
 """
 
@@ -90,7 +90,7 @@ class Quarantine:
         return seconds
 
     def hold(self, learner_id: str) -> None:
-        """Begins a quarantine that lasts until `lift`. It replaces one for failed pushes."""
+        """Begins a quarantine that lasts until `lift`. It replaces any timed quarantine."""
         self._held.add(learner_id)
         self._histories.pop(learner_id, None)
 

@@ -71,8 +71,8 @@ class AccountRecord(NamedTuple):
         overwritten, discarded: see `Work`.
         tokens_per_sync: see `LearnerAccount`.
         reached_step: see `Coverage`; 0 without data leases.
-        marks: the positions of its unsettled steps. Without them, one lost step has all unsettled
-            samples leased again.
+        marks: the data positions of its unsettled steps. Without them, losing a single step would
+            cause all unsettled samples to be leased again.
     """
 
     overwritten: int = 0

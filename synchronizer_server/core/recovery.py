@@ -4,7 +4,8 @@ The shell relays the bytes. This module chooses the donor, limits each donor to 
 time, and replaces a donor that fails. A recovery may take any time, and is late only when it
 stops making progress.
 
-Behind a relay, only a site's first learner takes the state over the link. The others wait for it.
+Behind a relay, only a site's first learner fetches the state over the site's link. The others wait,
+and then recover from that learner.
 """
 
 from __future__ import annotations
@@ -78,7 +79,8 @@ class Recovery:
 class _NextDonor(NamedTuple):
     """A learner that has recovered, and can donate to its site after its first step.
 
-    That step may take long, or even wait for the others, so they expect it only until ``due_at``.
+    That step may be long, or may even depend on the site's other learners. They therefore wait for
+    this donor only until ``due_at``.
     """
 
     learner_id: str
@@ -292,7 +294,8 @@ class RecoveryTracker:
     def _limit_s(self, donor_id: str) -> float:
         """Time allowed without progress: a push's limit plus time to finish the inner step.
 
-        Its floor leaves room for a copying donor's notices, which come at the pace of heartbeats.
+        The minimum covers the interval between a copying donor's progress notices, which is the
+        heartbeat interval.
         """
         donor = self._state.roster.find(donor_id)
         transfer_s = donor.transfer_s if donor is not None else None

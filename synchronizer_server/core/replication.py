@@ -6,8 +6,8 @@ store from the set in the lease store.
 
 `may_be_in_sync` holds every store that the lease store might still list. An id is added before the
 write that adds it, and removed only after a set without it is confirmed. A lost answer therefore
-never lets a stale standby lead. Nor does a late read that lists a removed store: the leader only
-ever writes `members` and standbys that have caught up.
+never lets a stale standby lead. A late read that lists a removed store is harmless too, because the
+leader only ever writes `members` and standbys that have caught up.
 
 A term inherits the previous term's set. Our store may hold an unpublished round that the other
 listed stores lack, so nothing is served until the lease store confirms a set for this term. That
@@ -24,7 +24,7 @@ from typing import Final
 from synchronizer_server.core.standby_pace import StandbyPace
 
 LEAST_BYTES_PER_S: Final = 1e6
-"""A standby earns time for a record at this rate, so a slower one cannot hold rounds for long."""
+"""Received bytes extend a standby's deadline at this rate, so a trickle cannot hold up rounds."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -35,11 +35,11 @@ class Standby:
         standby_id: id of its store.
         connected: True while its stream is open.
         acked: the last global step that it has persisted; -1 before the first.
-        owes_since: since when it owes an acknowledgement, seconds; None where it owes none.
+        owes_since: since when it owes an acknowledgement, seconds; None if it owes none.
         progressed_at: when it last reported progress on the record that it owes, seconds.
         received_bytes: the bytes of that record that it has received.
-        awaited_until: until when the waiting round has waited for it, seconds; infinite while it
-            still does, and None if it never did.
+        awaited_until: when the waiting round stopped waiting for this standby, seconds; infinite
+            while the round still waits, and None if it never waited.
         pace: how it keeps up.
         answered_at: when it last answered a notice of our stall, seconds.
         offers_to_lead: its answer.
@@ -126,7 +126,8 @@ class ReplicationCore:
         published: last global step that was released.
         standbys: by id.
         may_be_in_sync: stores that the lease store might list, excluding our own.
-        members: those of them that this term has inherited or added, and has not removed since.
+        members: the stores in ``may_be_in_sync`` that this term inherited or added, and has not
+            removed since.
         num_unsafe: released rounds that a failover could lose.
         notified: the in-sync status last sent to each standby.
         begun: whether our store's contents may be served.
@@ -199,7 +200,7 @@ class ReplicationCore:
                 standby.awaited_until = min(standby.awaited_until, now)
             if standby_id not in self.members and self.mode != "off" and not self.is_forced:
                 standby.pace.on_acked(self.position, self.position - standby.acked, now)
-                standby.owes_since = None  # each of the records that it lacks has its own time
+                standby.owes_since = None  # restart the deadline for the next record that it lacks
         return self.advance(lease_held=lease_held, now=now)
 
     def on_progressed(self, standby_id: str, received_bytes: int, *, now: float) -> None:
@@ -225,8 +226,8 @@ class ReplicationCore:
         """Records that this leader has lost a shard or all its learners, or has them back.
 
         No standby leaves the in-sync set meanwhile, because it may be the only store that can still
-        lead. It cannot copy the waiting round from a lost shard, and publishing that round without
-        it would help no learner.
+        lead. A standby cannot copy the waiting round from a lost shard, and no learner would
+        benefit if the round were published without the standby.
         """
         if is_impaired == (cause in self._impairments):
             return []
@@ -269,7 +270,7 @@ class ReplicationCore:
         return self.advance(lease_held=lease_held, now=now)
 
     def on_stored_in_sync(self, in_sync: Collection[str] | None) -> None:
-        """Takes the in-sync set last read under our lease; None if the lease store lost it.
+        """Records the in-sync set last read under our lease; None if the lease store lost it.
 
         The read may predate a later write, so it never shrinks `may_be_in_sync`, and adds no member
         once the term has begun. If it differs from the confirmed set, the set is written again.
@@ -379,10 +380,10 @@ class ReplicationCore:
     def _due_at(self, standby: Standby) -> float:
         """When a standby that owes an acknowledgement has been silent or slow for too long."""
         assert standby.owes_since is not None, "it owes an acknowledgement"
-        # Until the next round is due, even a slow link costs no pace.
+        # Allow at least one round's time, because a transfer within that time delays nothing.
         earned_s = max(standby.received_bytes / LEAST_BYTES_PER_S, self.round_s)
         busy_until = min(standby.progressed_at, standby.owes_since + earned_s)
-        if standby.pace.is_awaited:  # It keeps pace, so it needs as long as those rounds took.
+        if standby.pace.is_awaited:  # Allow one round's time for each round that it lacks.
             owed_s = (self.position - standby.acked) * self.round_s
             busy_until = max(busy_until, standby.owes_since + owed_s)
         return busy_until + self.ack_timeout_s
@@ -395,7 +396,8 @@ class ReplicationCore:
 
     def _fits(self, standby: Standby, now: float) -> bool:
         is_in = standby.standby_id in self.members
-        # A standby closes its stream to take over, and a stalled leader has no round that it lacks.
+        # A standby closes its stream in order to take over from a stalled leader. Keep it in the
+        # set if it has every round.
         has_all = self.is_stalled and standby.acked >= self.position
         if is_in and (self._impairments or has_all):
             return True

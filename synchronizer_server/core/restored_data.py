@@ -22,7 +22,7 @@ def resume_leases(
 
 
 def skip_samples(cut: RoundRecord, num_samples: int) -> RoundRecord:
-    """Skips all that a run's only source had leased at the snapshot, and so many more samples."""
+    """Skips the samples leased up to the snapshot, plus ``num_samples``. Needs a single source."""
     leases = _load(cut)
     [name] = leases.totals_by_source()
     before = leases.sources[name].record
@@ -34,7 +34,7 @@ def skip_samples(cut: RoundRecord, num_samples: int) -> RoundRecord:
 def skip_trained(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
     """Returns the snapshot's record without leases, and without the data that was trained since.
 
-    A sample is skipped if the newest record has it as merged, or as trained by a learner. Those
+    A sample is skipped if the newest record has it as merged, or as trained by a learner. Samples
     that learners only held in reserve are free again.
     """
     restored = _load(cut)
@@ -49,9 +49,10 @@ def skip_trained(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
         if earlier is None or earlier.source.first_length != later.source.first_length:
             restored.begin_anew(later.source)
             earlier = restored.sources[name]
-        # Samples that already waited for a second training at the snapshot are not at fault.
+        # Samples that were already waiting to be retrained at the snapshot did not cause the
+        # problem, so do not skip them.
         later.skip([part for x in later.trained for part in x.without(earlier.trained)])
-        # The snapshot is the further one if an earlier restore has gone back behind it.
+        # The snapshot can be ahead of the newest record if an earlier restore went further back.
         behind, further = sorted((earlier, later), key=lambda source: source.data.num_issued)
         for free in further.data.returned:
             further.skip(free.without(behind.find_free(free)))

@@ -68,7 +68,7 @@ class Learner:
         reported_at: when the last report of this stream came, seconds.
         intervals: durations of its last inner steps as seen here, seconds.
         step_s: their median; None before the first.
-        pace_s: the step time with which it counts for the fleet's pace; see `Stalls.pace_s`.
+        pace_s: the step time that it contributes to the fleet's pace; see `Stalls.pace_s`.
         last_step_s: the newest interval; 0 after the first report of a stream.
         stepped: True once it has reported a step in this incarnation.
         is_new_process: False if its process had trained before this incarnation.
@@ -155,14 +155,14 @@ class Learner:
 
     @property
     def tokens_per_second(self) -> float:
-        """Its recent throughput. Pauses count, also one that only its heartbeats show so far."""
+        """Its recent throughput, including pauses and any pause that is still going on."""
         if self.step_s is None:
             return 0.0
         silent_s = 0.0 if self.reported_at is None else self.last_seen_at - self.reported_at
         return self.recent_tokens / (self.recent_s + max(silent_s - self.step_s, 0.0))
 
     def can_serve(self, global_step: int) -> bool:
-        """Whether it has a step for this round: a new one, or one whose span includes the round."""
+        """Whether it has stepped since its last pull, or its last step's span covers this round."""
         return self.local_step > self.asked_step or global_step in self.span.remaining
 
     def observe_transfer(self, seconds: float) -> None:
@@ -327,7 +327,7 @@ class Roster:
             is_new_process=event.previous is None or before is None or not before.local_step,
         )
         if before is not None:
-            # A process that was retired while it was cut off has yet to hear of it.
+            # A process that was drained while it was cut off must still be told to leave.
             is_same_process = event.previous is not None and event.previous >= before.incarnation
             if before.state is not LearnerState.DRAINED or is_same_process:
                 learner.drain = before.drain

@@ -91,7 +91,7 @@ class Pending:
         limit_s: the adaptive time limit, seconds; see `push_deadlines` for what extends it.
         late_at: the push is not dropped before this time.
         header: the push's header, once it has arrived.
-        weighed: its header with the counters that count, and its norm, if it is valid at a relay.
+        weighed: its header with clamped counters, and its norm, once a relay has validated it.
         staged_bytes: bytes received.
         was_preparing: True if the learner reported that it was working on the push.
         progressed_at: time of the last progress; None before any.
@@ -125,7 +125,7 @@ class Pending:
         return self.header is not None and not self.held_for
 
     def took_s(self, now: float) -> float:
-        """The time since the pull, without that for which the leader has held it, seconds."""
+        """Seconds since the pull, excluding any time for which the leader held up the push."""
         return (self.held_since if self.held_for else now) - self.asked_at - self.held_s
 
     def hold(self, cause: str, now: float) -> None:

@@ -42,7 +42,7 @@ class Scheduler:
         self._damper = Damper(self.state)
 
     def advance(self, now: float) -> None:
-        """Takes every transition that is possible at ``now``."""
+        """Applies every transition that is possible at ``now``."""
         self._end_at_total_tokens()
         while self._advance_one(now):
             pass
@@ -52,7 +52,7 @@ class Scheduler:
         self._complete()
 
     def _advance_one(self, now: float) -> bool:
-        """Takes one transition, oldest round first. Returns False if none is possible."""
+        """Applies one transition, oldest round first. Returns False if none is possible."""
         state = self.state
         for round_ in state.rounds:
             if state.roll_backs and self._roll_back(round_, now):
@@ -171,7 +171,7 @@ class Scheduler:
         )
 
     def absent(self, round_: Round) -> list[Learner]:
-        """Learners that take part, cannot serve this round, and that it has not accepted."""
+        """Participating learners that this round has not accepted and that cannot serve it yet."""
         return [
             x
             for x in self.state.roster.taking_part()
@@ -181,7 +181,8 @@ class Scheduler:
     def awaits_joining(self, round_: Round) -> bool:
         """Whether the grace window waits for learners that have not yet stepped.
 
-        One that still fetches its state would otherwise cost every round the whole window.
+        Only a startup round does. Otherwise a learner that is still fetching its state would make
+        every round wait out the whole window.
         """
         return round_.startup or not self.state.rules.spares_slow_links
 
@@ -232,7 +233,8 @@ class Scheduler:
             candidates = [x for x in candidates if x.learner_id not in spared]
         if len(round_.accepted) + len(candidates) < self.state.quorum:
             return False
-        # Spans alone start no round. Its grace window could end before any other learner steps.
+        # A quorum needs at least one fresh step. If spans alone could form it, the grace window
+        # might end before any other learner has stepped.
         return bool(round_.accepted) or any(x.fresh for x in candidates)
 
     def _spared(self, round_: Round) -> set[str]:

@@ -19,7 +19,7 @@ from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.core.state import CoreState
 
 _LEAST_PROGRESS_BYTES: Final = 1 << 20
-"""Fewer new bytes are no progress, so that the model's size bounds the time of a trickle."""
+"""The fewest new bytes that count as progress, so that a trickle cannot go on forever."""
 
 
 @dataclass(slots=True)
@@ -109,8 +109,8 @@ class Seeding:
             return state.seed_retry_at
         if state.seeder is None or not self._others_live():
             return None
-        # A seeder is silent while it reads a fragment. If that takes every learner too long, only
-        # more patience lets one of them through.
+        # A seeder is silent while it reads a fragment. The timeout doubles with each stalled
+        # seeder, in case every learner needs longer than that.
         return state.seed_progress_at + state.settings.push_timeout_s * 2.0**self._num_stalled
 
     def _others_live(self) -> bool:

@@ -9,7 +9,7 @@ from typing import Final
 
 WINDOW_ROUNDS: Final = 5
 WINDOW_S: Final = 5.0
-"""A verdict takes the medians of at least so many rounds and seconds, so a hiccup is no fault."""
+"""A verdict covers at least this many rounds and seconds, so that a hiccup does not count."""
 
 _SLOW_PACE: Final = 0.8
 _LEAST_WAIT_S: Final = 0.25

@@ -49,7 +49,7 @@ class PendingSnapshot:
     keeping: bool = False
 
     def deadline_of(self, learner_id: str) -> float:
-        """When a learner is left out, seconds. Each advance restarts the time that it has."""
+        """When a learner is left out, seconds. Any progress restarts its timeout."""
         if learner_id not in self.progress:
             return self.deadline
         return self.progress[learner_id][1] + (self.deadline - self.begun_at)
@@ -107,7 +107,10 @@ class Snapshots:
         return state.finished or (have_left and all(x.collecting for x in state.rounds))
 
     def _begin_at_rest(self, now: float) -> None:
-        """Begins a snapshot of the last round. An automatic one awaits the learners' buffers."""
+        """Begins a snapshot of the last round, once the training is over.
+
+        An automatic snapshot waits until no learner is live, so that it includes their buffers.
+        """
         is_due = self.wanted or (self._is_final_due and not self._state.roster.live())
         if is_due and self.pending is None and not self._has_tried and self.is_at_rest:
             self._begin((), now)

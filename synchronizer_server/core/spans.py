@@ -2,7 +2,7 @@
 
 A round's update overwrites the work of each learner that the round left out. A slower learner
 therefore copies more fragments at the end of a step, and the following rounds pull these copies
-while it computes the next step. The number of rounds that a step serves is its *span*.
+while it computes the next step. These rounds form the step's span.
 
 A learner copies before it knows how long its next step will take. The span therefore covers its
 long steps too, if they recur, as with a data loader that stalls or with batches of mixed length.
@@ -35,9 +35,10 @@ _AVERAGED_STEPS: Final = 32
 def longest_span(num_fragments: int, *, is_needed: bool = False) -> int:
     """The most rounds that one step serves, which bounds the copies that a learner holds.
 
-    Without kept steps, a learner with more than half of the fragments would also copy those that it
-    has just overwritten, and a span of n loses n / P of the work. If the quorum needs every
-    learner, rounds wait rather than lose more than a quarter.
+    The limit is half of the fragments. Unless a learner keeps its delayed steps, a longer span
+    would copy fragments that an update has just overwritten, and a span of n loses n / P of the
+    learner's work. If the quorum needs every learner, the limit is a quarter, and rounds wait
+    instead.
     """
     return max(num_fragments // (4 if is_needed else 2), 1)
 
@@ -55,7 +56,8 @@ class Stalls:
     """A learner's recent *stalls*: unusually long steps, during which several rounds pulled.
 
     Attributes:
-        recurring_s: the second longest, seconds, so that a single pause costs no copies; else 0.
+        recurring_s: the second longest stall, seconds; 0 with fewer than two. A single pause thus
+            causes no extra copies.
         mean_step_s: the moving average of all its steps, seconds.
     """
 
@@ -65,7 +67,7 @@ class Stalls:
     _num_steps: int = 0
 
     def on_step(self, step_s: float, *, is_stall: bool) -> None:
-        """Takes the duration of a step, seconds."""
+        """Records the duration of a step, seconds."""
         self._num_steps += 1
         self.mean_step_s += (step_s - self.mean_step_s) / min(self._num_steps, _AVERAGED_STEPS)
         recent = self._recent
@@ -78,10 +80,10 @@ class Stalls:
         self.recurring_s = sorted(x for _, x in recent)[-2] if len(recent) > 1 else 0.0
 
     def pace_s(self, median_s: float) -> float:
-        """The step time with which the learner counts for the fleet's pace, seconds.
+        """Returns the step time that the learner contributes to the fleet's pace, seconds.
 
-        Rounds do not wait during a span. At the pace of a median that leaves out recurring stalls,
-        a sync would therefore hold far fewer than H steps.
+        If stalls recur, this is at least the mean step time. The median ignores stalls and rounds
+        do not wait during a span, so at the median's pace a sync would hold far fewer than H steps.
         """
         return max(median_s, self.mean_step_s) if self.recurring_s else median_s
 
@@ -114,7 +116,7 @@ class Span:
         return tuple(dict.fromkeys((*due, *further)))
 
     def on_pulled(self, global_step: int, *, is_new_step: bool) -> None:
-        """Records a pull. Only a new step begins a span, so that of a stalled learner runs out."""
+        """Records a pull. Only a new step begins a span, so a stalled learner's span runs out."""
         stop = global_step + self.copied if is_new_step else self.remaining.stop
         self.remaining = range(global_step + 1, stop)
 
@@ -147,7 +149,7 @@ class SpanPlanner:
         """Updates a learner's span.
 
         Args:
-            span: that of the learner that has reported.
+            span: the span of the learner that has reported.
             step_s: its usual step time, seconds; None if that is unknown.
             last_s: the time of the reported step, seconds; 0 if that is unknown.
             is_needed: whether the quorum needs every learner.
@@ -160,7 +162,7 @@ class SpanPlanner:
         usual_s = 0.0 if step_s is None or num_missed < _LAPS_BEHIND else step_s
         if step_s is not None and last_s:
             is_stall = last_s > _MARGIN * step_s and self._num_rounds > span.num_rounds + 1
-            # A pause counts only as far as a span can cover it, so that it cannot drag the pace.
+            # Cap a pause at the longest span, so that it cannot slow down the fleet's pace.
             most_s = longest_span(self._pace.num_fragments) * max(step_s, self._pace.round_s())
             span.stalls.on_step(min(last_s, most_s), is_stall=is_stall)
         span.num_rounds = self._num_rounds

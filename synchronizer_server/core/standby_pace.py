@@ -1,8 +1,8 @@
 """Decides when rounds wait for a standby outside the in-sync set, and when a slow one is dropped.
 
-A standby enters the set at a moment when it has every round. One whose acknowledgements take longer
-than a round never has, although it keeps pace. Once it is near and has stopped gaining, the rounds
-therefore wait for it.
+A standby enters the set at a moment when it has every round. If its acknowledgements take longer
+than a round, that moment never comes, even though the standby keeps pace. Rounds therefore wait for
+a standby whose lag is small and has stopped shrinking.
 
 A standby that was dropped for being slow gets a trial in the same way, and returns only if the
 rounds then keep their pace. The in-sync set does not change for a trial. The pause before the next
@@ -50,7 +50,7 @@ class StandbyPace:
         return self._meter.slowdown
 
     def on_acked(self, position: int, lag: int, now: float) -> None:
-        """Takes an acknowledgement from outside the set, ``lag`` rounds behind ``position``."""
+        """Records an acknowledgement from outside the set, ``lag`` rounds behind ``position``."""
         if now < self._entered_at + FIRST_PAUSE_S:
             self.give_up(now)  # It was too slow to stay, so the wait was in vain.
         if self.is_awaited or now < self._paused_until:

@@ -77,8 +77,9 @@ class Restored:
 def after_failover(restored: Restored, settings: RunSettings) -> Restored:
     """Allows for a previous leader that froze or stalled, and did not simply die.
 
-    Its learners got no error. They keep their data leases until they have looked for another
-    leader, and they are expected back as if the previous leader had died one lease timeout ago.
+    The learners of such a leader saw no error, so they are slow to leave it. They keep their data
+    leases until they have looked for another leader, and they are expected back as if the previous
+    leader had died one lease timeout ago.
     """
     if not restored.ages_s:
         return restored
@@ -143,7 +144,8 @@ class CoreState:
         started: True once that round has opened.
         knows_members: True if the membership store listed the live learners at the start.
         data: the data leases; None with fixed shards.
-        extensions: those of the record that began the term. Its records pass the unknown ones on.
+        extensions: the extensions of the record that began the term. The term's records preserve
+            any unknown extensions.
         claims_until: end of the claim period, in which learners reclaim their data leases from
             before this term and no new lease is granted.
         claimants: learners that may have leases to claim and have not rejoined; None if unknown.
@@ -221,14 +223,15 @@ class CoreState:
 
     @property
     def needs_every_learner(self) -> bool:
-        """True if the quorum lets no round pass a learner by."""
+        """True if the quorum requires every participating learner."""
         return self.quorum >= len(self.roster.taking_part())
 
     @property
     def is_data_length_open(self) -> bool:
         """True while a script may declare the length of the default source.
 
-        The leases fix it once one is held or merged. Those of a branch's parent do not.
+        The length is fixed once a lease is held or merged. In a branch, the parent run's leases do
+        not count.
         """
         if self.data is None or self.settings.data_length:
             return False

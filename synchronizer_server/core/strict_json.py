@@ -89,9 +89,9 @@ class JsonForm(NamedTuple):
 def form_of(kind: object) -> JsonForm:
     """Derives the form of a type from its annotations.
 
-    A dataclass or a named tuple is an object with one key per field. A field is another of those, a
-    ``tuple[X, ...]``, a ``Mapping[str, X]``, an ``X | None``, or one of the `_SIMPLE` types.
-    A class with the methods ``read_json`` and ``write_json`` has its own form.
+    A dataclass or a named tuple is an object with one key per field. A field is another such class,
+    a ``tuple[X, ...]``, a ``Mapping[str, X]``, an ``X | None``, or one of the `_SIMPLE` types. A
+    class with the methods ``read_json`` and ``write_json`` has its own form.
     """
     origin = get_origin(kind)
     arguments = get_args(kind)

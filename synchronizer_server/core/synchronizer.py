@@ -101,7 +101,7 @@ class SynchronizerCore:
             is_calm = self.snapshots.pending is None
         elif type(event) is ev.LayoutFixed:
             self._on_layout_fixed(event)
-            return []  # It decides nothing, so a replay can supply it where an old tape lacks it.
+            return []  # It has no effects, so a replay can insert it into a tape that lacks it.
         else:
             self._take_rare(event, now)
             is_calm = False

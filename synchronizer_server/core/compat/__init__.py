@@ -1,1 +1,1 @@
-"""Converts the older forms that reach the core itself, because tapes record its inputs so."""
+"""Converts inputs of older formats inside the core, because tapes record them unconverted."""

@@ -34,7 +34,7 @@ class DataDispatcher:
     _reconnects_until: float = 0.0
 
     def take(self, event: DataRequested | DataReturned | DataFailed, now: float) -> None:
-        """Leases ranges to a learner that asks, takes some back, or records a failure on them."""
+        """Handles a learner's request for leases, its return of leases, or a failure on samples."""
         learner = self.state.roster.current(event.learner_id, event.incarnation)
         leases = self.state.data
         if leases is None or learner is None:
@@ -66,7 +66,7 @@ class DataDispatcher:
             )
 
     def _declare(self, leases: DataLeases, source: DataSource) -> None:
-        """Records a script's source. The default one takes its length if the run has none yet."""
+        """Records a script's source. It sets the default source's length, if that is open."""
         is_other = source.length not in leases.default.source.lengths and not source.given_name
         if source.leases_end_with_epoch and is_other and self.state.is_data_length_open:
             leases.begin_anew(source)
@@ -107,7 +107,7 @@ class DataDispatcher:
                 state.claims_until = min(state.claims_until, now)
 
     def on_stream_opening(self, now: float) -> None:
-        """Gives the other learners time to return too, if the leader has been hearing none."""
+        """Allows the other learners time to reconnect too, if none was live until now."""
         if not self.state.roster.live():
             self._reconnects_until = now + self.state.settings.heartbeat_timeout_s
 

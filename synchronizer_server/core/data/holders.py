@@ -26,7 +26,8 @@ class Holder:
             leases that it claimed at Join count as trained.
         requests: the newest request ids and the leases granted for them.
         has_merged: whether any of its data was merged since its last lease.
-        num_good_leases: its leases that followed such a merge, since its last trial of a suspect.
+        num_good_leases: the leases granted to it after such a merge, counted since it last tried a
+            suspect range.
     """
 
     learner_id: str

@@ -4,18 +4,19 @@ A run has one default source and any number of named ones. Each has its own epoc
 limits; see `source`. A learner keeps or loses its leases in all of them together, because one step
 trains on several.
 
-Each epoch is handed out once, in ranges. A sample is settled once its step can reach no further
-fragment. It is merged if the account of work says that the step has reached one, and is otherwise
-returned and leased again. So is the remainder of a holder that dies. No sample is skipped or listed
-as merged twice. The exception is samples on which scripts keep raising; see `suspects`.
+Each epoch is handed out once, in ranges. A sample is settled once the step that trained on it can
+reach no further fragment. If that step has reached at least one fragment, the sample is merged.
+Otherwise it is returned and leased again, as are the remaining samples of a holder that dies. No
+sample is skipped or listed as merged twice, except that samples on which scripts keep raising are
+skipped; see `suspects`.
 
 Merged positions advance only with committed rounds, so they agree with the round records. After a
 restart, holders claim the leases granted since the last record. No new lease is granted during this
 claim period.
 
-A round advances a learner in nearly all its sources, so it does not visit the named ones. It only
-notes the packed places up to which that learner is merged. A source catches up with those places
-before anything else changes it.
+Named sources are settled lazily, because a learner advances in nearly all of them in every round.
+The round only records the packed places up to which that learner's samples are merged. A source
+catches up with these places just before anything else changes it.
 
 A training learner never waits for merges, because a merge may need its next step. Its number of
 leases is still bounded. Beyond 512 unmerged leases, new ones grow longer. At `MAX_OPEN_LEASES`, all
@@ -239,15 +240,15 @@ class DataLeases:
     def settle(
         self, coverage_of: Callable[[str], Coverage], num_fragments: int
     ) -> tuple[DataRange, ...]:
-        """Settles samples as a round is committed, and frees those whose work was discarded.
+        """Settles samples as a round is committed, and frees the samples of discarded steps.
 
         Args:
             coverage_of: returns a learner's coverage, which includes the round.
             num_fragments: P.
 
         Returns:
-            The ranges of the default source that are merged from now on, and those of any source
-            that are `SetAside` with this round.
+            The ranges of the default source that are merged from now on, and the ranges of any
+            source that are `SetAside` with this round.
         """
         listed: list[DataRange] = []
         for learner_id in sorted(self.holders()):
@@ -271,7 +272,7 @@ class DataLeases:
         return self._marks[learner_id].to_records(coverage) if self.has_leases(learner_id) else ()
 
     def restore_marks(self, learner_id: str, marks: Sequence[MarkRecord]) -> None:
-        """Takes a learner's unsettled positions from the record that gave the leases."""
+        """Restores a learner's unsettled positions from the same record as the leases."""
         if learner_id not in self._marks:
             return
         for mark in marks:
@@ -417,7 +418,8 @@ class DataLeases:
         """Gives a new incarnation the leases that it claims. Check ``why_lost`` first.
 
         The learner's other leases are reclaimed. Used-up leases older than the newest claim stay
-        with it and need not be claimed. With ``keeps_marks``, so do the positions that it reported.
+        with it and need not be claimed. With ``keeps_marks``, it also keeps the positions that it
+        reported.
 
         Returns:
             The number of samples reclaimed.

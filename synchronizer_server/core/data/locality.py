@@ -1,8 +1,9 @@
 """Keeps each learner in a shuffle window of its own, in a source that is shuffled by blocks.
 
-Any few positions of a window need all its blocks. If leases simply followed each other, every
-learner would read every block. Leases stay as short as ever, and the rest of an opened window
-waits among the returned ranges. The choice needs no state of its own, so a new leader continues it.
+Reading even a few positions of a window needs all of its blocks. If leases simply followed each
+other, every learner would therefore read every block. Leases keep their usual length, and the rest
+of an opened window waits among the returned ranges. The choice has no state of its own, so a new
+leader continues where the last one stopped.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The positions that one incarnation has reported, until the fate of its steps is known."""
+"""Keeps the data positions that one incarnation has reported, until its steps are settled."""
 
 from __future__ import annotations
 
@@ -52,8 +52,9 @@ class Marks:
         """Removes the marks whose steps can reach no further fragment.
 
         Returns:
-            For each run of steps with one fate, whether it is merged, and the places after it. The
-            samples of one report cannot be told apart, so all its steps must be merged.
+            For each run of steps that are all merged or all lost, whether they are merged, and the
+            places after them. The samples of one report cannot be told apart, so all its steps must
+            be merged.
         """
         count = bisect_right(self.unsettled, coverage.closed_step(num_fragments), key=itemgetter(0))
         runs = groupby(self.unsettled[:count], lambda mark: coverage.settle(mark[0]))
@@ -64,7 +65,7 @@ class Marks:
         """Returns the marks with which a later leader settles the same samples as this one.
 
         Of consecutive steps that have reached a fragment, only the last is needed. Beyond the
-        limit, the later leader takes all further steps for one report. The newest mark is always
+        limit, the later leader treats all further steps as one report. The newest mark is always
         there, because a restore that skips data reads from it how far the learner has trained.
         """
         records: list[MarkRecord] = []

@@ -138,7 +138,7 @@ class LeaseRecord:
         return DataRange(self.epoch, self.merged_to, self.stop)
 
     def find_stop(self, lease_id: int, position: int) -> int:
-        """Returns where its samples end that precede a position in this lease or a later one."""
+        """Returns how far this lease is used up at a position in this lease or a later one."""
         if lease_id != self.lease_id:
             return self.stop
         return max(min(position, self.stop), self.merged_to)

@@ -1,8 +1,8 @@
 """Decides when a script may replace the shuffle seed that the run has recorded for its data.
 
-All learners must follow one seed, so the first one normally holds. After a restore or a branch,
+All learners must follow one seed, so the first seed normally stays. After a restore or a branch,
 however, an operator may change the seed to get other batches. A source without a name is then
-*open*: the leader withholds its seed, and takes the first one that a script declares.
+*open*: the leader withholds its seed, and adopts the first seed that a script declares.
 
 That would be wrong if the sites have always had different seeds, because the order would change
 with the site that happens to start first. So a source opens only if its scripts have agreed.

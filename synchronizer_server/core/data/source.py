@@ -43,7 +43,7 @@ class SourceLeases:
         source: as the run has recorded it.
         holders: by learner id.
         num_merged_twice: samples of a named source that this leader has merged again, which is a
-            fault. The report finds those of the default source in the journal's ranges.
+            fault. For the default source, the report finds such samples from the journal's ranges.
     """
 
     def __init__(self, record: SourceRecord) -> None:
@@ -101,7 +101,7 @@ class SourceLeases:
         self.amend(replace(source, length=declared.length, growth=growth, fingerprint=""))
 
     def _find_end_of_use(self) -> int:
-        """Returns the position from which on all are free."""
+        """Returns the first position from which all later positions are free."""
         position = self.data.num_issued
         for free in map(self._count_through_epochs, reversed(self._free.returned)):
             if free.stop < position:
@@ -112,7 +112,8 @@ class SourceLeases:
     def has_order_of(self, claimed: SourceClaims, *, may_claim: bool) -> bool:
         """Whether claimed leases hold the same samples here as for their learner.
 
-        The learner may not have heard of a growth. Or, with ``may_claim``, no record may have one.
+        The source may have grown without the learner's knowledge. With ``may_claim``, the learner
+        may also know of a growth that the previous leader did not get to record.
         """
         if (grown_at := self.source.find_growth_from(claimed.source)) is not None:
             return all(self._count_through_epochs(x.where).stop <= grown_at for x in claimed.leases)
@@ -138,7 +139,7 @@ class SourceLeases:
         return lease
 
     def _next_range(self, holder: Holder, length: int) -> DataRange:
-        """Takes a suspect that the holder may try, or else the next range without any."""
+        """Picks a suspect range that the holder may try, or else the next unsuspected range."""
         holder.num_good_leases += holder.has_merged
         holder.has_merged = False
         for suspect in self._suspects.due(holder.num_good_leases):
@@ -171,7 +172,7 @@ class SourceLeases:
     def failed(
         self, learner_id: str, incarnation: Incarnation, ranges: Sequence[DataRange], num_steps: int
     ) -> None:
-        """Records that a holder's script raised on some samples. Only those that it holds count."""
+        """Records that a holder's script raised on some samples. Only its own samples count."""
         holder = self.holders.get(learner_id)
         if holder is None or holder.incarnation != incarnation:
             return
@@ -337,7 +338,10 @@ class SourceLeases:
         return f"lease {claim.lease_id} is not known here"
 
     def _free_gaps(self, holder: Holder, claims: Sequence[DataLease], oldest: int) -> int:
-        """Frees what the claims omit from a lease id on. The news of its return was lost."""
+        """Frees the parts of leases, from the id ``oldest`` on, that the claims leave out.
+
+        The learner had returned these parts, but the leader did not record that.
+        """
         stops = {x.lease_id: x.where.stop for x in claims}
         lease_ids = [x for x in holder.leases if x >= oldest]
         return self._set_free(gap for x in lease_ids for gap in holder.cut(x, stops.get(x, 0)))
@@ -351,7 +355,7 @@ class SourceLeases:
         to: Incarnation,
         may_be_cut: bool,
     ) -> int:
-        """Moves the claimed leases to a new incarnation. Returns the samples of the others."""
+        """Moves the claimed leases to a new incarnation. Returns how many samples it frees."""
         before = self.holders.pop(learner_id, None)
         newest = max((x.lease_id for x in claims), default=0)
         num_returned = 0

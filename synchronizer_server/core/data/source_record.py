@@ -28,7 +28,8 @@ class SourceRecord:
 
     Attributes:
         source: its name, length and seed.
-        data: its free and merged samples. Those of a named source are counted like endless data.
+        data: its free and merged samples. A named source counts its samples like endless data,
+            across epochs.
         leases: its leases that are not merged.
         trained: ranges that were returned after a learner had trained them, and are not merged
             since, in order. A restore that skips data needs them.

@@ -6,7 +6,7 @@ script that fails on everything. Each trial comes later in that learner's proces
 before, and only failures at different steps count, which rules out a script that always fails at
 the same step. A learner that is stopped or killed reports no failure.
 
-The evidence lies only in the leader's memory. A round record lists suspects as returned data.
+The evidence is kept only in the leader's memory. A round record lists suspects as returned data.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ class EpochJudge:
         self._shards: dict[int, ShardUse] = {}
 
     def observe(self, shard: int, local_step: int, use: ShardUse) -> None:
-        """Takes a report. A script that opens its loader again makes no data unread."""
+        """Records a report. A shard's epochs never decrease, even if its loader is reopened."""
         if local_step >= self._min_steps:
             self._shards[shard] = max(use, self._shards.get(shard, use))
 

@@ -181,7 +181,7 @@ class LossJudge:
         self._num_reports = 0
 
     def observe(self, learner_id: str, loss: float) -> None:
-        """Takes the finite loss of a learner's next report."""
+        """Records the finite loss of a learner's next report."""
         history = self._histories.get(learner_id)
         if history is None:
             history = self._histories[learner_id] = _History()
@@ -266,7 +266,7 @@ class LossJudge:
             history.num_high = 0
 
     def _consult_peers(self, history: _History, margin: float) -> tuple[list[_Window], int, int]:
-        """Compares a learner's newest window with those of its peers.
+        """Compares a learner's newest window with its peers' windows.
 
         Returns:
             The windows of the peers that stayed calm, the number of peers whose loss is as high

@@ -4,8 +4,8 @@ A site with other data can oppose its peers as much as one with wrong labels, an
 loss. Either sign alone therefore only sets a learner apart. It is harmful if its pushes work
 against its peers while it learns nothing itself. See docs/operations.md#how-learners-are-judged.
 
-The evidence of harm lies in levels, which do not depend on a loss's scale; see `scales`. The loss
-as it was reported can only clear a learner.
+Harm is judged from levels, which do not depend on a loss's scale; see `scales`. The raw reported
+loss can only count in a learner's favor.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ _LOSS_FACTOR_WITHOUT_VOCABULARY: Final = 10.0
 
 
 class Bearing(NamedTuple):
-    """The length and direction of a push among those of its round.
+    """The length and direction of a push, compared with the other pushes of its round.
 
     Attributes:
         norm: the L2 norm of its sample.
@@ -107,7 +107,7 @@ class _Comparison(NamedTuple):
     Attributes:
         agreement: see `Bearing`.
         expected: the agreement of a healthy learner with that many tokens.
-        size: its norm over that of its peers, after allowing for its number of steps.
+        size: its norm divided by its peers' norm, after allowing for its number of steps.
     """
 
     agreement: float
@@ -169,7 +169,7 @@ class _Shortfalls:
         return False
 
     def _measure_luck(self) -> float:
-        """Returns the standard error of one period, from those before the last two."""
+        """Returns the standard error of one period, estimated without the last two periods."""
         means = list(self._means)[:-2]
         # Adjacent periods share batches, because the fragments take turns.
         changes = [abs(b - a) for a, b in zip(means, means[2:], strict=False)]
@@ -211,11 +211,11 @@ class PeerJudge:
         self._histories: defaultdict[str, _History] = defaultdict(_History)
 
     def observe(self, names: Sequence[str], pushes: Sequence[Push]) -> dict[str, Verdict]:
-        """Takes a published round. Returns a verdict on each learner whose period it ends.
+        """Records a published round. Returns a verdict on each learner whose period it ends.
 
         Args:
             names: its contributors.
-            pushes: those of their pushes that could be compared; none, or at least two.
+            pushes: their pushes that could be compared; none, or at least two.
         """
         for push, comparison in zip(pushes, _compare(pushes), strict=True):
             self._histories[push.learner_id].current.append(comparison)
@@ -287,7 +287,8 @@ class PeerJudge:
         """The level of a model that guesses. Any data that can be learned brings it below that.
 
         The run may have begun with a trained model, and a site with easy data. A loss therefore
-        also counts as useful if it is so on the learner's own scale, or on that of its peers.
+        also counts as useful if it beats guessing on the learner's own scale, or on its peers'
+        scale.
         """
         if self._vocabulary_size:
             level = max(_UNTRAINED_LEVEL, _LOSS_FACTOR * period.peer_level)
@@ -318,7 +319,7 @@ def _compare(pushes: Sequence[Push]) -> list[_Comparison]:
 
 
 def _beside_peers(values: Sequence[float]) -> list[tuple[float, float]]:
-    """Pairs each value with that of its peers. Both are NaN if one is unknown."""
+    """Pairs each value with its peers' median. Both are NaN if one is unknown."""
     known = sorted(filter(math.isfinite, values))
     return [
         (x, _peer_value(known, x)) if math.isfinite(x) and len(known) > 1 else (math.nan, math.nan)
@@ -327,7 +328,7 @@ def _beside_peers(values: Sequence[float]) -> list[tuple[float, float]]:
 
 
 def _peer_value(ordered: Sequence[float], own: float) -> float:
-    """The median of sorted values without ``own``; of two middle ones, that nearer to it.
+    """The median of sorted values without ``own``; of two middle values, the one nearer to it.
 
     One sick learner of three therefore sets neither of the others apart.
     """

@@ -60,7 +60,7 @@ class RateJudge:
     def observe(
         self, learner_id: str, global_step: int, rate: float, *, may_warm_up: bool = False
     ) -> Comparison | None:
-        """Takes a report. Returns a comparison if it ends a global step that a peer has ended.
+        """Records a report. Returns a comparison if it ends a global step that a peer has ended.
 
         With ``may_warm_up``, the learner is left out while its rate rises.
         """

@@ -1,7 +1,7 @@
 """Makes the learners' losses comparable, whether their scripts record a mean, a sum or a part.
 
 A loss divided by its learner's *scale* is a *level*. A process begins with the fleet's weights, so
-its first loss is taken to lie at the fleet's level, which is 1 when the leader begins. Multiplying
+its first loss is assumed to be at the fleet's level, which is 1 when the leader begins. Multiplying
 all losses of a learner by a constant therefore changes no level.
 """
 
@@ -38,12 +38,12 @@ class LossScales:
         return math.nan if scale is None else scale.value
 
     def on_loss(self, learner_id: str, loss: float) -> None:
-        """Takes a loss. The first positive one sets the learner's scale."""
+        """Records a loss. The first positive one sets the learner's scale."""
         if learner_id not in self._scales and _is_usable(loss):
             self._scales[learner_id] = _Scale(loss / self._fleet_level)
 
     def on_push(self, learner_id: str, tokens_per_step: float) -> None:
-        """Takes the mean batch of a merged push."""
+        """Records a merged push's mean batch size. A large change resets the learner's scale."""
         if (scale := self._scales.get(learner_id)) is None or not tokens_per_step:
             return
         scale.tokens_per_step = scale.tokens_per_step or tokens_per_step
@@ -51,7 +51,7 @@ class LossScales:
             self.forget(learner_id)
 
     def on_round(self, levels: Sequence[float]) -> None:
-        """Takes the levels of a round's contributors."""
+        """Sets the fleet's level to the median level of a round's contributors."""
         if usable := list(filter(_is_usable, levels)):
             self._fleet_level = median_low(usable)
 

@@ -98,7 +98,7 @@ class ShareJudge:
         self._began_at = 0.0
 
     def on_published(self, summary: RoundSummary) -> dict[str, str]:
-        """Takes a round. Returns new warnings by learner id; an empty text resolves one."""
+        """Records a round. Returns new warnings by learner id; an empty text resolves one."""
         state = self._state
         if summary.global_step < state.first_step + state.num_fragments:
             self._begin_period()  # A term's first sync is unlike the others.
