@@ -67,7 +67,7 @@ class Arrival:
         self._on_progress(self.num_received)
 
     def complete(self, part: int, payload: Payload) -> None:
-        """Takes the verified payload of one part."""
+        """Stores the verified payload of one part."""
         self._payloads[part] = payload
         self.transfers[part].settle(_ARRIVED)
         if len(self._payloads) == len(self.transfers):
@@ -145,7 +145,7 @@ class Arrivals:
         return _ARRIVED if transfer.answer.done() else resumption(transfer)
 
     async def _wait_for(self, key: PushKey, header: pb.PushHeader, limit_s: float) -> Arrival:
-        """The header goes to the leader first, where it may also have to wait for staging room."""
+        """Waits until the leader announces the push, which may first wait for staging room."""
         try:
             async with asyncio.timeout(limit_s):
                 while (arrival := self._by_key.get(key)) is None or not _has_part(arrival, header):

@@ -45,7 +45,7 @@ class Persisted:
 
 @dataclass(slots=True)
 class Committer:
-    """Takes a round from its merged result to its published update.
+    """Persists a round's merged result, and then publishes its update.
 
     Attributes:
         store: durable records and fragments.

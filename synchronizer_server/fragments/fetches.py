@@ -37,8 +37,8 @@ async def updates_for(
         kept: earlier versions for the readers of cuts.
 
     Raises:
-        DilocoError: STALE_BASE if only a later version is here, UNAVAILABLE if an earlier one,
-            MALFORMED for elements that are not whole slabs of ``own``.
+        DilocoError: STALE_BASE if this process is past the wanted version, UNAVAILABLE if it has
+            not reached it yet, MALFORMED for elements that are not whole slabs of ``own``.
     """
     fragment = wanted.fragment
     result = version_from(wanted.result)
@@ -117,5 +117,5 @@ def _part_of(update: Update, start: int, stop: int) -> Update:
 
 @lru_cache(maxsize=2)
 def _unpacked(update: Update) -> Coded:
-    """All ranks of an island ask for the same update at once, so it is decompressed only once."""
+    """Decompresses an update. Cached, because all ranks of an island ask for it at once."""
     return update.vector()

@@ -26,7 +26,7 @@ FragmentVersion = tuple[int, Version]
 
 _MIN_FILED_BYTES: Final = 1 << 22
 _ROOM_FACTOR: Final = 16
-"""A copy is filed only if this many would fit, so that it leaves room for the next checkpoints."""
+"""A copy moves to disk only if this many would fit, which leaves room for the next checkpoints."""
 
 
 class KeptCopies:
@@ -49,9 +49,10 @@ class KeptCopies:
         self._filed: set[FragmentVersion] = set()
 
     def keep_only(self, versions: Iterable[FragmentVersion]) -> None:
-        """Keeps these versions and frees all others. Repeat it, so that replaced ones are filed.
+        """Keeps these versions and frees all others.
 
-        A version that was replaced before it was first named is left out.
+        Call it regularly, so that replaced versions move to disk. A version can only be kept if it
+        is still current the first time that it is listed.
         """
         wanted = set(versions)
         current = wanted & set(enumerate(self._history.versions()))

@@ -39,7 +39,7 @@ SMALL_ELEMENTS: Final = 1 << 16
 """On a fragment up to this size, a push costs less in the kernels than in the interpreter."""
 
 _PUSHES_PER_BATCH: Final = 8
-"""Small pushes are added together, because that code leaves the caches between two arrivals."""
+"""Small pushes are added in batches, because the code drops out of the CPU cache between pushes."""
 
 _DIVERGED: Final = (
     "round %d changes nothing: the outer step would publish NaN or infinity; the run has diverged: "
@@ -69,8 +69,8 @@ class Merged:
         state: the fragment's new state.
         update: the update for watchers.
         entry: the step from the previous state; None for a rollback, and for the round that stops a
-            frozen piece. The state is then stored and sent whole. Later steps leave the piece as it
-            is by themselves, so every release can replay them.
+            frozen piece. The state is then stored and sent whole. Later steps need no special case
+            to leave the piece unchanged, so every release can replay them.
         is_skipped: whether the step was skipped, because it would have produced NaN or infinity.
         flattening_s: the time that the work on whole matrices took, if the leader has measured it.
     """
@@ -83,7 +83,7 @@ class Merged:
 
 
 def log_codec(codec_up: str) -> Codec:
-    """Returns the codec of merged gradients, which is at least as exact as that of the pushes."""
+    """Returns the codec of merged gradients, which is at least as exact as the pushes' codec."""
     kind, block = get_codec(codec_in_force(codec_up)).format
     if kind.bits <= 4:
         return Codec(Format(Kind.INT8, block))
@@ -118,8 +118,8 @@ class Merger:
         layout: the run's layout.
         settings: settings of the run.
         term: term of leadership, part of every new version.
-        share: on a shard, its ranges, which then take the place of the fragments. Only the methods
-            that are `Measuring` may be used for sums, and digests are those of the ranges.
+        share: on a shard, its ranges, which stand in for the fragments. Sums must then use the
+            methods that return `Measuring`, and a digest covers only one range.
         warms_up: False to ignore `OuterOptimizer.vocabulary_warm_up`, as before release 0.4.0.
     """
 
@@ -193,7 +193,7 @@ class Merger:
             raise DilocoError(Reason.MALFORMED, why) from None
 
     def check(self, norms: Doubles) -> float:
-        """Returns the L2 norm of a push from those of its units. Raises as `check_norm`."""
+        """Returns the L2 norm of a push from its units' norms. Raises as `check_norm`."""
         return check_norm(math.hypot(*norms.tolist()), self._settings.max_outer_gradient_norm)
 
     def num_elements(self, fragment: int) -> int:
@@ -278,7 +278,7 @@ class Merger:
         self._accumulator(global_step, fragment).add(push.vector, push.weight, norms)
 
     def can_sum(self, fragment: int) -> bool:
-        """Whether a site's sum may replace its pushes: the optimizer does not look at each one."""
+        """Whether a site's sum may replace its pushes, since the optimizer has no `push` hook."""
         return type(self._optimizer(fragment)).push is OuterOptimizer.push
 
     def site_sum(
@@ -354,7 +354,7 @@ class Merger:
         frozen: Collection[int] = (),
         on_gradient: Callable[[LogEntry], None] = lambda _: None,
     ) -> Merged:
-        """Rounds the merged gradient to its log format, and takes the outer step from those bytes.
+        """Rounds the merged gradient to its log format, and computes the outer step from that.
 
         Args:
             global_step: the round.
@@ -410,7 +410,7 @@ class Merger:
         return Merged(state=state, update=Update.full(fragment, version, state.published))
 
     def _regions(self, fragment: int, indices: Collection[int]) -> list[slice]:
-        """Returns where some pieces of a fragment lie in its vectors."""
+        """Returns the slices that some pieces of a fragment occupy in its vectors."""
         if not indices:
             return []
         start, stop = self._bounds(fragment)

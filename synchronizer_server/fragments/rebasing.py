@@ -32,11 +32,12 @@ def shift_to(
         published: the published copy, fp32 [n].
         read_base: rebuilds the push's base.
         read_update: returns the update from that base, if `update_from` found one. It must then be
-            used, because the difference of the two copies has other bits.
+            used, because subtracting the two copies would round differently.
     """
     try:
         return read_update() if read_update else difference(published, read_base().published)
     except DilocoError as error:
-        # The push is accepted, and this process may hold the only intact copy of the run.
+        # Do not fail: the push is already accepted, and this process may hold the only intact copy
+        # of the run.
         logger.error("a push is merged without being rebased: %s", error)
         return None

@@ -97,7 +97,7 @@ class UpdateHistory:
         self._num_retained = num_retained
         self._histories: list[_FragmentHistory] = []
         self.global_steps: list[int] = []
-        """Of each fragment's published version. Every answer and every update carries them."""
+        """The global step of each published version. Every answer and update carries the list."""
 
     def start(self, versions: Sequence[Version], states: Sequence[FragmentState]) -> None:
         """Initializes from one version and state per fragment."""
@@ -168,8 +168,8 @@ class UpdateHistory:
         """
         history = self._histories[fragment]
         if held == history.version:
-            # The whole version, not its digest alone: an update that changes nothing still moves
-            # the base that the next outer gradient names.
+            # Compare whole versions, not just digests. An update that changes no value still
+            # changes the base that the watcher's next push must name.
             return []
         chain = _chain_from(history, held) if held is not None else []
         return chain if chain and saves_bytes(chain) else [history.full]

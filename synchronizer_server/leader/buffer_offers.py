@@ -14,7 +14,7 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
 
 MAX_UPLOAD_BYTES: Final = 2 * MAX_PAYLOAD_BYTES
-"""Bound on all concurrent uploads. A learner sends one at a time, so it cannot fill this."""
+"""Bound on all concurrent uploads. A learner sends one at a time, so no learner can use it all."""
 
 
 async def handle_offer(

@@ -42,7 +42,7 @@ class Offer:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class _Merge:
-    """A mean that still waits for offers. ``learners`` have made theirs."""
+    """An average of buffers in progress. ``learners`` lists the ids that have already offered."""
 
     global_step: int
     mean: BufferMean
@@ -75,7 +75,7 @@ class PublishedBuffers:
         """Reads the stored set. Damage does not stop the run, since learners offer a new one."""
         committer = self._deps.committer
         if not self._deps.core.state.seeded:
-            return  # the next seeder brings its own
+            return  # the next seeder uploads its own buffers
         try:
             stored = await committer.store_runner.submit(committer.store.read_buffers)
         except DilocoError as error:
@@ -130,7 +130,7 @@ class PublishedBuffers:
         await _shielded(self._accept(offer, offered))
 
     async def finish_merge(self, wait_s: float) -> None:
-        """Waits for the offers that a mean lacks, and closes it without those that are late.
+        """Waits up to ``wait_s`` for the missing offers of a mean, then stores the mean.
 
         Raises:
             DilocoError: UNAVAILABLE where the store fails.
@@ -225,7 +225,7 @@ class PublishedBuffers:
 
 
 async def _shielded(change: Coroutine[object, object, None]) -> None:
-    """The served set must match the store, even if the learner disconnects during the write."""
+    """Finishes a change even if the learner disconnects, so that memory and store agree."""
     work = asyncio.ensure_future(change)
     work.add_done_callback(lambda done: done.cancelled() or done.exception())
     await asyncio.shield(work)

@@ -1,4 +1,4 @@
-"""The leader's clock, which stands still while the leader does."""
+"""The leader's clock, which stops while the leader's process is paused."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ class AwakeClock:
     """Monotonic seconds, without the time in which the event loop did not run.
 
     A leader that was paused, as in the migration of a virtual machine, finds heartbeats and pushes
-    unread in its sockets. By this clock no deadline has passed meanwhile, so no learner loses its
-    round or its data leases for the leader's pause. The leader lease must use the real clock.
+    unread in its sockets. This clock skips the pause, so no deadline expires, and no learner loses
+    its round or its data leases because of it. The leader lease must use the real clock.
 
     Args:
         clock: monotonic seconds.
@@ -42,7 +42,7 @@ class AwakeClock:
         return self._latest
 
     async def run(self) -> None:
-        """Notices pauses until it is cancelled. Before that, the clock never stands still."""
+        """Detects pauses until it is cancelled. The clock skips no time before this is called."""
         self._loop_time = asyncio.get_running_loop().time
         self._tick = _Tick(self._loop_time(), 0.0)
         while True:

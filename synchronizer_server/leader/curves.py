@@ -1,6 +1,6 @@
 """Keeps the run's curves, and hands them to the store and the standbys.
 
-No decision reads them, and no round waits for them: they are written beside the store's runner.
+No decision depends on them. They are not written on the store's runner, so no round waits for them.
 An evaluation is stored before it is confirmed. Training losses are stored once per full sync.
 """
 
@@ -64,7 +64,7 @@ class RunCurves:
         self.current = self._saved = Curves(term=deps.core.state.term)
 
     def load(self, went_back: WentBack | None) -> None:
-        """Reads the store, and cuts off what the run has abandoned; blocks."""
+        """Reads the stored curves, and drops the points of discarded rounds; blocks."""
         restored_term = went_back.term if went_back else 0
         try:
             stored = self._deps.committer.store.read_curves() or Curves()
@@ -80,7 +80,7 @@ class RunCurves:
             self._saved = self.current
 
     def on_round(self, global_step: int, fragment: int, loss: float | None) -> None:
-        """Takes the median loss of a published round's contributors."""
+        """Records the median loss of a published round's contributors."""
         state = self._deps.core.state
         if loss is not None:
             self.current = self.current.with_loss(Point(global_step, state.length.num_tokens, loss))

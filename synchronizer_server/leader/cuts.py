@@ -1,4 +1,4 @@
-"""Lends each reader of the whole model one consistent cut, while the run goes on."""
+"""Keeps one consistent cut for each reader of the whole model, while the run goes on."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class _Reader:
 
 
 class Cuts:
-    """The readers of one term. A reader asks before each fragment, and regularly during one.
+    """The readers of one term. Each renews its cut before a fragment, and during a long fetch.
 
     Args:
         deps: the engine's components.
@@ -62,7 +62,7 @@ class Cuts:
         self._is_ticking = False
 
     async def lend(self, loan: CutLoan, clock: Clock) -> pb.Cut:
-        """Returns the reader's cut, or one without versions if it has ended or must ask again."""
+        """Returns the reader's cut; it has no versions if the reader is done or must ask again."""
         held = held_from(loan.held, self._deps.committer.updates.num_fragments)
         if (reader := self._readers.get(loan.reader_id)) is None:
             return pb.Cut() if loan.ends else await self._begin(loan, held, clock)
@@ -112,8 +112,8 @@ class Cuts:
         await self._keep()  # The last reader may have ended during the call before.
 
     async def _keep(self) -> None:
-        # A shard may be lost, or one round ahead. That round's fragment is the first that a reader
-        # fetches, so it learns of this at once, and asks for a new cut.
+        # A shard cannot keep a version if it is lost, or already one round ahead. The reader
+        # fetches that round's fragment first, so it notices at once and asks for a new cut.
         with contextlib.suppress(DilocoError):
             await self._fragments.keep_only(
                 {item for reader in self._readers.values() for item in reader.lacking.items()}

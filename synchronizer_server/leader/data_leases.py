@@ -32,12 +32,12 @@ def lease_data(
 ) -> pb.LeaseDataResponse:
     """Leases the next range of each wanted source. A repeated request gets the same ones again.
 
-    A source gives none if the learner must first train on the data that it holds.
+    A source grants no lease if the learner must first train on the data that it holds.
 
     Args:
         engine: the leader.
         request: a learner's wishes, or the leases that it gives back.
-        older_ids: the learners that know only the default source.
+        older_ids: the learners from before release 0.7.0, which know only the default source.
 
     Raises:
         DilocoError: CONFIG_CONFLICT if the run uses fixed shards, or for further nameless data
@@ -114,9 +114,10 @@ def _check_claims_ended(state: CoreState, now: float) -> None:
 def _check_further_data(
     state: CoreState, wishes: Sequence[LeaseWish], older_ids: Collection[str]
 ) -> None:
-    """Refuses a new nameless source while an older learner trains, which only a mistake explains.
+    """Refuses a new nameless source while a learner from before release 0.7.0 trains.
 
-    That learner's script has one data set, so a site with another length has a wrong copy of it.
+    That learner's script has a single dataset. If another site states a different length, the site
+    must have a wrong copy of the dataset.
     """
     assert state.data is not None, "checked"
     for source in (x.source for x in wishes):
@@ -187,7 +188,7 @@ def check_sources(state: CoreState, stated: Iterable[DataSource], *, knows_sourc
 
 
 def sources_for_learners(state: CoreState) -> list[pb.DataSource]:
-    """Returns the recorded sources. Those of a branch include its parent's."""
+    """Returns the recorded sources. A branch also has its parent's sources."""
     if state.data is None:
         return []
     trained = {name for name, totals in state.data.totals_by_source().items() if totals.merged}

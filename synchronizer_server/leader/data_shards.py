@@ -13,9 +13,9 @@ _MOST_NAMED: Final = 5
 
 
 def assign_shard(core: SynchronizerCore, learner_id: str, claimed: int | None) -> int:
-    """Returns a learner's shard. A new id takes an unused one first, and then a drained one.
+    """Returns a learner's shard. A new id gets an unused shard, or else a drained learner's.
 
-    An id never changes its shard, because its checkpoints hold a position in that one.
+    An id never changes its shard, because its checkpoints hold a position in that shard.
 
     Args:
         core: the leader's core.
@@ -47,7 +47,7 @@ def assign_shard(core: SynchronizerCore, learner_id: str, claimed: int | None) -
 
 
 def steps_on(shard: int, roster: Roster) -> int:
-    """Returns the local step that the ids on a shard have reached, one after the other."""
+    """Returns the highest local step that any learner id has reached on a data shard."""
     return max((x.local_step for x in roster if x.shard == shard), default=0)
 
 

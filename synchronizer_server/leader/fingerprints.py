@@ -1,4 +1,4 @@
-"""Compares the fingerprints that a joining learner states with those of the run."""
+"""Compares the fingerprints that a joining learner states with the run's fingerprints."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ def describe_fingerprints(request: pb.JoinRequest) -> dict[str, object]:
 
 
 class Fingerprints:
-    """The run's fingerprints. One that its description lacks is set by its first use in a term.
+    """The run's fingerprints. If the run has not stored one, the term's first learner sets it.
 
-    A branch may change its data and code, so those that it inherits do not count.
+    A branch may change its data and code, so it ignores its parent's fingerprints.
     """
 
     def __init__(self, description: RunDescription | None) -> None:
@@ -47,8 +47,8 @@ class Fingerprints:
     def check(self, request: pb.JoinRequest) -> None:
         """Raises DilocoError DATA_MISMATCH if a new process states another value than the run's.
 
-        A process that joins again has been admitted before. Refusing it would let one wrong
-        learner, by reaching a new leader first, end all the right ones.
+        A rejoining process is not checked, because it was admitted before. Otherwise a single
+        misconfigured learner that reached a new leader first would lock out all correct learners.
         """
         if request.HasField("previous_incarnation") and not request.snapshot:
             return
@@ -74,6 +74,6 @@ class Fingerprints:
         return ""
 
     def add(self, request: pb.JoinRequest) -> None:
-        """Takes the fingerprints of a learner that was admitted."""
+        """Records an admitted learner's fingerprints, where the run has none of that name yet."""
         if len(self._values) < _MAX_NAMES:
             self._values = stated_by(request) | self._values

@@ -24,7 +24,7 @@ class FirstLayout(NamedTuple):
     level: int = logging.INFO
 
     def log(self) -> None:
-        """Logs the choice. Call it once the run has taken it, since a refused join is repeated."""
+        """Logs the choice. Call it only after the join succeeds, since joins are retried."""
         if self.note:
             text = "the run has %d fragments and %s"
             logger.log(self.level, text, self.layout.num_fragments, self.note)
@@ -38,13 +38,13 @@ def first_layout(
 ) -> FirstLayout:
     """Returns the layout and the settings that go with it. Raises as `layout_in`.
 
-    H and P only change together, because scripts convert a run's length by their ratio, from
-    settings that they may have fetched before the first join.
+    H and P only change together. A script may fetch the settings before the first join and convert
+    the run's length with the ratio H / P, so that ratio must stay the same.
 
     Args:
         settings: settings of the run.
         tensors: the model of the first learner.
-        fingerprint: that of the layout which this learner holds, if any.
+        fingerprint: the fingerprint of the layout that this learner already holds, if any.
         has_room: None if H and P are settled already.
     """
     layout = layout_in(settings, tensors, fingerprint)

@@ -52,11 +52,11 @@ class Fragments(Protocol):
 
     @property
     def hub(self) -> Hub:
-        """What the holders of the fragments have for flattening."""
+        """The cores and memory that are available for flattening."""
 
     @property
     def support(self) -> ShardSupport:
-        """What all holders of the fragments can do. A shard of an earlier release lacks some."""
+        """The features that all shards support. Shards from before release 0.5.0 lack some."""
 
     @property
     def max_parts(self) -> int:
@@ -68,7 +68,7 @@ class Fragments(Protocol):
 
     @property
     def shard_pushes(self) -> ShardPushes | None:
-        """Gets the ranges of pushes to the shards; None if the leader receives them itself."""
+        """Routes the ranges of pushes to the shards; None if the leader receives them itself."""
 
     # -- the term ---------------------------------------------------------------------------------
 
@@ -99,7 +99,7 @@ class Fragments(Protocol):
     async def push_range(
         self, key: ev.PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
     ) -> pb.PushResponse:
-        """Takes a range or a part that was sent to the leader. Raises DilocoError."""
+        """Receives a range or a part that was sent to the leader. Raises DilocoError."""
 
     async def stage(self, transfer: PendingPush, payload: memoryview) -> None:
         """Validates a whole payload. The core gets the result as an event, possibly later.
@@ -143,7 +143,7 @@ class Fragments(Protocol):
         frozen: Sequence[int],
         skips_flattening: bool,
     ) -> Merged | None:
-        """Takes a round's outer step; see `Merger.merge`. Returns None if its sum is lost."""
+        """Computes a round's outer step; see `Merger.merge`. Returns None if its sum is lost."""
 
     async def prepare_roll_back(self, fragment: int, target: Version) -> None:
         """Raises DilocoError unless a retained version can be rebuilt."""
@@ -175,7 +175,7 @@ class Fragments(Protocol):
             kind: the kind of digest that the watcher checks.
 
         Returns:
-            Each update, with its result as the watcher is to know it.
+            Each update, with its result under the kind of digest that the watcher checks.
         """
 
     def fetch_range(

@@ -1,4 +1,4 @@
-"""Compares a joining learner's frozen weights with those that the run began with."""
+"""Compares a joining learner's frozen weights with the frozen weights of the run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from decoupled_diloco.v1 import admin_pb2
 from synchronizer_server.store.base import RunDescription
 
 _MAX_DIGESTS: Final = 4096
-"""So many fit into a message beside the longest list of tensors."""
+"""This many digests fit into a message together with the longest list of tensors."""
 
 
 class _Weight(NamedTuple):
@@ -84,7 +84,7 @@ class FrozenWeights:
             frozen: its frozen tensors; none where it does not want them compared.
             layout: the run's layout.
             has_merged: whether the run has merged a round. Shared weights may have been trained
-                since, so they are no longer compared: the learner takes the published ones.
+                since, so they are no longer compared: the learner loads the published values.
 
         Raises:
             DilocoError: ``LAYOUT_MISMATCH``, naming the first tensor that differs.

@@ -22,10 +22,11 @@ class FrozenPieces:
         self._stated[key.fragment][key.learner_id] = key.incarnation, frozen
 
     def of(self, round_: Round, roster: Roster) -> list[int]:
-        """Returns the indices of the pieces that a full round is to leave as they are.
+        """Returns the indices of the pieces that every learner has frozen, for a full round.
 
-        A live learner that misses the round counts with its last push. One that has not pushed yet
-        does not count, or the momentum would run out in a frozen layer while that learner starts.
+        For a live learner that misses the round, its last push is used. A learner that has not
+        pushed yet is ignored. Otherwise the outer momentum would keep moving a frozen layer while
+        that learner starts.
         """
         stated = self._stated[round_.fragment]
         sets = [stated[learner_id][1] for learner_id in round_.accepted]

@@ -87,7 +87,8 @@ class JoinHandler:
         check_capacity: raises DilocoError if the first learner's model does not fit.
         check_snapshots: raises DilocoError if a new run cannot use the folder of snapshots.
         origin: identity and history of the run. The first join of a new run adds the uid.
-        parent: of a branch. Its data shards go on where they were, if possible under their ids.
+        parent: the parent run, in a branch. Data shards resume at the parent's positions, and keep
+            their learner ids if possible.
         has_room: see `first_layout`.
         is_recipe_default: whether the seeder should check that the recipe suits its model.
     """
@@ -207,7 +208,7 @@ class JoinHandler:
         )
 
     def _count_unfinished(self) -> int:
-        """Counts the learners that may train on. One that was killed or stopped may restart."""
+        """Counts the learners that may still train, including killed ones that may restart."""
         state = self._engine.core.state
         num_finished = sum(
             x.state is LearnerState.DRAINED or self._ended.get(x.learner_id) == x.incarnation
@@ -421,9 +422,10 @@ class JoinHandler:
             raise DilocoError(Reason.UNAVAILABLE, why) from error
 
     def _lengthen(self, settings: RunSettings) -> None:
-        """Rebuilds what depends on H and P. No learner has joined, so none of it holds anything.
+        """Switches to a longer H, and rebuilds the state that depends on H and P.
 
-        This is no event, because the tape's header is written later and gives a replay the values.
+        No learner has joined yet, so nothing is lost. The change needs no event, because the tape's
+        header is written later and already holds the new values.
         """
         engine = self._engine
         state = self._engine.core.state
@@ -486,7 +488,7 @@ class JoinHandler:
             )
 
     def _inherited_shard(self, learner_id: str) -> int | None:
-        """In a branch, a new id prefers a shard to which no learner of the parent may return."""
+        """In a branch, returns the id's shard in the parent, or else a shard that is unused."""
         if not self._inherited_shards or learner_id in self._inherited_shards:
             return self._inherited_shards.get(learner_id)
         state = self._engine.core.state
@@ -494,14 +496,14 @@ class JoinHandler:
         return next((x for x in range(state.settings.num_learners) if x not in used), None)
 
     def _inherited_step(self, learner_id: str, shard: int) -> int:
-        """Returns the parent's steps on a fixed data shard, or with leases those of the id."""
+        """Returns the parent's local step for this data shard, or with leases for this id."""
         owners = []
         if self._engine.deps.settings.data_mode == "shards":
             owners = [name for name, number in self._inherited_shards.items() if number == shard]
         return max(self._inherited_steps.get(name, 0) for name in owners or [learner_id])
 
     def _check_division(self) -> None:
-        """Warns at a branch's first join if it divides the data otherwise than its parent."""
+        """Warns at the first join if a branch and its parent differ in their data shards."""
         state = self._engine.core.state
         before = 1 + max(self._inherited_shards.values(), default=-1)
         now = state.settings.num_learners

@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _MIN_AHEAD_BYTES: Final = 1 << 20
-"""A smaller gradient is written in less time than the extra sync of a write ahead takes."""
+"""Smaller gradients are not written ahead, because the extra sync would cost more than it saves."""
 
 
 class LocalFragments:

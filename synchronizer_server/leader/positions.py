@@ -1,8 +1,8 @@
 """Keeps the position of each data shard, for the next process that trains on it.
 
 Positions arrive with every report. They are stored and replicated once per full sync, and when a
-learner's stream ends. A stored one may therefore be older than the local step in the round record,
-and the learner then skips the batches of the steps in between.
+learner's stream ends. A stored position may therefore be older than the local step in the round
+record, and the learner then skips the batches of the steps in between.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class DataPositions:
             self._has_changed = True  # A new standby lacks them.
 
     def keep(self, learner_id: str, record: pb.LoaderRecord) -> None:
-        """Takes a report's record. One without ``starts`` has those of the record before it."""
+        """Keeps the position in a report. If it omits ``starts``, the previous value stays."""
         if (learner := self._deps.core.state.roster.find(learner_id)) is None:
             return
         before = self._shards.pop(learner.shard, None)

@@ -43,7 +43,7 @@ async def handle_push(
         return await _push_seed(engine, key, header, requests)
     is_kept = engine.fragments.is_kept(key.global_step)
     response = await _push_outer_gradient(engine, key, header, requests)
-    # A learner cannot undo an acceptance, so that waits until the round's sum is safe.
+    # A learner cannot undo an acceptance, so answer only once the round's sum is safe.
     is_accepted = response.outcome == pb.PUSH_OUTCOME_ACCEPTED
     if not is_accepted or await asyncio.shield(is_kept):
         return response
@@ -112,7 +112,7 @@ def _opened(engine: Engine, key: PushKey, header: pb.PushHeader) -> ev.PushOpene
 
 
 def _take_header(engine: Engine, transfer: PendingPush, header: pb.PushHeader) -> None:
-    """Checks what the core does not see of a header. Raises DilocoError MALFORMED."""
+    """Checks the header fields that the core does not see. Raises DilocoError MALFORMED."""
     if header.encoding != transfer.encoding:
         raise malformed("a push was resumed with a different payload")
     if header.frozen_pieces:

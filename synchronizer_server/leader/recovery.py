@@ -33,7 +33,7 @@ class LaneOffer(NamedTuple):
     Attributes:
         most: their greatest number; 0 for none.
         addresses: the shards or relays that they pass through; none for the leader.
-        is_in_site: whether those are the relays of both learners' site.
+        is_in_site: whether the addresses are the relays of both learners' site.
     """
 
     most: int = 0
@@ -74,9 +74,9 @@ class RecoveryBuffer:
 
     Attributes:
         donation: the most recently asked donor.
-        num_bytes: bytes of inner state received from that donor, including those in its lanes.
+        num_bytes: bytes of inner state received from that donor, including the bytes in its lanes.
         lanes_for: returns the `lanes` for a donor's id.
-        lanes: those that the latest donor may use.
+        lanes: the lanes that the latest donor may use.
         is_whole: whether the donor has sent everything.
         error: why the recovery failed; set by the core.
     """

@@ -58,7 +58,10 @@ async def serve_recipient(
 
 
 def _lanes_for(engine: Engine, hello: pb.RecoverHello, donor_id: str) -> LaneOffer:
-    """One lane is of use only inside a site. Those of an island also pay through the hub."""
+    """Offers lanes through the site's relays if both learners share a site, or else the hub.
+
+    Through the hub, a single lane gains nothing, so only an island is offered any.
+    """
     route = engine.sites.route(hello.learner_id)
     if route is not None and engine.sites.of(donor_id) is engine.sites.of(hello.learner_id):
         addresses, max_parts = route
@@ -170,7 +173,7 @@ async def _pass_on(
 
 
 def _count(engine: Engine, donor_id: str, recipient_id: str, num_bytes: int) -> None:
-    """Counts inner state that passes through the hub for the sites whose links it crosses."""
+    """Adds inner state that passes through the hub to the traffic of both learners' sites."""
     if (site := engine.sites.of(donor_id)) is not None:
         site.bytes_up += num_bytes
     if (site := engine.sites.of(recipient_id)) is not None:
@@ -178,7 +181,10 @@ def _count(engine: Engine, donor_id: str, recipient_id: str, num_bytes: int) -> 
 
 
 def _bytes_released(hello: pb.RecoverHello, offset: int, size: int) -> float:
-    """Returns the bytes that a chunk sets going. With lanes, it has the digests of windows."""
+    """Returns how many bytes travel as a result of forwarding a chunk.
+
+    With lanes, a chunk holds the digests of windows, and those windows then travel too.
+    """
     lanes = hello.lanes
     if offset < lanes.header_bytes:
         return size
@@ -186,7 +192,7 @@ def _bytes_released(hello: pb.RecoverHello, offset: int, size: int) -> float:
 
 
 def _bytes_per_round(engine: Engine) -> float:
-    """Returns the lowest speed of a recovery: that of one learner's updates."""
+    """Returns the lowest speed of a recovery, in bytes per round: the size of one update."""
     state = engine.core.state
     newest = engine.updates.newest_update(state.fragment_of(state.committed))
     return max(engine.fragments.update_bytes(newest), 1) if newest else math.inf

@@ -40,7 +40,7 @@ PERSIST_RETRY_S: Final = 1.0
 """Wait before a failed commit is tried again, seconds."""
 
 _SOURCES_PER_ROUND: Final = 4
-"""The journal lists all sources so rarely that an average round counts at most so many."""
+"""Limits how often the journal lists all sources: on average, this many sources per round."""
 
 _PLAIN_STEPS: Final = (
     "rounds take Nesterov's plain step, which learns less per token, because {}. A new run with "
@@ -56,8 +56,8 @@ class RoundWork:
         fragments: merges and commits.
         codecs: chooses the codecs of pushes and updates.
         totals: counts published rounds.
-        sites: have totals of their own.
-        positions: those of fixed data shards.
+        sites: the sites, whose totals go into the journal.
+        positions: the positions of fixed data shards.
         timings: records durations and store failures.
         handle: feeds an event to the core.
     """
@@ -154,7 +154,7 @@ class RoundWork:
         return skips
 
     def _frozen_in(self, global_step: int) -> list[int]:
-        """Returns the pieces that a round leaves as they are."""
+        """Returns the indices of the frozen pieces, which a round must not change."""
         round_ = self._deps.core.state.round(global_step)
         frozen = [] if round_ is None else self.frozen.of(round_, self._deps.core.state.roster)
         if not frozen or self._fragments.support.can_freeze:

@@ -1,7 +1,7 @@
-"""Gets the ranges of a push to the shards, and their verdict back to the core.
+"""Routes the ranges of a push to the shards, and reports the shards' verdict to the core.
 
-A learner sends each range itself, to its shard or through the leader. One that does not know
-shards sends the whole payload, which is cut here.
+A learner sends each range itself, to its shard or through the leader. A learner that does not
+support shards sends the whole payload, which is split here.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class ShardPushes:
         return isinstance(event, ev.PushStaged)
 
     async def cut(self, fragment: int, codec: str, payload: Payload) -> Parts:
-        """Cuts a whole payload into those of its ranges. Raises DilocoError if it is invalid."""
+        """Splits a payload into one payload per range. Raises DilocoError if it is invalid."""
         ranges = self._connected().ranges(fragment)
         return await self._deps.tensors_runner.submit(partial(_cut, codec, payload, ranges))
 

@@ -40,7 +40,7 @@ async def whole_update(
     held: Version | None,
     kind: DigestKind,
 ) -> tuple[Update, Version]:
-    """Puts together one update for `Fragments.updates_for`.
+    """Assembles one update from the shards' ranges, for `Fragments.updates_for`.
 
     SHA-256 needs the whole published copy, so it costs 4 bytes per parameter in every round.
 

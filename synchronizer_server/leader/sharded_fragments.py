@@ -246,7 +246,7 @@ class ShardedFragments:
             group.describe(*self._run, self._deps.settings, self._deps.claim.term)
 
     def _pause(self, error: DilocoError) -> None:
-        """Stops pulling, and has every round that is not logged collect its pushes again."""
+        """Pauses the rounds. Any round that the shards have not logged will pull again."""
         was_serving = self.group is not None
         self.group = None
         is_news = was_serving or self._deps.committer.cut is not None or error.reason in LOST

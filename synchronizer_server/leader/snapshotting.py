@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 _MAX_REQUESTS: Final = 1024
 _MAX_REPEATS: Final = 2
-"""The first repetition may still begin with a round that was stored before the repair."""
+"""Retries after damage. The first retry may still use a round from before the repair."""
 _SUBJECT: Final = "snapshot"
 
 
@@ -107,7 +107,8 @@ class SnapshotCoordinator:
     async def take(self, request_id: str) -> SnapshotName:
         """Begins a snapshot with the next round that is committed; returns its name.
 
-        Once the training is over, it holds the last round. A repeated request names the same one.
+        Once the training is over, the snapshot holds the last round instead. A repeated request
+        returns the same name.
 
         Raises:
             DilocoError: ``SNAPSHOT_FAILED`` if the synchronizer is stopping.
@@ -220,7 +221,7 @@ class SnapshotCoordinator:
             await self._fail(global_step, error)
 
     async def _fail(self, global_step: int, error: DilocoError) -> None:
-        """Ends a snapshot. One that has met damage is repeated, once the store is repaired."""
+        """Fails a snapshot. If it found damaged files, repairs the store and requests another."""
         message = error.message
         scrub = self._deps.scrub
         if error.reason in DAMAGE and scrub is not None and self._num_repeats < _MAX_REPEATS:

@@ -1,4 +1,4 @@
-"""The samples that the run has taken from each named source, for the status and the report."""
+"""Counts the samples read from each named source, for the status and the report."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ _MAX_NOTE_BYTES: Final = 1 << 19
 def count_by_source(state: CoreState, positions: Positions) -> dict[str, DataTotals]:
     """Returns the totals by name; empty if the run has no named source.
 
-    Fixed shards keep no account of samples, so all before their positions count as merged.
+    Fixed shards do not track single samples, so every sample before a shard's position counts as
+    merged.
     """
     if state.data is not None:
         sources = state.data.sources

@@ -51,7 +51,7 @@ def announced_ranges(
 async def stage_ranges(
     engine: Engine, transfer: PendingPush, encodings: Sequence[types_pb2.Encoding]
 ) -> None:
-    """Lets the checked ranges of a push arrive on their own streams. That goes on by itself."""
+    """Waits for staging room, then starts to receive a push's ranges in the background."""
     if transfer.room is None:
         transfer.num_holders = len(encodings)
     await wait_for_room(engine, transfer)
@@ -62,7 +62,7 @@ async def stage_ranges(
 
 
 def _stage_at_leader(engine: Engine, transfer: PendingPush, encoding: types_pb2.Encoding) -> None:
-    """Expects the payload of a push that has its room at a leader without shards."""
+    """Starts to receive a push at a leader without shards, once the push has staging room."""
     key = transfer.key
     transfer.streams += 1
     if transfer.answer.done() or transfer.streams > 1:

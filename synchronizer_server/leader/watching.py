@@ -175,8 +175,8 @@ def _hold_watch(engine: Engine, learner_id: str | None) -> contextlib.AbstractCo
 class _Watcher:
     """The versions that one watcher holds, under the digests that it knows them by.
 
-    Those may be of another `DigestKind` than the leader's, because the watcher checks only that
-    kind, or has read them from a checkpoint.
+    The watcher's digests may be of another `DigestKind` than the leader's, because it supports only
+    that kind or has read them from a checkpoint.
     """
 
     def __init__(
@@ -214,7 +214,8 @@ class _Watcher:
         held = self._resolved(fragment)
         lineage = engine.core.state.lineage
         if held is None or not lineage.retains(fragment, lineage.own(fragment, held)):
-            # Any slower, and the first whole fragment would be too old for updates by the last.
+            # Throttle whole fragments, but only so much that the first one can still be brought up
+            # to date with retained updates when the last one arrives.
             await self._yielder.wait(engine.deps.settings.retained_updates - 1)
         if (announcement := self._announce(fragment)) is not None:
             yield pb.WatchResponse(header=announcement)
@@ -242,13 +243,14 @@ class _Watcher:
             site.count_direct(self._learner_id or "", self._engine.core.state.committed, num_bytes)
 
     def _announce(self, fragment: int) -> pb.UpdateHeader | None:
-        """Returns the header for a version, if the watcher has its values or fetches them."""
+        """Returns a header without a payload, if the watcher has the values or fetches them."""
         engine = self._engine
         support = self.support
         route = engine.sites.route(self._learner_id) if support.fetches_ranges else None
         addresses, max_parts = route or (engine.fragments.addresses, engine.fragments.max_parts)
         max_parts *= support.fetches_parts
-        # The watcher may skip an announced version, so no later update can build on one unasked.
+        # The watcher may skip an announced version, so we no longer know which base it holds. Once
+        # one version has been announced, announce all later versions too.
         self._announces |= bool(max_parts or (support.fetches_ranges and addresses))
         version = engine.updates.version(fragment)
         candidate = self._candidates.pop(fragment, None)
@@ -267,7 +269,7 @@ class _Watcher:
         )
 
     def _expected_fetch(self, fragment: int) -> tuple[int, str]:
-        """Returns the bytes and the codec of a fetch. Each update counts as much as the newest."""
+        """Estimates a fetch's bytes and codec, assuming that all updates have the newest's size."""
         engine = self._engine
         whole_bytes = 4 * engine.merger.num_elements(fragment)
         newest = engine.updates.newest_update(fragment)

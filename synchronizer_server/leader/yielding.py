@@ -1,8 +1,9 @@
 """Slows a join or a recovery down while learners that train fall behind.
 
-The leader does not know which learners share a link, so it watches for the effect. A transfer runs
-at full speed until a learner that usually keeps up falls behind. It then drops to its lowest speed,
-and speeds up again once that learner has caught up. If that does not help, the cause is elsewhere.
+The leader does not know which learners share a link, so it watches for signs of congestion. A
+transfer runs at full speed until a learner that usually keeps up falls behind. The transfer then
+drops to its lowest speed, and speeds up again once that learner has caught up. It also speeds up if
+the learner stays behind, because the transfer is then not the cause.
 """
 
 from __future__ import annotations

@@ -117,7 +117,7 @@ class Accumulator:
         return Sum(merged.dense(), average, units=units)
 
     def _relative(self, weight: float) -> float:
-        """Returns the weight over the one that counts as 1, which grows if the ratio is extreme."""
+        """Returns a weight relative to the unit weight. An extreme weight becomes the new unit."""
         if self._unit_weight == 0:
             self._unit_weight = weight
         relative = weight / self._unit_weight

@@ -2,7 +2,7 @@
 
 The weighted average needs ``sum w*v``. RDA needs ``sum w*unit(v)`` and ``sum w*|v|``, of which only
 the first is a vector. A site's sum is therefore the mean of its directions times the mean of its
-norms, and the merge takes that mean in place of the sum's own norm.
+norms, and the merge uses the mean of the norms in place of the sum's own norm.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Summands(NamedTuple):
 
     @classmethod
     def of(cls, weights: Sequence[float], norms: Sequence[Doubles]) -> Self:
-        """Takes each push's weight, and the norms of its units."""
+        """Builds the summands from each push's weight and the norms of its units."""
         total = math.fsum(weights)
         mean = np.zeros_like(norms[0])
         for weight, own in zip(weights, norms, strict=True):

@@ -1,9 +1,9 @@
 """Passes the windows of a recovery from a rank of the donor to a rank of the recipient.
 
-Between two islands, the inner state travels in *lanes*, one per pair of ranks, through the shards
-or through a leader without shards. Inside a site, any two learners use lanes through its relays.
-Only those two learners know the recovery's random key. Nothing is stored, and a slow recipient
-slows only its own lane.
+Between two islands, the inner state travels in lanes, one per pair of ranks, through the shards or
+through a leader without shards. Inside a site, any two learners use lanes through its relays. Only
+those two learners know the recovery's random key. Nothing is stored, and a slow recipient slows
+only its own lane.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Lanes:
     async def serve(
         self, hello: pb.RecoverHello, requests: AsyncIterator[pb.RecoverRequest], limit_s: float
     ) -> AsyncGenerator[pb.RecoverResponse, None]:
-        """Takes a window from a donor, or yields its chunks to a recipient.
+        """Receives a window from a donor, or yields its chunks to a recipient.
 
         Raises:
             DilocoError: NO_PROGRESS if either end is silent for ``limit_s`` seconds; MALFORMED;

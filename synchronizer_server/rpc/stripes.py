@@ -145,8 +145,8 @@ class MergedPush:
 class WatchStripes(Dealer):
     """The stripes of a stream of responses.
 
-    An update that is at hand needs no reference per chunk: its header names the stripes, which
-    take turns with the main stream.
+    An update that is already in memory needs no reference per chunk: its header names the stripes,
+    which take turns with the main stream.
     """
 
     async def send(

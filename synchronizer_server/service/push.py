@@ -28,7 +28,7 @@ async def push(engine: Engine, requests: AsyncIterator[pb.PushRequest]) -> pb.Pu
     most = most_pushes(settings.overlap)
     if header.kind in (pb.PUSH_KIND_RANGE, pb.PUSH_KIND_PART):
         require_sender(engine, key.learner_id, key.incarnation)
-        engine.sites.release(key)  # If it has a relay, its learner does not reach that.
+        engine.sites.release(key)  # The learner is bypassing its relay, if it has one.
         with engine.limits.hold(stream_kind(header), key.learner_id, most):
             return await engine.fragments.push_range(key, header, requests)
     if header.kind == pb.PUSH_KIND_STRIPE:

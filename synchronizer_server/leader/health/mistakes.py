@@ -48,7 +48,7 @@ class MistakeMonitor:
         self._has_ended = self._has_checked_length = False
 
     def on_step(self, learner: Learner, signals: pb.TrainingSignals) -> None:
-        """Takes the signals of a step that the core has just handled."""
+        """Checks the signals of a step that the core has just handled."""
         name = learner.learner_id
         if signals.HasField("learning_rate") and 0 <= signals.learning_rate < math.inf:
             self._judge_rate(learner, signals.learning_rate)
@@ -60,7 +60,7 @@ class MistakeMonitor:
         self._openings[name] = opening
 
     def on_tokens(self, name: str, num_steps: int, num_tokens: int) -> None:
-        """Takes a step report. A run of ``total_tokens`` never ends if its learners count none."""
+        """Warns of steps without tokens, with which a run of ``total_tokens`` would never end."""
         settings = self._state.settings
         before = self._steps_without_tokens.pop(name, 0)
         if num_tokens or not settings.total_tokens:
@@ -77,7 +77,7 @@ class MistakeMonitor:
             )
 
     def on_learner_changed(self, change: fx.LearnerChanged) -> None:
-        """Takes a change of a learner's membership state."""
+        """Handles a change of a learner's membership state."""
         name = change.learner_id
         state = self._state
         # A learner without signals gives this reason after SIGTERM too; see `compat.learners`.
@@ -94,7 +94,7 @@ class MistakeMonitor:
             self._warn_of_end(name)
 
     def on_published(self) -> None:
-        """Takes a published round."""
+        """Runs the checks that follow a published round."""
         state = self._state
         if not self._has_checked_length:
             self._has_checked_length = True

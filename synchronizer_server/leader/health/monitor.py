@@ -65,7 +65,7 @@ class HealthMonitor:
         self._published_at: float | None = None
 
     def on_step(self, event: ev.StepReported, signals: pb.TrainingSignals | None = None) -> None:
-        """Takes a step that the core has just handled."""
+        """Checks a step that the core has just handled."""
         learner = self._training_learner(event)
         name = event.learner_id
         if learner is None or event.num_steps <= 0:
@@ -93,7 +93,7 @@ class HealthMonitor:
         return max(times, default=None)
 
     def on_heartbeat(self, event: ev.Heard, idle_s: float, *, is_paused: bool) -> None:
-        """Takes a heartbeat that the core has just handled; see `StallDetector.on_heartbeat`."""
+        """Checks a heartbeat that the core has just handled; see `StallDetector.on_heartbeat`."""
         if (learner := self._training_learner(event)) is None:
             return
         name = event.learner_id
@@ -107,13 +107,13 @@ class HealthMonitor:
             self._warn_of_busy_pause(name, pause_s)
 
     def on_warning(self, learner_id: str, reason: Reason, message: str) -> None:
-        """Takes a warning that a learner sent."""
+        """Records a warning that a learner sent."""
         self._warnings.warn(reason, learner_id, message)
         if reason in {Reason.FRESH_STATE, Reason.WEIGHTS_REPLACED}:
             self._note_fault(f"{learner_id} reported {reason}")
 
     def on_learner_changed(self, change: fx.LearnerChanged) -> None:
-        """Takes a change of a learner's membership state."""
+        """Handles a change of a learner's membership state."""
         name = change.learner_id
         state = LearnerState(change.state)
         self._mistakes.on_learner_changed(change)
@@ -135,7 +135,7 @@ class HealthMonitor:
         self._absent_since.setdefault(name, self._state.committed)
 
     def on_published(self, summary: fx.RoundSummary, layout: Layout, loss: float | None) -> None:
-        """Takes a published round with its loss, and looks for a spike."""
+        """Records a published round with its loss, and looks for a spike."""
         state = self._state
         self.peers.on_published(summary, layout)
         self._mistakes.on_published()

@@ -1,4 +1,4 @@
-"""Names the learners that differ from their peers, and quarantines those that harm them."""
+"""Names the learners that differ from their peers, and quarantines harmful learners."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from synchronizer_server.stats.run_warnings import RunWarnings
 _FIRST_SYNCS: Final = 8
 _MOST_SYNCS: Final = 256
 _HOPELESS_FACTOR: Final = 2.0
-"""No data explains a loss this many times that of guessing, so a trial would only do harm."""
+"""Above this multiple of the loss of guessing, no data explains a loss, so no trial is granted."""
 
 
 @dataclass(slots=True)
@@ -80,7 +80,7 @@ class PeerMonitor:
             self._samples[key.global_step][key.learner_id] = sample
 
     def on_published(self, summary: fx.RoundSummary, layout: Layout) -> None:
-        """Takes a published round."""
+        """Judges the contributors of a published round."""
         if self._judge is None:
             rows = [x.shape[0] for x in layout.tensors if x.role is Role.EMBEDDING and x.shape]
             run = self._state.settings
@@ -143,7 +143,7 @@ class PeerMonitor:
             self._scales.on_loss(name, learner.recent_losses[-1])
 
     def _levels_of(self, learners: Iterable[Learner | None]) -> list[float]:
-        """Returns those levels that are known."""
+        """Returns the learners' levels, where they are known."""
         levels = (
             loss / self._scales.of(x.learner_id)
             for x in learners

@@ -24,7 +24,7 @@ def learners_by_site(roster: Roster, sites: Sites) -> dict[Site, list[Learner]]:
 
 
 class SiteMonitor:
-    """Watches the sites of one term. Only rounds cost a site's link, so it looks after each."""
+    """Checks the sites of one term after each round, since only rounds use their links."""
 
     def __init__(self, deps: Dependencies, sites: Sites) -> None:
         self._deps = deps
@@ -36,7 +36,7 @@ class SiteMonitor:
         self._open: set[tuple[Reason, Site]] = set()
 
     def on_published(self) -> None:
-        """Takes a published round."""
+        """Updates the journal and the warnings after a round is published."""
         for site, learners in learners_by_site(self._state.roster, self._sites).items():
             if (ids := [x.learner_id for x in learners]) != self._journaled.get(site):
                 self._journaled[site] = ids

@@ -49,7 +49,7 @@ class RelayLink(Commands):
             self.ask(shard_pb2.ControlRequest(place=assignment)).add_done_callback(acknowledged)
 
     async def read(self, requests: AsyncIterator[pb.RelayRequest], limit_s: float) -> DilocoError:
-        """Takes the relay's messages, and returns why they ended.
+        """Handles the relay's messages, and returns why the stream ended.
 
         Raises:
             DilocoError: a message is invalid.

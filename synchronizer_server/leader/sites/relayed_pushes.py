@@ -1,8 +1,8 @@
-"""Takes pushes through a site's relays: they validate each push, and then send one sum.
+"""Routes pushes through a site's relays, which validate each push, and then send one sum.
 
 The core checks and weighs each push, but accepts none before their sum has arrived. Until then, any
-of them can be *released*, and its learner sends the same payload directly. That is the answer to
-every failure of a relay, so a push is never lost with it, and never counts twice.
+of them can be *released*, and its learner sends the same payload directly. Every failure of a relay
+is handled this way, so a push is never lost with a relay and never counts twice.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ def _doubt_silent(batch: Batch, patience_s: float) -> bool:
 
 
 async def _weigh(engine: Engine, batch: Batch, push: RelayedPush) -> None:
-    """Has a push validated and weighed. The first that gets so far has its batch summed."""
+    """Waits for a push to be validated and weighed, then starts its batch's sum if needed."""
     transfer = push.transfer
     key = push.transfer.key
     try:
@@ -131,7 +131,7 @@ async def _weigh(engine: Engine, batch: Batch, push: RelayedPush) -> None:
         if not push.released.done():
             engine.sites.release(key)
         return
-    # Until its own sum begins, it waits for its neighbours. That time is not its learner's.
+    # The push now waits for the rest of its batch. Stop its clock until the sum begins.
     _hold(engine, push, ev.WAIT_FOR_RELAY)
     if not push.released.done():
         engine.handle(ev.PushProgressed(key=key, staged_bytes=transfer.encoding.payload_bytes))
@@ -149,7 +149,7 @@ async def _validate(engine: Engine, batch: Batch, push: RelayedPush) -> bool:
     """Returns whether the relays hold a valid push, or False once it is released.
 
     Raises:
-        DilocoError: it is invalid there, or the relays have got no further with it for too long.
+        DilocoError: it is invalid there, or the relays have made no progress for too long.
     """
     if push.released.done():
         return False
@@ -162,7 +162,7 @@ async def _validate(engine: Engine, batch: Batch, push: RelayedPush) -> bool:
     latest_at = loop.time() + patience_s
 
     def progressed(num_bytes: int) -> None:
-        """Takes a heartbeat's count of bytes, which is repeated while nothing happens."""
+        """Handles the byte count in a relay's heartbeat, which may be unchanged."""
         nonlocal num_arrived, latest_at
         if num_bytes > num_arrived:
             if num_bytes == size or not num_arrived:
@@ -187,7 +187,7 @@ async def _validate(engine: Engine, batch: Batch, push: RelayedPush) -> bool:
 
 
 async def _sum_all(engine: Engine, batch: Batch) -> None:
-    """Sums the weighed pushes once the others are weighed too, or have kept them waiting."""
+    """Sums the weighed pushes once the whole batch is weighed, or a deadline has passed."""
     due_at = None
     while pushes := batch.weighed():
         now = engine.deps.clock()
@@ -205,7 +205,7 @@ async def _sum_all(engine: Engine, batch: Batch) -> None:
                     await batch.changed.wait()
             due_at = due_at if batch.changed.is_set() else now
         elif min(len(pushes), most) < 2:
-            engine.sites.release(pushes[0].transfer.key)  # Alone, it need not be rounded again.
+            engine.sites.release(pushes[0].transfer.key)  # A lone push needs no sum; send it as is.
         else:
             await _Sum(engine, batch, pushes[:most]).run()
 
@@ -213,7 +213,8 @@ async def _sum_all(engine: Engine, batch: Batch) -> None:
 class _Sum:
     """One attempt to get the sum of some weighed pushes to the hub, where it is staged like a push.
 
-    It ends as soon as one of them is released, because the others must then be summed without it.
+    The attempt ends as soon as one push is released, because the sum must then be redone without
+    it.
     """
 
     def __init__(self, engine: Engine, batch: Batch, pushes: Sequence[RelayedPush]) -> None:
@@ -300,7 +301,7 @@ class _Sum:
                 self._site.sent_directly.pop(key.learner_id, None)
 
     def _report(self, event: ev.Event) -> None:
-        """Takes an event about the sum. What happens to it happens to each of its pushes."""
+        """Handles an event about the sum. Its progress and waits apply to each of its pushes."""
         if isinstance(event, ev.PushProgressed):
             self._site.num_arrived += max(event.staged_bytes - self._num_arrived, 0)
             self._num_arrived = max(event.staged_bytes, self._num_arrived)
@@ -334,7 +335,7 @@ class _Sum:
             if self._transfer is None and _doubt_silent(self._batch, self._patience_s):
                 raise DilocoError(Reason.UNAVAILABLE, "the relay is silent")
             if self._is_held or num_arrived != self._site.num_arrived:
-                # The sum may be waiting behind that of an earlier round.
+                # The sum may be waiting behind an earlier round's sum.
                 num_arrived = self._site.num_arrived
                 progressed_at = clock()
                 self._progressed()

@@ -35,7 +35,7 @@ _SETTINGS_OF_RELAYS: Final = (
     "codec_up", "retained_updates", "heartbeat_interval_s", "heartbeat_timeout_s", "push_floor_s",
     "push_timeout_s",
 )  # fmt: skip
-"""A relay takes no outer step, so it need not have the run's outer optimizer installed."""
+"""The settings that a relay gets. They omit the outer optimizer, which it need not have."""
 
 
 @dataclass(slots=True, eq=False)
@@ -75,7 +75,7 @@ class Site:
         return bool(self.carriers) and all(x.is_ready and not x.is_doubted for x in self.carriers)
 
     def uses_relays(self, learners: Sequence[Learner]) -> bool:
-        """Whether its relays serve, and one of these live learners does not go around them."""
+        """Whether its relays serve, and at least one of these learners is live and uses them."""
         return self.is_relayed and any(
             x.live
             and max(x.known_global_steps, default=0) > self.sent_directly.get(x.learner_id, -1)
@@ -89,7 +89,7 @@ class Site:
 
     @property
     def max_parts(self) -> int:
-        """The most parts of one range that its relays take. An island's ranges share a limit."""
+        """The most parts per range that its relays accept. A relay's ranges share its limit."""
         loads = Counter(self.carriers)
         return min(max(link.info.max_parts // count, 1) for link, count in loads.items())
 
@@ -118,9 +118,9 @@ class Batch:
     Attributes:
         site: the site.
         carriers: its `Site.carriers` at that time.
-        pushes: those that are not released yet; None before the header.
+        pushes: the pushes that are not released yet; a value is None until its header arrives.
         changed: set when a push is weighed or released.
-        is_summing: whether a task has them summed.
+        is_summing: whether a task is summing the pushes.
     """
 
     site: Site
@@ -170,7 +170,7 @@ class Sites:
     # -- relays -----------------------------------------------------------------------------------
 
     def is_relay(self, caller: str) -> bool:
-        """Whether a caller's id is that of a site whose relay is connected."""
+        """Whether a caller's id belongs to a connected relay."""
         return caller in self._relay_ids
 
     @contextmanager
@@ -261,11 +261,11 @@ class Sites:
             self._batches |= dict.fromkeys(keys, Batch(site, site.carriers, dict.fromkeys(keys)))
 
     def batch_of(self, key: PushKey) -> Batch | None:
-        """Returns the batch of a push, for as long as that is to pass through the relays."""
+        """Returns the batch of a push; None if the push is released or was never relayed."""
         return self._batches.get(key)
 
     def release(self, key: PushKey) -> bool:
-        """Takes a push from the relays. Returns whether they expected or held its ranges."""
+        """Removes a push from its batch. Returns whether the relays expected or held its ranges."""
         if (batch := self._batches.pop(key, None)) is None:
             return False
         batch.changed.set()
