@@ -108,7 +108,7 @@ class _Model:
     checkpoint_every: int
 
     def needs(self, num_shards: int) -> list[_Need]:
-        """Returns the need of each shard, or for 1 that of a synchronizer without shards."""
+        """Returns the need of each shard; with 1, the need of a synchronizer without shards."""
         return [self._need(*x) for x in costs.shares(self.layout, num_shards)]
 
     def _need(self, num_parameters: int, largest_range: int) -> _Need:

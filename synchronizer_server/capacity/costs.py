@@ -68,7 +68,7 @@ def memory_bytes(run: RunSettings) -> float:
 
 
 def shares(layout: Layout, num_shards: int) -> list[tuple[int, int]]:
-    """Returns the parameters of each shard, and those of its largest range."""
+    """Returns each shard's number of parameters, in total and in its largest range."""
     ranges: list[list[int]] = [[] for _ in range(num_shards)]
     for fragment in range(layout.num_fragments):
         for part in ranges_of(layout, fragment, num_shards):
@@ -138,8 +138,8 @@ def written_bytes(run: RunSettings, checkpoint_every: int = CHECKPOINT_EVERY) ->
 def cpu_ns(run: RunSettings, *, has_standby: bool = False) -> float:
     """Returns the leading replica's CPU time for a full sync.
 
-    It lies on the line through the two measurements, as a function of the bytes that are moved.
-    The outer optimizer's own time comes on top, without its `OuterOptimizer.matrix_ns`.
+    It is interpolated linearly from two measurements, by the number of bytes that are moved. The
+    outer optimizer's own time comes on top, without its `OuterOptimizer.matrix_ns`.
     """
     moved = _moved_bytes(run) + has_standby * entry_bytes(run)
     return _moving_ns(moved) + OuterOptimizer.named(run.outer_optimizer).cpu_ns
@@ -148,14 +148,14 @@ def cpu_ns(run: RunSettings, *, has_standby: bool = False) -> float:
 def shard_round_s(run: RunSettings, exchanged_bytes: float) -> float:
     """Returns the CPU time that each of several shards adds to a round, beyond `cpu_ns`.
 
-    ``exchanged_bytes`` are those of the bands that it sends and receives in that round.
+    ``exchanged_bytes`` are the bytes of the bands that it sends and receives in that round.
     """
     exchange_ns = _moving_ns(exchanged_bytes) - _moving_ns(0.0)
     return _SHARD_ROUND_S + run.num_learners * _SHARD_PUSH_S + 1e-9 * exchange_ns
 
 
 def relay_cpu_ns(run: RunSettings, num_learners: int) -> float:
-    """Returns a relay's CPU time for a full sync, as that of a leader that moves as many bytes."""
+    """Returns a relay's CPU time for a full sync, estimated from the bytes that it moves."""
     return _moving_ns((num_learners + 1) * (wire_bytes(run.codec_up) + wire_bytes(run.codec_down)))
 
 

@@ -1,6 +1,6 @@
 """Recognizes learners of earlier releases, and tells their operators what they lack.
 
-The core takes their messages as they are, because tapes record them so:
+The core receives their messages unconverted, because that is how tapes record them:
 
 - Release 0.1.0 pushes whole payloads even if there are shards, and sends no ``PushPreparing``.
   It stops for ``CONFIG_CONFLICT``, but retries after a reason that it does not know.

@@ -102,7 +102,8 @@ class ShardSupport:
         can_damp: whether it scales a round's merged gradient as told.
         can_freeze: whether it leaves frozen pieces as they are; new in release 0.4.0.
         handles_snapshots: whether it writes and reads its ranges of a snapshot itself.
-        serves_relays: whether it takes their sums and serves their fetches; new in release 0.4.0.
+        serves_relays: whether it accepts relays' sums and serves their fetches; new in release
+            0.4.0.
         keeps_cuts: whether it keeps replaced versions for readers; new in release 0.5.0.
     """
 
@@ -157,7 +158,7 @@ class WatcherSupport:
     One of release 0.1.0 has protocol 1, checks only SHA-256, and has none of the others.
 
     Attributes:
-        knows_all_codecs: whether it knows those that are not basic; see `basic_name`.
+        knows_all_codecs: whether it knows the codecs that are not basic; see `basic_name`.
         protocol: the protocol version, which selects the checksum of payloads.
         digest_kind: the digest by which it verifies a published copy.
         fetches_ranges: whether it can fetch updates from shards.
@@ -196,7 +197,7 @@ class WatcherSupport:
 def settings_as_text(settings: RunSettings, protocol: int) -> dict[str, object]:
     """Returns the settings to send to a standby. They are text, because JSON has no infinity."""
     values = asdict(settings)
-    # An older standby refuses unknown settings, which is right only if the run uses them.
+    # A standby refuses settings that its release lacks, so omit them unless the run uses them.
     unknown = ("error_feedback", "outer_optimizer") if protocol == UNNEGOTIATED else ()
     for name in (*unknown, *newer_defaults(RunSettings)):
         if values[name] == getattr(RunSettings(), name):
@@ -209,8 +210,8 @@ def comparable_settings(
 ) -> tuple[dict[str, object], dict[str, object]]:
     """Returns the standby's and the leader's settings in a form in which they must be equal.
 
-    Settings that only a newer leader knows are dropped. Those that an older leader lacks count as
-    their defaults, because any other value would change the run at a failover.
+    Settings that only a newer leader knows are dropped. Settings that an older leader lacks count
+    as their defaults, because any other value would change the run at a failover.
     """
     newest = ours().newest
     omitted = {name: str(value) for name, value in newer_defaults(RunSettings).items()}

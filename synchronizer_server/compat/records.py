@@ -2,14 +2,14 @@
 
 It lacks the keys ``accounts`` and ``extensions``, and those releases refuse an unknown key. A run
 that they could continue is still written in it, so that a fleet can be upgraded one process at a
-time. The newer data then lies in ``tokens_processed_by_learner``, under names such as
+time. The newer data is then stored in ``tokens_processed_by_learner``, under names such as
 ``"learner-0 discarded"``. No learner id has a space, so those releases never look such names up.
 
 Release 0.5.0 adds up the numbers whose names it does not know, so other values are spelled out in a
-name whose number is 0: ``"learner-0 marks 52,7,360,1 53,7,364,0"``. The unnamed source's seed lies
-there too, because it must be committed, replicated and restored together with the leases.
+name whose number is 0: ``"learner-0 marks 52,7,360,1 53,7,364,0"``. The unnamed source's seed is
+stored there too, because it must be committed, replicated and restored together with the leases.
 
-Records of release 0.5.0 have no marks, and those of earlier releases have no accounts at all.
+Records of release 0.5.0 have no marks, and earlier records have no accounts at all.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Completes the settings that earlier releases stored.
 
 Two other differences need no conversion. Stores of release 0.1.0 hold SHA-256 digests, which show
-their own kind. Releases before 0.6.0 refuse a data position with ``restored_places``, so those are
-written only if there are any.
+their own kind. Releases before 0.6.0 refuse a data position with ``restored_places``, so that field
+is written only if it is not empty.
 """
 
 from __future__ import annotations

@@ -254,7 +254,7 @@ class Leadership:
         self._do(self.core.promotion.void())
 
     def claim_of_begun(self, term: int) -> Claim | None:
-        """Returns the highest claim seen, or an anonymous one if the store's ``term`` is later.
+        """Returns the highest claim seen, or an anonymous claim if the store's ``term`` is later.
 
         Neither this store nor a learner follows an earlier term. The leader of such a term must
         learn that a later one has begun, or it would lead forever after the lease store is emptied.

@@ -203,7 +203,7 @@ async def _read_run(settings: RunSettings, resources: Resources) -> tuple[Layout
 async def _resume(
     loaded: Loaded, settings: RunSettings, resources: Resources, claim: Claim | None
 ) -> tuple[Loaded, Restored]:
-    """Returns the store's state as this run continues it, and the core's part of that."""
+    """Returns the state to resume from, both as loaded and as the core needs it."""
     description = await resources.store_runner.submit(resources.store.read_run)
     record = with_own_data(loaded[0], description, settings)
     _check_data(record, settings)

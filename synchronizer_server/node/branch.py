@@ -67,12 +67,12 @@ def branch_stores(
     skip_data: str | None = None,
     salt: str = "",
 ) -> RestoreResult:
-    """Makes empty stores those of a new run, which begins at a snapshot of another.
+    """Initializes empty stores with a new run that begins at another run's snapshot.
 
     Args:
         paths: the stores of the branch.
         run_id: its id.
-        snapshots: its own folder or URL of snapshots; by default that in the store.
+        snapshots: its own folder or URL of snapshots; by default the folder in the store.
         source: the parent's folder or URL of snapshots.
         choice: see `restore.choose`.
         skip_data: see `restore.restore_snapshot`.
@@ -146,7 +146,7 @@ def _run_of(folder: Location) -> tuple[str, RunDescription]:
 def _relabelled(
     folder: Location, manifest: Manifest, run_id: str, salt: str
 ) -> tuple[Parent, str, dict[str, bytes]]:
-    """Returns the parent, the branch's uid, and those files of a snapshot that name their run."""
+    """Returns the parent, the branch's uid, and new versions of the files that name the run."""
     record_file = record_name(manifest.name.global_step)
     parent_id, description = _run_of(folder)
     envelope = decode_record(b"".join(_blocks(folder / record_file)))

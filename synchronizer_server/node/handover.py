@@ -88,7 +88,7 @@ class Offers:
         self.relief.on_call(caller, self._clock())
 
     def on_notice(self, num_callers_needed: int | None) -> bool:
-        """Takes the leader's stall, or None if it has none. Returns whether we offer to lead."""
+        """Handles the leader's notice of a stall (None: no stall). Returns whether to offer."""
         self.relief.on_notice(num_callers_needed)
         core = self._election.leadership.core
         now = self._clock()
@@ -101,7 +101,7 @@ class Offers:
         return self._has_working_disk
 
     def _check_disk(self) -> None:
-        """Writes to the store in the background, and takes the result of the previous write."""
+        """Records the result of the previous test write, and starts the next in the background."""
         if self._disk_check is not None:
             self._has_working_disk = self._disk_check.done() and self._disk_check.result()
         if self._disk_check is None or self._disk_check.done():

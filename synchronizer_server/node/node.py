@@ -161,7 +161,10 @@ class Node:
             await cancel(ticking)
 
     async def _drop_states(self) -> None:
-        """Repairs the store while that is possible, because a standby loads it again."""
+        """Repairs the store from the ended term's states, then frees them.
+
+        This is the last chance to repair it, because the standby role loads it from disk again.
+        """
         if self._ended is not None and self._resources.scrub is not None:
             self._board.follow()
             await self._resources.scrub()

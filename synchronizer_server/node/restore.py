@@ -56,7 +56,7 @@ class RestoreResult:
         num_skipped: leased samples that will not be trained on in their epoch.
         num_ahead: the number that was given for ``skip_data``, if one was.
         skipped_steps: by fixed data shard, the inner steps whose data is skipped; None if none is.
-        unrecorded: those of these shards whose position is only a local step.
+        unrecorded: the skipping shards that have no recorded position, only a local step.
         parent: the run from which it was copied, if this restore began a branch.
         later: a newer snapshot that ``latest`` still selects, because it has no mark.
         discarded: the newer snapshots that this restore or an earlier one has marked.
@@ -188,7 +188,7 @@ def restore_snapshot(
         store: a store of the run that no synchronizer is using.
         choice: see ``choose``.
         term: lower bound for the new term.
-        skip_data: how much data after the snapshot is not trained on: ``discarded`` for that of
+        skip_data: how much data after the snapshot is not trained on: ``discarded`` for the data of
             the discarded rounds, or with data leases a number of samples.
 
     Raises:
@@ -200,9 +200,9 @@ def restore_snapshot(
 
 
 def _plan(manifests: Sequence[Manifest], choice: str, highest_term: int) -> tuple[Manifest, int]:
-    """Returns the snapshot to restore, and the new term for stores with this highest one.
+    """Returns the snapshot to restore and the new term, given the stores' highest term.
 
-    A snapshot of a later line is that of a copy of the run, and is chosen only by its name.
+    A snapshot of a later line belongs to a copy of the run, so it must be chosen by name.
     """
     own = [x for x in manifests if highest_term and x.name.line <= line_of(highest_term)]
     is_named = any(choice == str(x.name) for x in manifests)
@@ -331,7 +331,7 @@ def restore_stores(
 
 
 def _mark_discarded(location: Path | Url, restored: SnapshotName, line: int) -> None:
-    """Marks the snapshots that cannot precede the restored one, and revives that one."""
+    """Marks all snapshots after the restored one as discarded, and unmarks the restored one."""
     try:
         remove_mark(location / str(restored), line)
         for name in (manifest.name for manifest in complete_snapshots(location)):
@@ -371,10 +371,10 @@ def _snapshots_at(location: Path | Url) -> DiskSnapshots | RemoteSnapshots:
 
 
 def was_restored(path: Path, snapshots: Path | Url | None, name: SnapshotName) -> bool:
-    """Whether the run's most recent restore was that of a snapshot.
+    """Whether the run's most recent restore used the snapshot ``name``.
 
-    A store that does not say so may be a replacement. The newest snapshot then decides, so that a
-    new standby does not set back a run that has continued.
+    If the store has no record of that restore, it may be a replacement store. The newest snapshot
+    then decides, so that a new standby does not set back a run that has continued.
     """
     paths = StorePaths(path, 0)
     position = SnapshotName(*paths.newest())
@@ -443,7 +443,7 @@ def _num_to_skip(skip_data: str, cut: RoundRecord, newest: RoundRecord | None) -
 
 
 def _with_successions(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
-    """Keeps the learners drained whose shards have passed to other ids, which can then rejoin."""
+    """Keeps a learner drained if another id took over its shard, so that id can rejoin."""
     num_ids = Counter(newest.shards.values())
     replaced = {
         x.learner_id: x
@@ -455,7 +455,7 @@ def _with_successions(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
 
 
 def _at_newest_data(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
-    """Returns a record whose learners have their newest local steps, also those that came later."""
+    """Returns the cut with every learner's newest local step, including later learners."""
     later = {x.learner_id: x for x in newest.drains if x.learner_id not in cut.shards}
     return dataclasses.replace(
         cut,
@@ -472,7 +472,10 @@ def _at_newest_data(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
 def _skipped(
     at_cut: Mapping[int, ShardPosition], newest: Mapping[int, ShardPosition]
 ) -> dict[int, ShardPosition]:
-    """Returns the newest positions, each with the cut's places, to which a trainer counts back."""
+    """Returns each shard's furthest position, with the cut's places as ``restored_places``.
+
+    A trainer uses these places to set its own counters back to the cut.
+    """
     shards = {}
     for shard, position in {**at_cut, **newest}.items():
         before = at_cut.get(shard, position)

@@ -1,6 +1,6 @@
 """Chooses the value of each run setting that a synchronizer's operator leaves out.
 
-It is the leader's for a standby, or else the one in the store, or else that of the run's recipe.
+A standby adopts the leader's value. Otherwise the stored value applies, or else the recipe's.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class SettingsChoice:
 
     Attributes:
         run: their values.
-        given: the names of those that the operator has decided.
+        given: the names of the settings that the operator has set.
         store: directory of the store.
         tape_dir: directory of the tape, where that is not within the store.
         classic: the settings of a new store, should the run turn out to be a classic one.
@@ -92,7 +92,7 @@ class SettingsChoice:
             logger.log(level, "%s", text)
 
     def adopt(self, leader: RunSettings) -> None:
-        """Takes a leader's values if they differ only in settings that were left out.
+        """Adopts a leader's values if they differ only in settings that were left out.
 
         Stores disagree if one is new, or if it missed a change of the settings or the run's end.
         Nothing happens if the leader's values would not be accepted at a start.
@@ -100,7 +100,7 @@ class SettingsChoice:
         Raises:
             SettingsAdopted: with the new settings.
         """
-        if leader.unknown:  # Its release has no recipes, and does not send all settings.
+        if leader.unknown:  # A leader before 0.5.0 has no recipes, and omits some settings.
             if self.classic is None:
                 return
             leader = self.classic

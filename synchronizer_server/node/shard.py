@@ -128,8 +128,8 @@ async def run_idle(settings: ServerSettings) -> None:
 class _Meter:
     """Measures the process's use of the machine, for every heartbeat.
 
-    It asks the store's disk in the event loop on purpose. If that hangs, so would every commit, and
-    the missing heartbeats let the standby take over.
+    It queries the store's disk on the event loop on purpose. If the disk hangs, no commit can
+    succeed either, and the missing heartbeats let the standby take over.
     """
 
     def __init__(self, settings: ServerSettings) -> None:

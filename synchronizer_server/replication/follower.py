@@ -102,8 +102,8 @@ class Follower:
         key: both sides of a stream prove that they hold it.
         security: how connections are protected.
         on_change: called after any of the attributes has changed.
-        on_notice: takes `Stall.num_callers_needed` from each notice, or None if the leader is not
-            stalled or is gone; returns whether this standby offers to lead.
+        on_notice: called with `Stall.num_callers_needed` from each notice, or None if the leader is
+            not stalled or is gone; returns whether this standby offers to lead.
         opener: opens the gRPC channel to the leader.
         fragments: holds the fragments; by default the store does.
 
@@ -179,7 +179,7 @@ class Follower:
         self._on_change()
 
     def _load(self) -> WarmStates:
-        """Runs in the store's runner, and so after any write that an ended stream began."""
+        """Loads the store once. It runs in the store's runner, after any write still in flight."""
         if self._states is None:
             states = WarmStates(self._store.state_at)
             self.record, loaded = self._store.load() or (None, {})
@@ -206,7 +206,7 @@ class Follower:
         return self.record.versions if self.record and self._store.holds_fragments else ()
 
     async def serve(self, follow: Callable[[], Awaitable[None]]) -> None:
-        """Runs a loop around `follow` while it can store records; see `StandbyFragments.serve`."""
+        """Runs ``follow`` whenever records can be stored; see `StandbyFragments.serve`."""
         await self._fragments.serve(self, follow)
 
     async def follow(self, address: str, highest: Claim | None = None) -> None:
@@ -307,7 +307,7 @@ class Follower:
             del item
 
     async def _keep_curves(self) -> None:
-        """Writes the newest curves, beside the records, whose acknowledgements must not wait."""
+        """Writes the newest curves in a separate task, so that no acknowledgement waits."""
         while True:
             await self._has_curves.wait()
             self._has_curves.clear()
@@ -315,9 +315,10 @@ class Follower:
             await self._curve_writer.write(self._curves)
 
     async def _read_next(self, call: Call) -> pb.ReplicateResponse:
-        """Reads with a limit between records, when the leader's periodic notice is due.
+        """Reads a message. Between records, it fails if the leader's periodic notice is overdue.
 
-        The connection's own pings allow a minute, because they queue behind records.
+        gRPC's pings would notice a dead leader only after a minute. Their timeout is long because
+        they queue behind records.
         """
         is_busy = self._buffers is not None or (self._stager is not None and not self._stager.idle)
         if is_busy or not self.in_sync:
@@ -552,7 +553,7 @@ class Follower:
         self._on_change()
 
     def _install(self, transfer: Transfer) -> None:
-        """Updates store and attributes in one job, so that a cancelled stream cannot part them."""
+        """Updates the store and the attributes in one job, so that they agree after a cancel."""
         self._store.install(transfer.record, transfer.fragments, transfer.entries)
         if self._states is not None:
             self._states.unusable -= transfer.fragments.keys() - transfer.entries.keys()

@@ -27,8 +27,8 @@ class Shipment:
     Attributes:
         cut: the record and its files.
         fragments: the fragments that the standby lacks, ascending.
-        entries: the log entries of those that are sent as one.
-        states: the states of those that are sent whole, unless the standby is catching up.
+        entries: by fragment, the log entry, for fragments that are sent as a single entry.
+        states: the states of the fragments that are sent whole, unless the standby is catching up.
         held: the standby's versions if it is catching up; None if it has the record before.
     """
 
@@ -42,14 +42,14 @@ class Shipment:
 class Outbox:
     """One standby's records.
 
-    Where more than `MAX_RECORDS` would wait, they are dropped and the newest cut takes their
-    place: the newest record with every fragment that differs from what the standby was sent.
+    Where more than `MAX_RECORDS` would wait, they are dropped and replaced by the newest cut: the
+    newest record with every fragment that differs from what the standby was sent.
 
     Args:
         standby_id: the standby's id.
         held: version that the standby holds of each fragment.
         behind: whether it begins with the newest cut.
-        applies_log: whether the standby takes log entries instead of states.
+        applies_log: whether the standby accepts log entries instead of states.
 
     Attributes:
         acked_step: the global step of the last record that it acknowledged; -1 before the first.
@@ -122,7 +122,7 @@ class Outbox:
         if self._behind:
             assert newest is not None, "a standby can only be behind a record"
             if self._catch_up in self._unacked:
-                return None  # each may be the whole model, which the standby holds until it acks
+                return None  # one catch-up at a time, since each may hold the whole model
             self._catch_up = (newest.record.term, newest.record.global_step)
             # The standby's shards fetch what the leader's shards hold.
             versions = enumerate(() if newest.num_shards > 1 else newest.record.versions)
@@ -130,7 +130,7 @@ class Outbox:
             shipment = Shipment(cut=newest, fragments=lacks, held=self._held)
             self._behind = False
         elif self._catch_up in self._unacked and self._waiting[0].cut.num_shards > 1:
-            return None  # Its shards would fetch these one by one afterwards, when they are stale.
+            return None  # Wait, or the standby's shards would fetch each stale record in turn.
         else:
             shipment = self._waiting.popleft()
         record = shipment.cut.record

@@ -33,8 +33,8 @@ class ShardedStandbyFragments(StandbyFragments):
     Args:
         shards: the standby's own shards.
         settings: settings of the run.
-        on_problem: called with why the shards cannot serve that record, or with nothing. The first
-            call comes at once, because they are not connected yet.
+        on_problem: called with the reason why the shards cannot serve that record; empty if they
+            can. The first call comes at once, because they are not connected yet.
     """
 
     _group: Group
@@ -52,7 +52,7 @@ class ShardedStandbyFragments(StandbyFragments):
         on_problem(_CONNECTING)
 
     async def serve(self, stored: Stored, follow: Callable[[], Awaitable[None]]) -> None:
-        """Follows only while all shards are connected, so that the leader never counts on less."""
+        """Runs ``follow`` only while all shards are connected, since a failover needs them all."""
         while True:
             try:
                 async with self._shards.connect() as group:
@@ -103,8 +103,9 @@ class ShardedStandbyFragments(StandbyFragments):
     async def fetch(self, record: RoundRecord, on_progress: Callable[[int], None]) -> None:
         """Has the shards copy a record's versions from the leader's shards.
 
-        While one of those is unreachable, it keeps trying instead of ending the replication stream.
-        The standby then stays in sync, and can take over when the leader notices the loss too.
+        While one of the leader's shards is unreachable, this keeps trying instead of ending the
+        replication stream. The standby then stays in sync, and can take over when the leader
+        notices the loss too.
         """
         self._group.on_copied = on_progress
         while True:

@@ -77,10 +77,11 @@ class Shipper:
         self._translated: dict[int, Version] = {}
 
     def messages(self, shipment: Shipment) -> Messages:
-        """Yields a record and its tensors. Call it in the turn in which the shipment was taken.
+        """Yields a record and its tensors. Call it right after `Outbox.take`, without awaiting.
 
         Raises:
-            DilocoError: UNAVAILABLE if a file cannot be read. The next stream does without it.
+            DilocoError: UNAVAILABLE if a file cannot be read. The next stream sends that fragment
+                from memory.
         """
         states = shipment.states if shipment.held is None else self._newest().fragments
         if not self._support.applies_log:

@@ -1,7 +1,8 @@
 """Keeps the log entries that a standby still lacks, although checkpoints have replaced them.
 
-A standby gains on the leader only while it gets each missed round as a log entry. A whole fragment
-is as large as about twelve of those, and further checkpoints pass while it crosses the link.
+A standby can catch up only if it gets each missed round as a log entry. A whole fragment is as
+large as about twelve entries, and the leader writes further checkpoints while that fragment crosses
+the link.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ class LogTrail:
         self._entries: defaultdict[int, deque[KeptEntry]] = defaultdict(deque)
 
     def add(self, persisted: Persisted, acked: int) -> None:
-        """Adds a record's entries, and lets go of those up to the global step ``acked``."""
+        """Adds a record's entries, and releases all entries up to the global step ``acked``."""
         added = {x.file.fragment: x for x in persisted.cut.added}
         for fragment, state in persisted.fragments.items():
             entries = self._entries[fragment]

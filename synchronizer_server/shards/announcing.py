@@ -108,7 +108,7 @@ class RangedPush:
             self.links[shard].send(pb.ControlRequest(forget=number))
 
     def release(self) -> dict[int, int]:
-        """Returns ``numbers`` once, for a command that uses the ranges up."""
+        """Returns ``numbers`` once, for a command that consumes the ranges."""
         numbers = self.numbers
         self.numbers = {}
         for shard, number in numbers.items():

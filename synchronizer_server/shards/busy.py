@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class BusyClock:
-    """Runs while any of its runners has a job, including one that hangs."""
+    """A stopwatch that runs while any of its runners has a job, even a job that hangs."""
 
     def __init__(self) -> None:
         self._clock = asyncio.get_running_loop().time
@@ -29,7 +29,7 @@ class BusyClock:
         return self._seconds
 
     def count(self, job: asyncio.Future[T]) -> asyncio.Future[T]:
-        """Runs until a job is done, and returns that job."""
+        """Keeps the clock running until a job is done, and returns that job."""
         self._add_jobs(1)
         job.add_done_callback(lambda _: self._add_jobs(-1))
         return job

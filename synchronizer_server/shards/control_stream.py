@@ -32,7 +32,7 @@ class Obeying(ABC):
 
     @abstractmethod
     async def _describe(self, run: pb.ShardRun, description: str) -> None:
-        """Takes the run, with the whole text of its description. Later commands wait for this."""
+        """Sets up the run from its whole description. Later commands wait for this."""
 
     @abstractmethod
     def _obey(self, request: pb.ControlRequest) -> None:
@@ -56,7 +56,7 @@ class Obeying(ABC):
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the control stream")
 
     def _end(self, error: Exception) -> None:
-        # At once: a task that went on could overwrite a file that the next session has prepared.
+        # Cancel at once, or a task could overwrite a file that the next session has prepared.
         for task in self._tasks:
             task.cancel()
         self._outbox.put_nowait(error)

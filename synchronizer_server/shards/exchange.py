@@ -1,9 +1,9 @@
 """Brings each band of a merged gradient together on one shard, for `OuterOptimizer.matrix`.
 
-Every shard computes from the layout which shard works on which band. It offers its parts of the
-others' bands, reads the missing parts of its own, changes these, and offers the results back. A
-shard offers before it reads, so none can wait for another in a circle. Nothing here is durable: any
-failure ends the group, and the leader collects the round again.
+Every shard computes from the layout which shard works on which band. A shard first offers its parts
+of the other shards' bands. It then fetches the missing parts of its own bands, applies the hook,
+and offers the results back. Every shard offers before it fetches, so they cannot deadlock. Nothing
+here is durable: any failure ends the group, and the leader collects the round again.
 """
 
 from __future__ import annotations

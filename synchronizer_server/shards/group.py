@@ -1,4 +1,4 @@
-"""Commands a synchronizer's shards as one.
+"""Sends commands to all of a synchronizer's shards together.
 
 A `Group` is connected to all shards or to none. When one fails, every control stream ends, so all
 shards drop what is not durable and start again from the synchronizer's newest record.
@@ -261,7 +261,7 @@ class Group:
         link.close(blamed.message)
 
     def begin(self) -> None:
-        """Ends the greeting, in which every shard may answer whatever happens to the others."""
+        """Ends the greeting. From now on, the loss of any shard fails the whole group."""
         for link in self.links:
             link.check()
         self._has_begun = True
@@ -467,12 +467,12 @@ class Group:
         lacks_standby: bool = False,
         keeps_log: bool = False,
     ) -> None:
-        """Makes the versions of the newest record current. Once it is synced, older ones may go.
+        """Makes the newest record's versions current. Older ones are pruned once it is synced.
 
         It verifies each version against the digests of its ranges, as `load` does.
 
         Args:
-            versions: the record's versions. Only those that are new to the group are sent.
+            versions: the record's versions. Only the versions that are new to the group are sent.
             pinned: an earlier record's versions, which must remain readable.
             lacks_standby: see `Fragments.commit`.
             keeps_log: whether a standby may need log entries that a checkpoint has replaced.

@@ -51,11 +51,12 @@ class _Timing:
 class Lateness:
     """Times the commands of one connection to the shards, and keeps its verdicts in their views.
 
-    Only the oldest open command can stall, because later ones may be waiting behind it. Its time
-    passes with a shard's heartbeats, so a stall of this process counts against no shard.
+    Only the oldest open command can stall, because later commands may be queued behind it. Its
+    timer advances only when a shard's heartbeat arrives, so a pause of this process is not blamed
+    on a shard.
 
-    Shards wait for each other's norms and matrices, so one can make all of them late. The blame
-    then goes to those whose threads are busy.
+    Shards wait for each other's norms and matrices, so one slow shard can make all of them late.
+    Only the shards whose threads are busy are then blamed.
 
     Args:
         views: the shards.
@@ -132,7 +133,7 @@ class Lateness:
             self._set_stalled(shard, owed_s[shard] if is_stalled else 0.0)
 
     def _awaited(self) -> list[int]:
-        """Returns the shards that owe the oldest result, without those that wait for them."""
+        """Returns the shards that owe the oldest result; only the busy ones, if any is busy."""
         owing = sorted(self._commands[0].owed_s) if self._commands else []
         return [x for x in owing if self._shards[x].is_busy] or owing
 

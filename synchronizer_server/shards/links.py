@@ -74,7 +74,7 @@ class ShardView:
 
 
 class SilenceTimer:
-    """Expires a deadline after a silence, without the time in which this process was stalled.
+    """Expires a deadline after a silence, not counting any time that this process was stalled.
 
     After such a stall, a shard's heartbeats are waiting unread, and the shard is not to blame.
     """
@@ -111,7 +111,7 @@ class Commands:
     """Queues commands to a shard or a relay in order, and matches their results.
 
     Attributes:
-        on_staged: by the number of an expected range, what takes the bytes that have arrived of it.
+        on_staged: by the number of an expected range, a callback for the bytes that have arrived.
     """
 
     def __init__(self) -> None:
@@ -153,7 +153,7 @@ class Commands:
             yield request
 
     def take(self, response: pb.ControlResponse) -> bool:
-        """Takes a message of the other end. Returns whether it is the result of a command."""
+        """Handles a message from the other end. Returns whether it is the result of a command."""
         for number, num_bytes in sorted(response.staged_bytes.items()):
             if number in self.on_staged:
                 self.on_staged[number](num_bytes)

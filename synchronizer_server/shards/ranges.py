@@ -74,7 +74,7 @@ class Workers:
 class Ranges:
     """One shard's part of a run. It outlives the connections to the synchronizer.
 
-    Versions are those of whole fragments, as the synchronizer names them.
+    A version here is the whole fragment's version, as the synchronizer names it.
 
     Args:
         layout: the run's layout.
@@ -160,10 +160,10 @@ class Ranges:
         self.prepared[fragment] = merged
 
     async def load(self, fragment: int, version: Version, copy: Copy | None) -> FragmentState:
-        """Makes a version current: the prepared one, or from its files, or else by ``copy``.
+        """Makes a version current. Uses the prepared state, local files, or else ``copy``.
 
         Raises:
-            DilocoError: STORE_LOST or STORE_CORRUPT without ``copy``; what that raises.
+            DilocoError: STORE_LOST or STORE_CORRUPT without ``copy``; any error of ``copy``.
         """
         self.num_elements(fragment)
         merged = self.prepared.get(fragment)

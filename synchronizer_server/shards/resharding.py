@@ -1,8 +1,8 @@
 """Makes a store and its shards agree, before their synchronizer takes any role.
 
-That may mean loading a restored snapshot, moving the run to another number of shards, or giving up
-rounds that a power cut has taken from a shard. A move ends with the atomic replacement of one
-record, so one that is interrupted just starts again.
+That may mean loading a restored snapshot, moving the run to another number of shards, or discarding
+rounds that a shard lost in a power cut. A move ends with the atomic replacement of one record, so
+an interrupted move just starts again.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _PEER_WAIT_TIMEOUTS: Final = 10
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Resharding:
-    """The start of one synchronizer.
+    """The work on a store and its shards at the start of one synchronizer.
 
     Attributes:
         store: its store.

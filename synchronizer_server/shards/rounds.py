@@ -116,7 +116,7 @@ class Rounds:
         return self._compute(global_step, adding())
 
     def on_squares(self, squares: pb.Squares) -> None:
-        """Takes the squares of all shards, for which the sum of a round is waiting."""
+        """Passes the squares from all shards to the round's sum, which is waiting for them."""
         if (waiting := self._squares.pop(squares.global_step, None)) is None:
             raise malformed("the leader sent squares that this shard did not ask for")
         waiting.set_result(squares.values)

@@ -177,7 +177,7 @@ class Shard:
             yield update
 
     def ranges_for(self, layout: Layout, share: Share, settings: RunSettings) -> Ranges:
-        """Returns the ranges of a run. Those in memory are kept if they are the same."""
+        """Returns the ranges of a run. Reuses the ranges in memory if they match."""
         held = self.ranges
         retained = settings.retained_updates
         wanted = settings.run_id, layout.fingerprint, share, retained
@@ -309,7 +309,7 @@ class Session(Obeying):
         return super()._failure(error)
 
     async def _beat(self) -> None:
-        """Sends heartbeats while the synchronizer's arrive, so that they prove both directions."""
+        """Sends heartbeats only while the synchronizer's arrive, so each proves both directions."""
         while True:
             await asyncio.sleep(self._hello.timeout_seconds / BEATS_PER_TIMEOUT)
             if self._silent_s > self._hello.timeout_seconds:
@@ -415,7 +415,7 @@ class Session(Obeying):
     ) -> dict[int, bytes]:
         """Makes versions current, and returns their slab digests.
 
-        A copy that is in flight when another fails still ends, so the next attempt builds on it.
+        If one copy fails, the others in flight still finish, so that the next attempt can use them.
         """
         copy = partial(self._copy, ranges, source) if source else None
         due = deque(versions.items())
@@ -521,7 +521,7 @@ class Session(Obeying):
     async def _read_from(
         self, source: str, request: pb.ReadRequest, num_bytes: int = 0
     ) -> AsyncGenerator[pb.ReadResponse, None]:
-        """Calls another shard's Read, with stripes if about so many bytes cross a long link."""
+        """Calls another shard's Read, with stripes if ``num_bytes`` is large and the link long."""
         if source not in self._sources:
             self._sources[source] = self._shard.dial(source)
         stub = shard_pb2_grpc.ShardServiceStub(with_raw_chunks(self._sources[source]))

@@ -190,7 +190,7 @@ class RangeStore:
     # -- writing ----------------------------------------------------------------------------------
 
     def write(self, file: RangeFile, parts: Sequence[Payload], base: Position | None) -> None:
-        """Writes or replaces a file; ``base`` is that of a log entry."""
+        """Writes or replaces a file; ``base`` is the version that a log entry builds on."""
         try:
             if file.is_entry and self.defers_sync:
                 self._folder.write_unsynced(file.name, parts)
@@ -217,7 +217,7 @@ class RangeStore:
             self._forget([file])
 
     def check_room(self) -> None:
-        """After a log entry could not be written, raises until a file of its size can be."""
+        """After a log entry failed to write, raises until the disk accepts a file of that size."""
         if self._failed_bytes:
             self._folder.write(_ROOM_TEST, [memory.zeros(self._failed_bytes, np.uint8).data])
             self._folder.remove(_ROOM_TEST)
@@ -237,7 +237,7 @@ class RangeStore:
         Args:
             committed: names the version in the newest durable record.
             num_retained: earlier versions that must remain rebuildable.
-            pinned: further versions that must.
+            pinned: further versions that must remain rebuildable.
             log_bytes: the newest entries stay up to this size, for a standby that lacks them.
         """
         existing = self._of(committed)
@@ -254,7 +254,7 @@ class RangeStore:
         return self._forget(file for file in self._all() if file.share != share)
 
     def remove(self, files: Iterable[RangeFile]) -> None:
-        """Removes files. A failure is only logged, and is made up for after the next start."""
+        """Removes files. A failure is only logged; the files are pruned after the next start."""
         try:
             for file in files:
                 if file not in self._of(file):  # else it has been written again

@@ -27,7 +27,7 @@ NO_ENTRIES: Final[Entries] = MappingProxyType({})
 
 
 def is_seeded_again(kept: RunDescription, given: RunDescription, global_step: int) -> bool:
-    """Whether a store at ``global_step`` holds only a seed, and the descriptions differ in the uid.
+    """Whether the store holds only a seed, and the two descriptions differ at most in the uid.
 
     A leader can die with a seed that no standby has received. Its successor then draws another uid,
     and the store may adopt that, because it has no training to lose.

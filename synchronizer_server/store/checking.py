@@ -1,4 +1,4 @@
-"""Compares stored files with their checksums, block by block, so that none must fit into memory."""
+"""Verifies the checksums of stored files block by block, without loading a whole file."""
 
 from __future__ import annotations
 

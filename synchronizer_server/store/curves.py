@@ -1,4 +1,4 @@
-"""Writes a run's curves beside the store's runner, so that no commit waits for them."""
+"""Writes a run's curves outside the store's runner, so that no commit waits for them."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ class CurveWriter:
 
 
 def restore_curves(store: DiskStore, snapshot: SnapshotName) -> None:
-    """Takes over a restored snapshot's curves. Without any, the next leader cuts the store's."""
+    """Replaces the store's curves with a restored snapshot's curves.
+
+    If the snapshot has none, the next leader truncates the store's curves instead.
+    """
     try:
         if (curves := store.read_curves(snapshot)) is not None:
             store.keep_curves(curves)

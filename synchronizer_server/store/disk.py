@@ -15,9 +15,9 @@ A record names a checkpoint and the log entries after it for each fragment, so a
 files is a complete cut of the group. A record file appears only after those files are safe. A crash
 in between leaves files that no record names, which the next commit removes.
 
-A standby's store gets its records by ``install``. Their files are in the directory of the term
-whose leader sent them, so what an older term left behind is never replaced, even where it is not on
-the final lineage.
+A standby's store gets its records by ``install``. Their files go into the directory of the term
+whose leader sent them. An older term's files are therefore never replaced, even if a failover
+discarded their rounds.
 
 The durability modes:
 
@@ -110,7 +110,7 @@ logger = logging.getLogger(__name__)
 
 _LARGE_BYTES: Final = 1 << 20
 _FALLBACK_RECORDS: Final = MAX_UNSYNCED_ROUNDS + 2
-"""The last synced record of a store with shards, those after it, and one that is being synced."""
+"""Records kept with shards: the last synced one, the unsynced ones, and one being synced."""
 
 
 class DiskStore:
@@ -121,15 +121,17 @@ class DiskStore:
     ``commit`` has returned. A standby calls ``install`` instead of the last two, until a failover
     begins a term on its newest record.
 
-    If shards hold the fragments, the store keeps only records. It then takes and returns no states.
+    If shards hold the fragments, the store keeps only records. Its methods then accept and return
+    no fragment states.
 
     Args:
         path: directory of the store, on any `Volume`. It is created when missing.
         run_id: the run; a store of another run is refused.
         durability: ``disk``, ``standby`` or ``async``, see the module.
         keep_rounds: round records to keep in each term, at least 1.
-        keep_terms: newest terms whose records are kept, at least 1. Those of earlier terms are
-            removed after ``num_retained`` full syncs, before they pin a second copy of the model.
+        keep_terms: newest terms whose records are kept, at least 1. Records of past terms are
+            removed anyway after ``num_retained`` full syncs, or they would keep a second copy of
+            the model on disk.
         num_retained: older versions of each fragment that `state_at` can rebuild.
         checkpoint_every: merges of a fragment between two of its checkpoints.
         background: writes checkpoints and removes large files; by default a thread of this store.
@@ -142,7 +144,8 @@ class DiskStore:
     Attributes:
         snapshots: its snapshots, whose methods may run beside commits. Their folder may hang, so
             no commit uses it.
-        originals: the small files that `checks` covers. Others add theirs, in the store's runner.
+        originals: the small files that `checks` covers. Other modules add their own files, from the
+            store's runner.
         num_loaded: fragments that it has loaded or moved in. Any thread may read it.
 
     Raises:
@@ -358,7 +361,7 @@ class DiskStore:
             self._restore_buffers()
 
     def write_ahead(self, fragment: int, entry: LogEntry) -> None:
-        """Starts on a log entry of the current term, so that its ``commit`` takes less time.
+        """Starts writing a log entry of the current term, so that its ``commit`` is faster.
 
         The digest of the entry's result may still change. Nothing counts before the commit, which
         does not depend on this call. It never blocks or raises, and may come from any thread.
@@ -408,14 +411,14 @@ class DiskStore:
     ) -> None:
         """Stores a record that a standby has received from the leader.
 
-        Whatever the store held before, ``load`` returns this cut afterwards. A term that was
-        current here ends. A record of the newest term that the store is past, or holds already,
-        changes nothing.
+        Whatever the store held before, ``load`` returns this cut afterwards. Any term that this
+        store was leading ends. If the store already holds this record or a later one of the same
+        term, nothing changes.
 
         Args:
             record: seed, round or first record of a term not below ``highest_term``.
-            fragments: at least those whose version (digest included) differs from that of the
-                newest record here; the others are ignored.
+            fragments: at least the fragments whose version (digest included) differs from the
+                store's newest record; the others are ignored.
             entries: as for ``commit``.
 
         Raises:
@@ -502,7 +505,10 @@ class DiskStore:
             logger.warning("old rounds could not be removed yet: %s", error.message)
 
     def _watch(self, record: RoundRecord, logs: Sequence[FragmentLog]) -> None:
-        """Has the next commit look for the record, all checkpoints and its own fragment's log."""
+        """Lists the files whose existence the next commit checks, to notice a removed store.
+
+        They are this record, all checkpoints, and the log of the fragment that is merged next.
+        """
         following = logs[(record.global_step + 1) % len(logs)].entries if logs else ()
         watched = (*(log.checkpoint for log in logs), *following)
         self._written = (self._record_path(record), *map(self._paths.file, watched))
@@ -526,7 +532,7 @@ class DiskStore:
         return newest_num_shards(self._paths, self._run_id)
 
     def move_to_shards(self, record: RoundRecord, num_shards: int) -> None:
-        """Replaces the newest record by one whose fragments shards hold, and removes their files.
+        """Rewrites the newest record for a store with shards, and removes the fragments' files.
 
         Raises:
             DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``. The store holds either record whole.
@@ -534,7 +540,7 @@ class DiskStore:
         self._replace_tip(self._envelope(record, (), num_shards, forced=True))
 
     def move_from_shards(self, read: Callable[[int], FragmentState]) -> None:
-        """Stores the fragments that ``read`` returns as those of the newest record.
+        """Rewrites the newest record for a store without shards. ``read`` returns a fragment.
 
         Raises:
             DilocoError: as `move_to_shards` and ``read``.
@@ -558,7 +564,7 @@ class DiskStore:
         self._discard([directory / RESTORING_FILE for _, directory in self._paths.terms()])
 
     def snapshot_to_load(self) -> SnapshotRanges | None:
-        """Returns the restored snapshot that holds the newest record's fragments, until a move."""
+        """Returns the restored snapshot whose fragments are yet to be loaded; None without one."""
         term, global_step = self._paths.newest()
         with storage_errors(directory := self._paths.term(term)):
             pending = pending_restore(directory, global_step)
@@ -612,7 +618,7 @@ class DiskStore:
         return buffers
 
     def keep_buffers(self, buffers: BufferSet) -> None:
-        """Replaces the model's buffers, durably. Snapshots hold the set of their moment.
+        """Replaces the model's buffers, durably. Existing snapshots keep their own set.
 
         Raises:
             DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``, ``STORE_REMOVED``; the old set stays.
@@ -626,7 +632,7 @@ class DiskStore:
         self._discard([self._paths.buffers])
 
     def _restore_buffers(self) -> None:
-        """Replaces the buffers by those of the snapshot that the new term began on."""
+        """Replaces the store's buffers with the restored snapshot's buffers."""
         buffers = self._restored_buffers
         self._restored_buffers = None
         self._gone_back = False
@@ -710,8 +716,8 @@ class DiskStore:
     ) -> tuple[RoundRecord, Mapping[int, FragmentState]]:
         """Resumes from the cut of a snapshot, in place of ``load``.
 
-        It takes effect with ``begin_term``; until then nothing has changed. Newer
-        rounds stay in the directories of their terms as long as others of that age.
+        It takes effect with ``begin_term``; until then nothing has changed. The discarded rounds
+        stay in the directories of their terms until they are pruned as usual.
 
         Raises:
             DilocoError: ``SNAPSHOT_NOT_FOUND`` where there is no complete one of that name;
@@ -727,7 +733,7 @@ class DiskStore:
                 raise
             logger.warning("the rounds after snapshot %s are damaged: %s", name, error.message)
         self.snapshots.put_back(name, envelope)
-        self._read_run()  # An empty store has taken the snapshot's.
+        self._read_run()  # An empty store has just received the snapshot's description.
         self._kept = [kept for kept in self._kept if kept.record != envelope.record]
         self._kept.append(envelope)
         self._logs.start(envelope)
@@ -822,7 +828,7 @@ class DiskStore:
             self._sync_files({self._record_path(newest.record), *self._fragment_paths(newest)})
 
     def _sync_files(self, paths: set[Path]) -> None:
-        """Syncs those of the files that have not been synced yet."""
+        """Syncs any of these files that have not been synced yet."""
         due = paths & self._unsynced
         sync_all(due)
         self._unsynced -= due
@@ -880,7 +886,7 @@ class DiskStore:
         if self._stored is None or terms - {tip.term}:
             self._sweep(records | set(map(self._paths.file, needed)))
         else:
-            # The last go first, so that no record outlives its files.
+            # Paths are removed in reverse order, so that no record outlives its files.
             self._discard_soon([*map(self._paths.file, unneeded), *map(self._record_path, dropped)])
         self._stored = needed
         self._logs.created = set()

@@ -20,12 +20,13 @@ from synchronizer_server.store.priority import CommitPriority
 class DiskFiles:
     """Holds checkpoints and log entries. Different files may be used from different threads.
 
-    A round waits for five syncs. One after the other, they can take longer than its merge. Two
-    threads therefore write large log entries: one finishes a round's entry while the caller syncs
-    the record, and the other drafts the entry of the next round.
+    A round waits for five fsyncs, which in sequence can take longer than its merge. Two threads
+    therefore write large log entries: one finishes a round's entry while the caller syncs the
+    record, and the other drafts the entry of the next round.
 
     Attributes:
-        priority: a checkpoint that is written without it pauses for the threads that hold it.
+        priority: held by the threads that write for a commit. A background checkpoint pauses for
+            them.
     """
 
     def __init__(self, paths: StorePaths) -> None:

@@ -126,7 +126,7 @@ class Draft:
         return len(header) == self._header_bytes and body is self._body
 
     def finish(self, header: bytes | memoryview) -> None:
-        """Adds a header that `fits`. The result is that of `write_atomic` with ``sync``."""
+        """Adds a header that `fits`. The effect equals `write_atomic` with ``sync``."""
         with _temporary(self._path, 0) as temporary:
             # Whole blocks, or the kernel would first read the rest of the last one.
             start = bytes(header) + self._body[: -len(header) % BLOCK_BYTES]

@@ -101,7 +101,7 @@ class StoreIdentity:
 
     @property
     def may_have_lost_rounds(self) -> bool:
-        """Whether a power cut may have taken rounds for which Redis still lists it as in sync.
+        """Whether the store may have lost rounds in a power cut, though Redis lists it in sync.
 
         A lost round may leave no trace, so every restart of the machine counts as a power cut.
         """
@@ -117,7 +117,7 @@ class StoreIdentity:
         self._change(replace(self._flags, unsynced_in_boot=self._boot if self._defers_sync else ""))
 
     def mark_leading(self) -> None:
-        """Records that the store has begun a term, so that its rounds are those of the run."""
+        """Records that the store has begun a term, so that its rounds now define the run."""
         self.set_in_sync(True)
         self.mark_complete()
 
@@ -163,7 +163,7 @@ class StoreIdentity:
 
 @cache
 def boot_id() -> str:
-    """Returns the id of the kernel's current boot, or one of this process where it has none."""
+    """Returns the id of the kernel's current boot, or a random id if it provides none."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     except OSError:

@@ -7,13 +7,13 @@ from typing import Final
 from decoupled_diloco.outer import FragmentState
 
 MAX_UNSYNCED_ROUNDS: Final = 7
-"""Published rounds that a power cut may take from shards, unless the durability is ``disk``."""
+"""Published rounds that shards may lose in a power cut, unless the durability is ``disk``."""
 
 
 def is_checkpoint_due(
     fragment: int, global_step: int, *, log_length: int, num_fragments: int, every: int
 ) -> bool:
-    """Whether to checkpoint a version that ``log_length`` entries separate from its checkpoint.
+    """Whether to checkpoint a fragment with ``log_length`` entries since its last checkpoint.
 
     Fragments take turns, so that every full sync writes the same share of the model. A fragment
     that has missed its turn is due once its log is longer than ``every``.
@@ -23,5 +23,5 @@ def is_checkpoint_due(
 
 
 def max_catch_up_bytes(state: FragmentState) -> int:
-    """Returns the most log bytes with which a standby catches up. Beyond, the state is smaller."""
+    """Returns the most log bytes worth sending to a standby, which is the size of the state."""
     return sum(vector.nbytes for vector in state.all_named().values())

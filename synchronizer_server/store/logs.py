@@ -1,8 +1,8 @@
 """Keeps every fragment as a checkpoint and a log, and checkpoints them in the background.
 
-A round appends its merged gradient to the log of its fragment. After every so many merges, the
-fragment's state is written as a new checkpoint. The next record then names that checkpoint instead
-of the entries before it, so no crash can leave a record without its files.
+A round appends its merged gradient to the log of its fragment. Every ``checkpoint_every`` merges,
+the fragment's state is written as a new checkpoint. The next record then names that checkpoint
+instead of the entries before it, so no crash can leave a record without its files.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class Logs:
         num_retained: older versions of each fragment that `state_at` can still rebuild.
 
     Attributes:
-        created: files that may have been written, for the store to remove those it does not need.
+        created: files that may have been written, so that the store can remove the unneeded ones.
     """
 
     def __init__(
@@ -153,7 +153,7 @@ class Logs:
         )
 
     def _find(self, fragment: int, version: Version) -> FragmentLog | None:
-        """Prefers the version itself: another with its digest may have another momentum."""
+        """Finds a version's log. An exact match wins, as equal digests may differ in momentum."""
         recent = self._recent
         held = recent[fragment] if recent else ()
         found = [log for known, log in held if known.may_equal(version)]
@@ -161,7 +161,7 @@ class Logs:
         return found[-1] if found else None
 
     def needed(self, also: Sequence[Sequence[FragmentLog]] = ()) -> set[FileId]:
-        """Returns the files that must stay: those in use here, and those of the given logs."""
+        """Returns the files that must stay: all files in use here, and the files of ``also``."""
         logs = {id(log): log for recent in self._recent for _, log in recent}
         for group in (*also, *(cut.logs for cut in self._cuts)):
             logs.update((id(log), log) for log in group)
@@ -322,7 +322,7 @@ def checkpoint_id(record: RoundRecord, fragment: int) -> FileId:
 
 
 def _shortened(log: FragmentLog, checkpoint: FragmentLog) -> FragmentLog:
-    """Returns a log that starts from a newer checkpoint, or ``log`` if that is not of its line."""
+    """Returns ``log`` rebased on a newer checkpoint, or unchanged if it lacks that version."""
     entry = checkpoint.checkpoint._replace(is_entry=True)
     if entry not in log.entries:
         return log

@@ -20,8 +20,8 @@ class Manifest:
         versions: the cut's versions, abbreviated for display. The record has them in full.
         participants: incarnation of every learner whose checkpoint it includes.
         left_out: why the other learners that were live at the cut are not in it.
-        discarded_by: the lines of the run that have gone back past it. Marks beside the manifest's
-            file hold this, since that file never changes.
+        discarded_by: the lines of the run (see `line_of`) in which a restore has discarded this
+            snapshot. The manifest's file never changes, so marker files next to it store this.
     """
 
     name: SnapshotName
@@ -33,7 +33,7 @@ class Manifest:
     discarded_by: frozenset[int] = frozenset()
 
     def is_discarded(self, line: int | None = None) -> bool:
-        """Whether a line, or one before it, has gone back past it. None stands for the newest."""
+        """Whether a restore in ``line`` or an earlier line discarded it; None means any line."""
         return any(line is None or other <= line for other in self.discarded_by)
 
     @property

@@ -1,4 +1,4 @@
-"""Repeats no work on a run's description, which takes seconds for 100,000 tensors.
+"""Caches the work on a run's description, which takes seconds for 100,000 tensors.
 
 JSON is encoded and decoded without releasing the GIL. On a slow machine that can break a connection
 to a shard, and the next connection would break in the same way.
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 def remembering_last(function: Callable[P, T]) -> Callable[P, T]:
-    """Keeps the last result, for unhashable arguments too. Callers must change neither."""
+    """Caches the last call, even with unhashable arguments. Do not mutate them or the result."""
     last: list[tuple[object, T]] = []
 
     def call(*args: P.args, **kwargs: P.kwargs) -> T:

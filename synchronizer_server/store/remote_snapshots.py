@@ -96,7 +96,7 @@ class RemoteSnapshots:
         stop: threading.Event,
         on_copied: Callable[[], None] = lambda: None,
     ) -> None:
-        """Uploads a pinned snapshot, completes it, and removes those that it outdates.
+        """Uploads a pinned snapshot, completes it, and removes outdated snapshots.
 
         Args:
             manifest: the snapshot.
@@ -114,7 +114,7 @@ class RemoteSnapshots:
             for file_name in sizes:
                 objects.write(folder / file_name, _until(stop, source / file_name))
                 on_copied()
-        # The leader of a later term may have pruned the files, taking them for abandoned.
+        # The leader of a later term may have pruned the files as abandoned.
         if stop.is_set() or not sizes.items() <= objects.sizes(folder).items():
             raise _abandoned()
         check_written(source, folder)

@@ -19,7 +19,7 @@ _OF_RECIPE: Final = ("recipe", *RECIPES[FAST])
 
 
 def describe_recipe_values(settings: RunSettings) -> RunDescription:
-    """Returns the part of a description that tells a snapshot's recipe. A classic run has none."""
+    """Returns the keys that record a run's recipe in its description; none for a classic run."""
     if settings.recipe == CLASSIC:
         return {}
     return {_RECIPE_KEY: {name: getattr(settings, name) for name in _OF_RECIPE}}

@@ -19,7 +19,7 @@ INTERVAL_S: Final = 10.0
 _LONG_PASS_S: Final = 5.0
 _PAUSE_FACTOR: Final = 50
 _MAX_PAUSE_S: Final = 60.0
-"""In the background, each check is followed by a pause that is this much longer, up to a limit."""
+"""A background check is followed by a pause of `_PAUSE_FACTOR` times its duration, up to this."""
 
 
 class Damage(NamedTuple):
@@ -43,7 +43,7 @@ class Scrubber:
     """Checks and repairs the store of a synchronizer or of a shard.
 
     Args:
-        checks: yields the checks of one pass. Each is taken only when its turn has come.
+        checks: yields the checks of one pass. Each is drawn only just before it runs.
         reader: runs the checks, and nothing that a round waits for.
         writer: runs the repairs, in order with the store's other writes.
         report: receives the message of each finding, and an empty one after a pass without any.

@@ -126,7 +126,7 @@ class DiskSnapshots:
         write_durably(directory / record_name(name.global_step), record)
 
     def keep(self, manifest: Manifest, keep: int) -> None:
-        """Verifies a snapshot, writes its manifest, and tries to remove those no longer kept.
+        """Verifies a snapshot, writes its manifest, and tries to remove outdated snapshots.
 
         Args:
             manifest: names a pinned snapshot and its learners.
@@ -257,7 +257,7 @@ class DiskSnapshots:
         return names_among(path.name for path in listing(self._paths.snapshots))
 
     def _own_names(self) -> list[SnapshotName]:
-        """Returns those of `_names` that no other copy of the run has written."""
+        """Like `_names`, without the snapshots that another copy of the run has written."""
         line = line_of(max((term for term, _ in self._paths.terms()), default=0))
         return [name for name in self._names() if name.line == line]
 
@@ -284,8 +284,8 @@ def manifest_in(folder: Path | Url, data: bytes | None) -> Manifest | None:
 def retained(complete: Iterable[Manifest], keep: int, pinned: Path) -> set[SnapshotName]:
     """Returns the snapshots that stay: the one in ``pinned``, and the newest ``keep`` of its line.
 
-    Those of a history that a restore has discarded count as the oldest. Otherwise they would
-    displace the restored snapshot, which is the last one that is known to be good.
+    Snapshots that a restore has discarded count as the oldest. Otherwise they would displace the
+    restored snapshot, which is the last one that is known to be good.
     """
     new = SnapshotName.parse(pinned.name)
     record = _record_in(pinned).record

@@ -40,7 +40,7 @@ ALWAYS_KEPT: Final = (
     "outer_optimizer", "outer_learning_rate", "outer_momentum", "outer_tile", "trainer_json",
     "weighting", "recipe",
 )  # fmt: skip
-"""Those that the state depends on. Every settings file yields at least these."""
+"""The settings that the stored state depends on. Every settings file yields at least these."""
 
 _FILE: Final = "settings.json"
 
@@ -62,7 +62,8 @@ def stored_settings(store: Path, tape_dir: Path | None = None) -> dict[str, Any]
 
     Only reads, and needs no lock. The result is empty until the run has its first record. A store
     from release 0.1.0 has no settings file. Its settings are read from the tape, or else
-    partly inferred from the newest record and the description, as are those of a restored snapshot.
+    partly inferred from the newest record and the description. The same applies to a store that was
+    restored from a snapshot.
 
     Args:
         store: directory of the store; it may be missing.

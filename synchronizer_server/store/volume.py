@@ -1,7 +1,7 @@
 """The file system under a store or a shard.
 
 Both reach their files only through the methods of `Path` and through the path's `Volume`, never
-through ``os``. The fault simulation can therefore run them unchanged on paths that lie in memory.
+through ``os``. The fault simulation can therefore run them unchanged on paths in memory.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ _LOCAL: Final = Volume()
 
 
 def volume_of(path: Path) -> Volume:
-    """Returns the volume that a path lies on. A path in memory names its own."""
+    """Returns a path's volume: the local disk, unless the path has its own ``volume``."""
     return getattr(path, "volume", _LOCAL)
 
 
@@ -176,7 +176,7 @@ class _FileLock:
         self._descriptor: int | None = self._open(os.O_CREAT)
 
     def is_held(self) -> bool:
-        """See `Lock`. A file that a cleaner has purged for its age is made anew."""
+        """See `Lock`. Recreates the lock file if a cleanup job has deleted it for its age."""
         assert self._descriptor is not None, "it was not released"
         with contextlib.suppress(FileNotFoundError):
             return os.path.samestat(os.stat(self._path), os.fstat(self._descriptor))
