@@ -10,10 +10,10 @@ therefore carries the oldest version of a range, so a version 1 peer accepts the
 Changes by version:
 
 - 1: the first release.
-- 2: versions are negotiated (Join, GetRun, Replicate). A standby treats unknown leader settings as
-  those of a newer version instead of a conflict. Adds `error_feedback`, which a version 1 learner
-  ignores. Payloads may be checked by XXH3-128. Adds blockwise codecs and `auto`; a version 1
-  learner refuses a run that uses them. Adds `outer_optimizer`; a version 1 standby refuses a run
+- 2: versions are negotiated (Join, GetRun, Replicate). A standby ignores the settings that only a
+  newer leader knows, instead of reporting a conflict. Adds `error_feedback`, which a version 1
+  learner ignores. Payloads may be checked by XXH3-128. Adds blockwise codecs and `auto`; a version
+  1 learner refuses a run that uses them. Adds `outer_optimizer`; a version 1 standby refuses a run
   that sets it.
 """
 

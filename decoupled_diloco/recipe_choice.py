@@ -80,7 +80,7 @@ def is_interval_open(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> 
 
 
 def describe_recipe(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> str:
-    """Returns one line with `explain_recipe` and those of the run's values that are settled.
+    """Returns one line with `explain_recipe` and the run's values that are already settled.
 
     P depends on the model, and so may H. They are announced at the first join.
     """

@@ -135,7 +135,7 @@ class Stager:
         return self._num_bytes == self._expected_bytes
 
     def add(self, offset: int, data: Payload) -> None:
-        """Takes the next chunk.
+        """Adds the next chunk.
 
         A refused chunk changes nothing: the right one may follow.
 
@@ -154,7 +154,7 @@ class Stager:
         self.insert(offset, data)
 
     def insert(self, offset: int, data: Payload) -> None:
-        """Takes a chunk in any order. It may repeat bytes, but cannot change hashed ones.
+        """Adds a chunk in any order. It may repeat bytes, but cannot change hashed ones.
 
         Raises:
             DilocoError: ``OVERSIZED`` as `add`; ``MALFORMED`` if it leaves too many gaps.

@@ -39,14 +39,14 @@ _FIELDS: Final = {
     "data_length": "data_length",
     "data_lease_length": "data_lease_length",
 }
-"""The settings that earlier releases read, with their fields. A new setting needs none."""
+"""The settings that releases before 0.5.0 read, with their fields. A new setting needs none."""
 
 WITHOUT_FIELD: Final = tuple(x for x in settings_of(RunSettings) if x.name not in _FIELDS)
 
 _UNSENT: Final = frozenset(
     x.name for x in WITHOUT_FIELD if x.since in ("0.1.0", "0.2.0", "0.3.0", "0.4.0")
 )
-"""A leader of these releases keeps these settings to itself. Later ones are at their defaults."""
+"""The settings that such a leader has but does not send. Newer settings keep their defaults."""
 
 
 class PartlyServedSettings(ServedSettings):

@@ -1,8 +1,9 @@
 """Reads the stores and snapshots of earlier releases.
 
 Their readers refuse unknown keys and formats, which explains two choices in today's files. A
-branch's inherited tokens lie beside its parent, because release 0.4.0 would refuse them within it.
-A snapshot that shards wrote has a format of its own, because release 0.2.0 cannot restore it.
+branch's inherited tokens are stored next to the key ``parent``, because release 0.4.0 would refuse
+them inside it. A snapshot that shards wrote has a format of its own, because release 0.2.0 cannot
+restore it.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ def upgrade_fragment_log(item: dict[str, Any]) -> None:
 
 
 def stores_near(snapshot: Path, names: Iterable[str]) -> list[Path]:
-    """Returns the stores that may describe the run of a snapshot of release 0.1.0, which does not.
+    """Returns the stores that may hold the description that a snapshot of release 0.1.0 lacks.
 
-    The folder of snapshots lies in such a store, or beside one that has one of the ``names``.
+    The folder of snapshots is either inside its store, or next to a store with one of ``names``.
     """
     above = snapshot.resolve().parent.parent
     return [above, *(above / name for name in names)]

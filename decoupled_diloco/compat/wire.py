@@ -14,7 +14,7 @@ from decoupled_diloco.v1.types_pb2 import UpdateName
 EMPTY_FETCH: Final = UpdateName()
 """The ``fetch`` of a ``WatchRequest`` for any operation that release 0.1.0 lacks.
 
-A hub without that operation takes the call for the fetch of an unknown update, and sends nothing.
+A hub without that operation treats the call as the fetch of an unknown update, and sends nothing.
 It would otherwise send the whole model.
 """
 

@@ -223,7 +223,7 @@ def check_limits(settings: object) -> None:
 
 
 def newer_defaults(cls: type) -> dict[str, object]:
-    """Returns the defaults of the settings that an earlier release lacks, by name.
+    """Returns the defaults of the settings that were added after release 0.1.0, by name.
 
     A process leaves these out of what it sends, and assumes them in what it receives. An older
     process then refuses only a run that uses a newer setting.

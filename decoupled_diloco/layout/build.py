@@ -151,8 +151,8 @@ def layout_in(
     Args:
         settings: settings of the run.
         tensors: as for `build_layout`.
-        fingerprint: that of a layout which was fixed earlier, if any. `AUTO` then takes the
-            strategy that reproduces it, and chooses by size only if none does.
+        fingerprint: the fingerprint of a layout that was fixed earlier, if any. `AUTO` then picks
+            the strategy that reproduces it, and chooses by size only if none does.
     """
 
     def build(strategy: Strategy) -> Layout:

@@ -17,7 +17,7 @@ one step at the default overlap."""
 MAX_FLAT_ELEMENTS: Final = 1 << 28
 """Elements of a vector on the device, 1 GiB in fp32. A larger fragment passes through in portions.
 
-Training waits for the transfers of those that find no room, so the limit is no lower.
+A lower limit would slow the training, which waits for the portions that do not fit.
 """
 
 MAX_STAGED: Final = 4
@@ -56,8 +56,9 @@ def most_pinned(
 def most_retained(overlap: int, span: int = 1) -> int:
     """Returns the most pushed fp32 copies that wait for their updates in a learner's host memory.
 
-    They cover the rounds that one step can serve, and those still in flight from the step before.
-    Beyond this, an update overwrites the delayed steps. See `most_pinned` for the arguments.
+    They cover the rounds that one step can serve, and the rounds still in flight from the step
+    before. Beyond this, an update overwrites the delayed steps. See `most_pinned` for the
+    arguments.
     """
     return 2 * overlap + span
 

@@ -1,8 +1,9 @@
 """Cuts a matrix into bands, the units in which shards divide the work on matrices.
 
 A wide matrix is cut between its rows, and a tall one between its columns. The bands of a tall one
-are interleaved in the fragment. *Band order* numbers the fragment's elements as if each band lay in
-one piece, row by row. In that order, what a range holds of a band is always one interval.
+are interleaved in the fragment. *Band order* numbers the fragment's elements as if each band were
+contiguous, row by row. In band order, the elements of a band that fall into one range always form
+one interval.
 """
 
 from __future__ import annotations
@@ -120,9 +121,9 @@ def choose_workers(
 ) -> dict[Band, int]:
     """Returns the shard that changes each band, in their order. Every shard gets the same result.
 
-    A band starts at its `Band.home`, to which little of it must travel. If a range is about as
-    large as a band, that gives some shards twice the mean work, and the round waits for them. The
-    busiest shard therefore passes its smallest bands to the idlest.
+    Each band is first assigned to its `Band.home`, which already holds much of it. If a range is
+    about as large as a band, some shards then get twice the mean work, and the round waits for
+    them. The busiest shard therefore passes its smallest bands to the idlest.
 
     Args:
         matrices: the start, rows and columns of each matrix of a fragment.

@@ -20,16 +20,16 @@ _MIN_STACKED_SIDE: Final = 16
 """A tensor of three dimensions with a shorter side is a convolution, and no stack of experts."""
 _MAX_ELEMENTS: Final = 1 << 26
 _MAX_ROWS_PER_COLUMN: Final = 4
-"""A matrix above both limits, such as a vocabulary's, is cut, or one shard would do all of it."""
+"""A matrix above both limits, such as a vocabulary's, is split so that shards can share it."""
 _LARGE_VOCABULARY: Final = 10_000
 """From this length on, a model's longest side counts as its vocabulary. That finds an embedding of
 a class that the learner does not know, such as Megatron's."""
 _PADDING: Final = 32
-"""An output layer's length may differ from the embedding's by one part in so many."""
+"""An output layer's length may differ from the embedding's by up to 1 / `_PADDING` of it."""
 _BANDS_PER_CALLER: Final = 4
-"""So few are changed at once that their copies take about as much memory as the fragment."""
+"""The fewest bands per thread, so that the working copies need about a fragment's memory."""
 _THREAD_WORTH: Final = 1 << 20
-"""The elements from which a further thread pays."""
+"""The fewest elements for which another thread is worthwhile."""
 
 
 class Matrix(NamedTuple):
@@ -46,7 +46,7 @@ class Matrix(NamedTuple):
 
 
 def matrices_in(pieces: Sequence[Piece], spared: Collection[str] = ()) -> Iterator[Matrix]:
-    """Yields the matrices of a fragment in order, except those of the tensors in ``spared``."""
+    """Yields the matrices of a fragment in order, skipping the tensors in ``spared``."""
     start = 0
     for piece in pieces:
         if piece.tensor not in spared:
@@ -120,7 +120,8 @@ def of_vocabulary(layout: Layout) -> set[str]:
     for size in sizes:
         near = range(size - size // _PADDING, size + size // _PADDING + 1)
         names = {name for name, (a, b) in shapes.items() if a in near or b in near} - embeddings
-        # If many have it, it is also a width of the numbered layers. Sparing those costs loss.
+        # If many tensors have a side of this length, it is also a hidden width. Leave out the
+        # numbered layers then, because sparing them would raise the loss.
         found |= {x for x in names if len(names) <= 2 or not any(map(str.isdigit, x.split(".")))}
     return found
 
@@ -132,7 +133,7 @@ def lookup_tables(layout: Layout) -> set[str]:
     other layer does. A model shows the tie by a second name for the tensor.
     """
     tables = {x.name for x in layout.tensors if x.role is Role.EMBEDDING and not x.aliases}
-    # The shipped trainer shows it as Llama's checkpoints do, by a whole decoder without a head.
+    # Like Llama's checkpoints, the shipped trainer shows a tie by a decoder without a head.
     names = {x.name for x in layout.tensors}
     if "model.norm.weight" in names and all(name.startswith("model.") for name in names):
         tables.discard("model.embed_tokens.weight")

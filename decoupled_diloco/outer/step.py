@@ -87,7 +87,7 @@ class OuterStep:
         optimizer: learning rate, momentum and form.
         update_codec: the codec of the update. What it loses stays in the residual.
         rule: gives the direction of the step, if the optimizer has a `OuterOptimizer.step`.
-        adam: the name of ``rule`` in earlier releases; only an argument.
+        adam: the name of ``rule`` before release 0.4.0; accepted only as an argument.
     """
 
     gradient: Payload

@@ -51,7 +51,8 @@ class Striping(NamedTuple):
 
     Attributes:
         most: their largest number.
-        needs_any_stream: whether only a server that offers them for any stream takes them.
+        needs_any_stream: whether the server must offer stripes for any stream, and not only for
+            pushes and updates.
     """
 
     most: int = MAX_CONNECTIONS - 1
@@ -128,7 +129,7 @@ class ExtraConnections:
     def to(
         cls, address: str, security: Security, opener: ChannelOpener = open_channel
     ) -> ExtraConnections:
-        """Returns them for a caller that has no control connection. Raises as ``opener``."""
+        """Builds an instance with a control connection of its own. Raises as ``opener``."""
         control = RotatingConnection(address, "control", security, opener)
         bulk = partial(RotatingConnection, address, "bulk", security, opener, control=control)
         extras = cls(control, bulk, 0)
@@ -136,7 +137,7 @@ class ExtraConnections:
         return extras
 
     def adopt(self, round_trip_s: float) -> None:
-        """Takes the place of the probes, for a caller that has measured the link itself.
+        """Uses a round trip that the caller has measured, instead of sending probes.
 
         The server must have offered stripes for any stream.
         """
@@ -154,13 +155,14 @@ class ExtraConnections:
     async def choose(
         self, num_bytes: int, striping: Striping = DIRECT, *, asks_again: bool = False
     ) -> list[ExtraConnection]:
-        """Returns the extra connections for a payload, including those that rest.
+        """Returns the extra connections for a payload, including the resting ones.
 
         The first large payload waits for up to three round trips, which measure the link.
 
         Args:
             num_bytes: size of the payload.
-            striping: limits them. Transfers that get only some of the connections take turns.
+            striping: limits the number of connections. Transfers that get only some of the
+                connections take turns.
             asks_again: whether to repeat an earlier negotiation, because the synchronizer may have
                 been replaced by another release.
         """

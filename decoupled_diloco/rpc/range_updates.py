@@ -19,7 +19,7 @@ _MAX_DELTAS: Final = 64
 def range_request(
     watcher_id: str, fragment: int, shard: int, held: Version | None, result: Version
 ) -> pb.WatchRequest:
-    """Returns the request for what brings a range from ``held`` to ``result``."""
+    """Returns the request for the updates that bring a range from ``held`` to ``result``."""
     wanted = pb.RangeRequest(
         shard=shard,
         fragment=fragment,
@@ -51,7 +51,7 @@ class RangeUpdate:
         self._payloads: list[_Payload] = []
 
     def take(self, response: pb.WatchResponse) -> None:
-        """Takes the next message. Raises DilocoError if it is invalid."""
+        """Adds the next message. Raises DilocoError if it is invalid."""
         kind = response.WhichOneof("kind")
         if kind == "header":
             self._begin(response.header)

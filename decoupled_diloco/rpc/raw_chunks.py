@@ -164,7 +164,7 @@ def _chunk_tag(kind: type[Message]) -> bytes:
 
 
 def _prefix(kind: type[Message], offset: int, num_bytes: int) -> bytes:
-    """Returns the bytes of a message up to those of its chunk's data."""
+    """Returns the bytes of a message that precede its chunk's data."""
     fields = (_OFFSET_TAG + _varint(offset) if offset else b"") + _DATA_TAG + _varint(num_bytes)
     return _chunk_tag(kind) + _varint(len(fields) + num_bytes) + fields
 

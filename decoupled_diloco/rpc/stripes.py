@@ -110,7 +110,7 @@ class Dealer:
                 queue.task_done()
 
     async def numbers(self) -> list[int]:
-        """Returns the stripes that are open. The first call waits briefly for those expected."""
+        """Returns the stripes that are open. The first call waits briefly for the others."""
         if self._num_expected:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_CONNECT_S):
@@ -120,7 +120,7 @@ class Dealer:
         return list(self._queues)[1 - MAX_CONNECTIONS :]
 
     async def give(self, number: int, piece: _Piece) -> None:
-        """Passes a chunk to a stripe. If that is lost, so is the chunk, as the receiver notices."""
+        """Passes a chunk to a stripe. If the stripe is gone, the receiver misses the chunk."""
         if (queue := self._queues.get(number)) is not None:
             await queue.join()
             queue.put_nowait(piece)

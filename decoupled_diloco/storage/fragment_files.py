@@ -135,7 +135,8 @@ class LogEntry:
     def header(self) -> bytes:
         """Returns the sealed line that describes the entry.
 
-        Before a large gradient it fills a disk block, so that direct I/O needs no copy of that.
+        Before a large gradient, the line is padded to a disk block, so that direct I/O can write
+        the gradient without copying it.
         """
         step = self.step
         facts = {

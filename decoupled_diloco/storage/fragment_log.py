@@ -25,8 +25,8 @@ class FileId(NamedTuple):
     """Identifies a checkpoint or a log entry.
 
     Attributes:
-        term: the term in whose directory it lies. That is the term of its version, or a later one
-            where a standby received it from the leader of that term.
+        term: the term whose directory holds the file. This is the term of its version, unless a
+            standby received the file from a later term's leader.
         fragment: its fragment.
         global_step: the global step of its version.
         is_entry: False for a checkpoint.

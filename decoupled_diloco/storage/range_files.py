@@ -5,7 +5,7 @@
 
 A shard writes no round records. Each file is named after the version that it produces, and an entry
 names its base, so the synchronizer's record suffices to find them. A file that no record leads to
-has no effect. The digests in these files are those of the range.
+has no effect. The digests in these files cover only the range.
 """
 
 from __future__ import annotations

@@ -190,7 +190,7 @@ def readable(files: Iterable[RecordFile], decode: Callable[[bytes], E]) -> Itera
 def newest_complete(
     files: Sequence[RecordFile], decode: Callable[[bytes], E], load: Callable[[E], T]
 ) -> tuple[RecordFile, T]:
-    """Loads the newest round, skipping only those that a power cut may have torn.
+    """Loads the newest round, skipping only rounds that a power cut may have torn.
 
     Any other round was complete once, so skipping it would lose published updates.
 

@@ -36,7 +36,7 @@ class Parent:
     Attributes:
         run_id: its id.
         snapshot: the name of its snapshot.
-        uids: its uid, followed by those of its own ancestors.
+        uids: its uid, followed by its ancestors' uids.
         shards: the data shard of each of its learner ids at the snapshot.
         local_steps: the local step of each.
     """
@@ -50,7 +50,7 @@ class Parent:
     def describe_branch(
         self, description: Mapping[str, object], run_id: str, salt: str
     ) -> dict[str, object]:
-        """Turns the parent's description into that of a branch.
+        """Turns the parent's description into a branch's description.
 
         The uid follows from the arguments, because each synchronizer may compute it by itself.
         """

@@ -24,7 +24,7 @@ USED_SUFFIX: Final = ".used"
 
 _TERMS_PER_LINE: Final = 10_000
 _NUM_LINES: Final = 100
-"""A forced promotion skips a multiple of all lines' terms, and so stays in its line."""
+"""A forced promotion skips about `_NUM_LINES` whole lines of terms, and so stays in its line."""
 
 _MAX_NAME: Final = 128
 _NAME: Final = re.compile(r"(\d{1,18})\.(\d{1,18})")

@@ -19,12 +19,12 @@ LOG_FORMAT: Final = 2
 """Format of log entries, and of the record files that can name them."""
 
 SHARDED_FORMAT: Final = 3
-"""Format of record files whose fragments lie in shards, and of the checkpoints of those shards."""
+"""Format of record files whose fragments are held by shards, and of the shards' checkpoints."""
 
 SHARDED_SNAPSHOT_FORMAT: Final = 4
 """Format of the record file of a snapshot that shards wrote. It has the keys of format 3.
 
-A reader of only that format cannot restore such a snapshot, and this number makes it say so.
+Release 0.2.0 cannot restore such a snapshot, so the new number makes it refuse the file.
 """
 
 EXPORT_NAMES_KEY: Final = "export_names"

@@ -62,8 +62,8 @@ class DataSource:
         given_name: the name that scripts have since given to nameless data.
         fingerprint: a kind, a colon and a hash that tell the data from other data of its length.
         set_aside: the start and stop of the latest positions that were given up as bad records.
-        suspects: likewise, those that scripts have failed on and that await their trials. The run
-            does not record this field and the later ones.
+        suspects: likewise, the positions that scripts have failed on and that await their trials.
+            The run does not record this field and the later ones.
         is_trained: in the answer to a join, whether any of its samples are merged.
         may_grow: whether a script declares that its data only ever grows at the end.
     """
@@ -138,7 +138,7 @@ class DataSource:
         )
 
     def find_growth_from(self, earlier: DataSource) -> int | None:
-        """Returns the position at which it outgrew another source, or None if it never was that."""
+        """Returns the position at which it grew from ``earlier``; None if it did not."""
         count = len(earlier.growth)
         if count >= len(self.growth):
             return None

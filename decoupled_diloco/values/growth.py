@@ -1,8 +1,8 @@
 """The positions at which a source holds the samples that were appended to it.
 
 All positions that learners had leased keep their samples. In the first epoch, the new samples are
-spread evenly among those that are still unread. In a later one they come first, because all others
-would be repeats. Each further epoch shuffles all samples together.
+spread evenly among the samples that are still unread. In a later epoch they come first, because all
+others would be repeats. Each further epoch shuffles all samples together.
 
 Stored runs count these positions, so the rule never changes.
 """

@@ -92,7 +92,7 @@ class Version:
 
     @classmethod
     def guess(cls, digest: bytes) -> Version:
-        """Names values that may be a published copy by their digest alone. No leader has term 0."""
+        """Returns a version known only by its digest. It has term 0, which no leader uses."""
         return cls(0, 0, digest)
 
     @property

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Work(NamedTuple):
-    """The fate of a learner's tokens. In all fields but the first, each counts once per fragment.
+    """What became of a learner's tokens. Except in ``trained``, each counts once per fragment.
 
     Attributes:
         trained: tokens of its inner steps.
@@ -22,12 +22,12 @@ class Work(NamedTuple):
 
     @property
     def settled(self) -> int:
-        """The tokens whose fate is known."""
+        """The tokens that are merged, overwritten or discarded."""
         return self.merged + self.overwritten + self.discarded
 
     @property
     def merged_share(self) -> float | None:
-        """The share of those that reached the model; None if there are none."""
+        """The share of the settled tokens that reached the model; None if there are none."""
         return self.merged / self.settled if self.settled else None
 
     def since(self, earlier: Work) -> Work:

@@ -49,7 +49,7 @@ class Cgad(OuterOptimizer):
         return push._replace(weight=push.weight * gate_at(push.age))
 
     def numbers(self, count: int, pushes: Sequence[tuple[float, int]]) -> Mapping[str, float]:
-        """Returns those of `GatedAdam`. The gate is 1 if no push has any weight."""
+        """Returns the numbers of `GatedAdam`. The gate is 1 if no push has any weight."""
         total = gated = 0.0
         for weight, age in pushes:  # the rounding of sum() depends on Python's version
             total = total + weight
