@@ -2,8 +2,7 @@
 
 A wide matrix is cut between its rows, and a tall one between its columns. The bands of a tall one
 are interleaved in the fragment. *Band order* numbers the fragment's elements as if each band were
-contiguous, row by row. In band order, the elements of a band that fall into one range always form
-one interval.
+contiguous, row by row. In band order, a band's elements in one range always form one interval.
 """
 
 from __future__ import annotations

@@ -102,8 +102,7 @@ class ShardSupport:
         can_damp: whether it scales a round's merged gradient as told.
         can_freeze: whether it leaves frozen pieces as they are; new in release 0.4.0.
         handles_snapshots: whether it writes and reads its ranges of a snapshot itself.
-        serves_relays: whether it accepts relays' sums and serves their fetches; new in release
-            0.4.0.
+        serves_relays: whether it accepts relays' sums and serves their fetches; new in 0.4.0.
         keeps_cuts: whether it keeps replaced versions for readers; new in release 0.5.0.
     """
 

@@ -31,8 +31,7 @@ class _PushLengths:
 
     Attributes:
         usual: the median, over recent syncs, of each sync's longest push; None in the first sync.
-            Using the longest push allows for an uneven link, and the median ignores earlier
-            outages.
+            The longest push allows for an uneven link, and the median ignores earlier outages.
     """
 
     usual: float | None = None

@@ -42,8 +42,7 @@ class Extensions:
         sources: the named sources.
         merged_to: by learner id, the places up to which its leases of them are merged. The leases
             in ``sources`` may lag behind these.
-        seeds_agree: for each source that the scripts did not name, whether they all gave the same
-            seed.
+        seeds_agree: for each nameless source, whether all scripts gave the same seed.
         unknown: the JSON text of each extension of a later release, by its key.
     """
 

@@ -23,8 +23,7 @@ class RunLength:
         num_tokens: the trained tokens in that record.
 
     Attributes:
-        last_step: the last global step; None if the run has no end, or has not yet reached
-            ``total_tokens``.
+        last_step: the last global step; None if the run has no end, or the end is not known yet.
         num_tokens: the trained tokens when the newest round was published.
     """
 

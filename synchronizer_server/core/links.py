@@ -7,8 +7,7 @@ pull it. After the rest it gets a *turn*: a round that waits longer for it, in p
 rest. Rests grow until a turn is long enough for a push, and shrink with each push that is on time.
 
 A slow link that has recently kept up is *congested*, and any other slow link is *always slow*.
-Turns are rare, so rounds stop sparing the always slow learners if these make up a large share of
-the fleet.
+Turns are rare, so rounds do wait for always slow links if many of the learners have them.
 """
 
 from __future__ import annotations

@@ -55,8 +55,7 @@ class PushDeadlines:
         found = {k: self._of_push(x, quorum_s) for k, x in round_.pending.items()}
         if (wanted_since := self._room_wanted_since()) is not None:
             usual_s = _TIMES_THE_USUAL_TURN * (self.usual_transfer_s() or 0.0)
-            # The turn doubles so that a push of any size eventually fits, even if none has been
-            # timed.
+            # The turn doubles so that a push of any size eventually fits, even the very first.
             turn_s = max(self.state.settings.push_timeout_s, usual_s) * 2.0**round_.num_turns_ended
             message = f"kept other learners waiting for staging room for {turn_s:.2f} s"
             for learner_id, pending in round_.pending.items():

@@ -294,8 +294,7 @@ class RecoveryTracker:
     def _limit_s(self, donor_id: str) -> float:
         """Time allowed without progress: a push's limit plus time to finish the inner step.
 
-        The minimum covers the interval between a copying donor's progress notices, which is the
-        heartbeat interval.
+        The minimum allows for a copying donor, which reports progress once per heartbeat interval.
         """
         donor = self._state.roster.find(donor_id)
         transfer_s = donor.transfer_s if donor is not None else None

@@ -37,8 +37,7 @@ def longest_span(num_fragments: int, *, is_needed: bool = False) -> int:
 
     The limit is half of the fragments. Unless a learner keeps its delayed steps, a longer span
     would copy fragments that an update has just overwritten, and a span of n loses n / P of the
-    learner's work. If the quorum needs every learner, the limit is a quarter, and rounds wait
-    instead.
+    learner's work. If the quorum needs every learner, the limit is a quarter, and rounds wait.
     """
     return max(num_fragments // (4 if is_needed else 2), 1)
 

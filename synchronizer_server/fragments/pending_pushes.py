@@ -24,8 +24,7 @@ class PendingPush:
     Attributes:
         key: identifies the push.
         encoding: the encoding that its header announces.
-        report: receives the events about this push. For a learner's push, it passes them to the
-            core.
+        report: receives the events about this push. For a learner's push, they go to the core.
         stager: the received bytes in wire format; None until the core admits the push.
         vector: the validated payload; None until it is complete.
         norms: the norms of its units once it is validated, fp64 [units].

@@ -37,7 +37,6 @@ def shift_to(
     try:
         return read_update() if read_update else difference(published, read_base().published)
     except DilocoError as error:
-        # Do not fail: the push is already accepted, and this process may hold the only intact copy
-        # of the run.
+        # Do not fail: the push is accepted, and this process may hold the run's only intact copy.
         logger.error("a push is merged without being rebased: %s", error)
         return None

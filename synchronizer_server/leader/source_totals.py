@@ -22,8 +22,7 @@ _MAX_NOTE_BYTES: Final = 1 << 19
 def count_by_source(state: CoreState, positions: Positions) -> dict[str, DataTotals]:
     """Returns the totals by name; empty if the run has no named source.
 
-    Fixed shards do not track single samples, so every sample before a shard's position counts as
-    merged.
+    Fixed shards do not track single samples, so all samples before a position count as merged.
     """
     if state.data is not None:
         sources = state.data.sources

@@ -29,8 +29,7 @@ def _starts(num_elements: int) -> tuple[int, ...]:
 def sample_of(vector: Coded, start: int, num_elements: int) -> bytes:
     """Returns the scales and codes of the sampled elements that lie in a vector, at most 8,192.
 
-    Decoding the samples of a fragment's ranges and concatenating them yields the whole fragment's
-    sample.
+    The decoded samples of a fragment's ranges concatenate to the whole fragment's sample.
 
     Args:
         vector: a whole fragment, or a range of it.

@@ -65,8 +65,7 @@ class ReplicationLeader:
         num_unproven: number of hellos that failed authentication.
         num_callers_needed: `Stall.num_callers_needed` while the leader is stalled, and else None.
         protocols: the protocol version of each connected standby.
-        stripes: the streams that stripes may join. The engine shares this registry for its
-            watchers.
+        stripes: the streams that stripes may join. The engine's watchers share this registry.
     """
 
     def __init__(

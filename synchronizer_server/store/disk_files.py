@@ -25,8 +25,7 @@ class DiskFiles:
     record, and the other drafts the entry of the next round.
 
     Attributes:
-        priority: held by the threads that write for a commit. A background checkpoint pauses for
-            them.
+        priority: held by the threads that write a commit, for which background checkpoints pause.
     """
 
     def __init__(self, paths: StorePaths) -> None:

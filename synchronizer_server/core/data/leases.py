@@ -418,8 +418,7 @@ class DataLeases:
         """Gives a new incarnation the leases that it claims. Check ``why_lost`` first.
 
         The learner's other leases are reclaimed. Used-up leases older than the newest claim stay
-        with it and need not be claimed. With ``keeps_marks``, it also keeps the positions that it
-        reported.
+        with it and need not be claimed. With ``keeps_marks``, its reported positions stay too.
 
         Returns:
             The number of samples reclaimed.

@@ -28,8 +28,7 @@ class SourceRecord:
 
     Attributes:
         source: its name, length and seed.
-        data: its free and merged samples. A named source counts its samples like endless data,
-            across epochs.
+        data: its free and merged samples. A named source counts its samples like endless data.
         leases: its leases that are not merged.
         trained: ranges that were returned after a learner had trained them, and are not merged
             since, in order. A restore that skips data needs them.

@@ -287,8 +287,7 @@ class PeerJudge:
         """The level of a model that guesses. Any data that can be learned brings it below that.
 
         The run may have begun with a trained model, and a site with easy data. A loss therefore
-        also counts as useful if it beats guessing on the learner's own scale, or on its peers'
-        scale.
+        also counts as useful if it beats guessing on the learner's or its peers' scale.
         """
         if self._vocabulary_size:
             level = max(_UNTRAINED_LEVEL, _LOSS_FACTOR * period.peer_level)

@@ -213,8 +213,7 @@ async def _sum_all(engine: Engine, batch: Batch) -> None:
 class _Sum:
     """One attempt to get the sum of some weighed pushes to the hub, where it is staged like a push.
 
-    The attempt ends as soon as one push is released, because the sum must then be redone without
-    it.
+    The attempt ends as soon as one push is released, because the sum must be redone without it.
     """
 
     def __init__(self, engine: Engine, batch: Batch, pushes: Sequence[RelayedPush]) -> None:
