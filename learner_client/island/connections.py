@@ -161,17 +161,9 @@ class Connections:
         self._shares[number] = data
 
     async def _make_lane(self, member: Membership, lanes: pb.Lanes, windows: Windows) -> Lane:
-        rank = self._calls.rank
-        window = pb.Window(key=lanes.key, number=windows[rank].start // lanes.window_bytes)
-        shards = lanes.shard_addresses
-        hello = pb.RecoverHello(
-            learner_id=member.caller.watcher_id,
-            incarnation=member.caller.incarnation,
-            window=window,
-        )
-        # The lanes are spread over the shards. An empty address means the leader.
-        address = shards[rank % len(shards)] if shards else ""
-        return Lane(await self._routes_for(member), address, hello)
+        routes = await self._routes_for(member)
+        start = windows[self._calls.rank].start
+        return Lane(routes, member.caller.watcher_id, member.caller.incarnation, lanes, start)
 
     async def _routes_for(self, member: Membership) -> Routes:
         """Returns this rank's connections, and replaces them if the leader has changed."""

@@ -1,9 +1,8 @@
 """Sends and receives an island's inner state a window at a time, so that no rank holds it whole.
 
 The state's whole tensors, end to end, form one sequence of bytes, which is cut into windows.
-Between two islands, each window travels in a lane of its own from rank to rank, and rank 0's stream
-carries only the safetensors header and the windows' digests. With any other peer, the windows pass
-through rank 0 and form the payload that a single process would send.
+Between two islands, the windows travel from rank to rank in lanes. With any other peer, they
+pass through rank 0 and form the payload that a single process would send.
 
 `_WindowJobs` runs on background threads of all ranks, and everything else on rank 0. There, a
 `NotedTensors` is only the state's handle: the ranks keep their tensors for as long as it exists,
@@ -13,9 +12,7 @@ and know them by ``held.number(handle)``.
 from __future__ import annotations
 
 import asyncio
-import itertools
-import secrets
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 import numpy as np
@@ -24,17 +21,13 @@ import torch
 import xxhash
 
 from decoupled_diloco.codecs import Payload, iter_chunks
-from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.wire import INNER_STATE_CODEC, malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1 import types_pb2
 from learner_client.checkpoint.transfer import (
     Incoming,
     IncomingTensors,
     OutgoingTensors,
     oversized,
 )
-from learner_client.core.progress import ProgressMeter
 from learner_client.island.byte_streams import ByteStream, Window, Windows
 from learner_client.island.carrier import IslandCarrier
 from learner_client.island.rpc.calls import Call, Calls
@@ -45,10 +38,8 @@ from learner_client.model.handles import Handle
 from learner_client.model.inner_state import not_safetensors
 from learner_client.model.safetensors_io import NotedTensors, Spec, metadata_for
 from learner_client.model.tensors import bytes_of
-from learner_client.sync.lane import DIGEST_BYTES, END, MAX_WINDOW_BYTES
+from learner_client.sync.lane import WINDOW_BYTES, LaneReceiver, LaneSender, window_sets
 from learner_client.transport.runtime import Runtime
-
-WINDOW_BYTES = 16 << 20
 
 Expect = Callable[[Sequence[Spec], NotedTensors], None]
 """Has the ranks allocate a state. The second argument has its notes, and becomes its handle."""
@@ -111,12 +102,12 @@ class StateTransfers:
         """Yields rank 0's windows to be filled, and passes each on when it is full."""
         expect(specs, state)
         num_bytes = _stream_of(self._calls, state).starts[-1]
-        for [window] in _window_sets(num_bytes, num_lanes=1, window_bytes=WINDOW_BYTES):
-            buffer = host_vector(window.stop - window.start, torch.uint8)
+        for [window] in window_sets(num_bytes, num_lanes=1, window_bytes=WINDOW_BYTES):
+            buffer = host_vector(len(window), torch.uint8)
             yield buffer.numpy()
             number = self._calls.held.number(state)
             data = {ROOT_RANK: [bytes_of(buffer)]}
-            self._calls.scatter(data, self._jobs.write, number, [window])
+            self._calls.scatter(data, self._jobs.write, number, _by_rank([window]))
 
 
 def _stream_of(calls: Calls, state: NotedTensors) -> ByteStream:
@@ -124,14 +115,16 @@ def _stream_of(calls: Calls, state: NotedTensors) -> ByteStream:
     return stream
 
 
-def _window_sets(num_bytes: int, num_lanes: int, window_bytes: int) -> Iterator[Windows]:
-    """Yields the windows that travel at the same time. Rank i has lane i."""
-    starts = iter(range(0, num_bytes, window_bytes))
-    while concurrent_starts := list(itertools.islice(starts, num_lanes)):
-        yield [
-            Window(lane, start, min(start + window_bytes, num_bytes))
-            for lane, start in enumerate(concurrent_starts)
-        ]
+def _describe(calls: Calls, state: NotedTensors) -> tuple[bytes, int]:
+    """Returns a state's safetensors header, and the size of its whole tensors in bytes."""
+    stream = _stream_of(calls, state)
+    specs = [(x.name, x.shape, x.dtype) for x in stream.tensors]
+    return safetensors_io.header_of(specs, metadata_for(state.notes)), stream.starts[-1]
+
+
+def _by_rank(windows: list[range]) -> Windows:
+    """Assigns the window in lane i to rank i."""
+    return [Window(rank, window.start, window.stop) for rank, window in enumerate(windows)]
 
 
 class _OutgoingWindows(OutgoingTensors):
@@ -141,7 +134,6 @@ class _OutgoingWindows(OutgoingTensors):
     """
 
     def __init__(self, jobs: _WindowJobs, state: NotedTensors) -> None:
-        stream = _stream_of(jobs.calls, state)
         self._jobs = jobs
         self._calls = jobs.calls
         self._state: NotedTensors | None = state
@@ -149,9 +141,7 @@ class _OutgoingWindows(OutgoingTensors):
 
         A method copies it to a local variable first, so that the tensors outlive a running job.
         """
-        specs = [(x.name, x.shape, x.dtype) for x in stream.tensors]
-        self._header = safetensors_io.header_of(specs, metadata_for(state.notes))
-        self._data_bytes = stream.starts[-1]
+        self._header, self._data_bytes = _describe(jobs.calls, state)
         self.num_bytes = len(self._header) + self._data_bytes
 
     def slices(self) -> Iterator[memoryview]:
@@ -160,10 +150,11 @@ class _OutgoingWindows(OutgoingTensors):
         After `discard` it ends early. The peer then misses announced bytes, and rejects the state.
         """
         yield from iter_chunks(self._header)
-        for windows in _window_sets(self._data_bytes, num_lanes=1, window_bytes=WINDOW_BYTES):
+        for windows in window_sets(self._data_bytes, num_lanes=1, window_bytes=WINDOW_BYTES):
             if (state := self._state) is None:
                 return
-            replies = self._calls.run(self._jobs.read, self._calls.held.number(state), windows)
+            number = self._calls.held.number(state)
+            replies = self._calls.run(self._jobs.read, number, _by_rank(windows))
             yield from iter_chunks(replies[ROOT_RANK])
 
     def take_chunks(self) -> Iterator[bytes]:
@@ -173,51 +164,37 @@ class _OutgoingWindows(OutgoingTensors):
         self._state = None
 
 
-class _OutgoingLanes(_OutgoingWindows):
-    """Has each rank send its own windows, after rank 0's stream has carried their digests."""
-
-    lanes: pb.Lanes
+class _OutgoingLanes(LaneSender):
+    """Writes the main stream on rank 0, and has each rank send its own windows."""
 
     def __init__(
         self, jobs: _WindowJobs, carrier: IslandCarrier, state: NotedTensors, donate: pb.Donate
     ) -> None:
-        super().__init__(jobs, state)
+        super().__init__(donate, jobs.calls.world_size, WINDOW_BYTES)
+        self._jobs = jobs
+        self._calls = jobs.calls
         self._carrier = carrier
-        self.lanes = pb.Lanes(
-            key=secrets.token_bytes(16),
-            count=min(jobs.calls.world_size, donate.max_lanes),
-            header_bytes=len(self._header),
-            data_bytes=self._data_bytes,
-            window_bytes=WINDOW_BYTES,
-            shard_addresses=donate.shard_addresses,
+        self._state: NotedTensors | None = state
+        self._loaded = Handle()
+        self._set_header(*_describe(jobs.calls, state))
+
+    def discard(self) -> None:
+        self._state = None
+
+    async def _load_windows(self, windows: list[range], runtime: Runtime) -> bytes:
+        self._loaded = self._calls.held.add(Handle())
+        gather = partial(self._gather_windows, _by_rank(windows), self._loaded)
+        digests = await runtime.offload(gather)
+        return b"".join(digests[: len(windows)])
+
+    async def _send_windows(self, windows: list[range]) -> None:
+        loaded = self._loaded
+        self._loaded = Handle()  # The ranks drop their windows once these are sent.
+        number = self._calls.held.number(loaded)
+        send = self._carrier.connections.send_window
+        await self._calls.transfer_keeping(
+            loaded, send, self._carrier.member, self.lanes, _by_rank(windows), number
         )
-        num_windows = -(-self._data_bytes // WINDOW_BYTES)
-        # This counts only rank 0's stream, without the bytes in the lanes.
-        self.num_bytes = len(self._header) + DIGEST_BYTES * num_windows + len(END)
-
-    async def describe(self, _runtime: Runtime, _meter: ProgressMeter) -> types_pb2.Encoding:
-        return types_pb2.Encoding(codec=INNER_STATE_CODEC, payload_bytes=self.num_bytes)
-
-    async def chunks(self, runtime: Runtime) -> AsyncIterator[bytes]:
-        """Yields rank 0's stream, and has the ranks send their windows after their digests."""
-        for chunk in iter_chunks(self._header):
-            yield bytes(chunk)
-        lanes = self.lanes
-        held = self._calls.held
-        for windows in _window_sets(lanes.data_bytes, lanes.count, lanes.window_bytes):
-            windows_handle = held.add(Handle())
-            digests = await runtime.offload(partial(self._gather_windows, windows, windows_handle))
-            yield b"".join(digests[window.rank] for window in windows)
-            send = self._carrier.connections.send_window
-            await self._calls.transfer_keeping(
-                windows_handle,
-                send,
-                self._carrier.member,
-                lanes,
-                windows,
-                held.number(windows_handle),
-            )
-        yield END
 
     def _gather_windows(self, windows: Windows, data: Handle) -> list[bytes]:
         """Has each rank keep its window under the handle ``data``, and returns their digests."""
@@ -227,8 +204,8 @@ class _OutgoingLanes(_OutgoingWindows):
         return self._calls.run(self._jobs.keep, number_of(state), windows, number_of(data))
 
 
-class _IncomingLanes:
-    """Reads the header and the digests on rank 0, and has each rank receive its own windows."""
+class _IncomingLanes(LaneReceiver):
+    """Reads the main stream on rank 0, and has each rank receive its own windows."""
 
     def __init__(
         self,
@@ -238,58 +215,41 @@ class _IncomingLanes:
         max_bytes: int,
         expect: Expect,
     ) -> None:
-        calls = jobs.calls
-        if not (0 < lanes.count <= calls.world_size and 0 < lanes.window_bytes <= MAX_WINDOW_BYTES):
-            raise malformed(f"a donor offers {lanes.count} lanes of {lanes.window_bytes} bytes")
-        self.num_bytes = lanes.header_bytes + lanes.data_bytes
+        super().__init__(lanes, jobs.calls.world_size)
         if self.num_bytes > max_bytes:
             raise oversized(self.num_bytes, max_bytes)
-        self._calls = calls
+        self._calls = jobs.calls
         self._carrier = carrier
-        self._lanes = lanes
         self._expect = expect
         self._jobs = jobs
-        self._window_sets = _window_sets(lanes.data_bytes, lanes.count, lanes.window_bytes)
-        self._next_windows = next(self._window_sets, None)
-        self._unread = bytearray()
         self._state: NotedTensors | None = None
 
-    async def take(self, _offset: int, data: bytes, runtime: Runtime) -> None:
-        """Takes a chunk of rank 0's stream, and receives the windows whose digests are complete."""
-        self._unread += data
-        if self._state is None and (header := self._read(self._lanes.header_bytes)) is not None:
-            try:
-                specs, notes = safetensors_io.specs_of(header, self._lanes.data_bytes)
-            except ValueError as error:
-                raise not_safetensors(self.num_bytes, error) from None
-            # A handle without tensors, under which `Expect` has the ranks allocate theirs.
-            self._state = safetensors_io.noted({}, notes)
-            await runtime.offload(partial(self._expect, specs, self._state))
-        while self._state is not None and (windows := self._next_windows):
-            if (digests := self._read(DIGEST_BYTES * len(windows))) is None:
-                return
-            received = self._calls.held.add(Handle())
-            number = self._calls.held.number(received)
-            receive = self._carrier.connections.receive_window
-            await self._calls.transfer_keeping(
-                received, receive, self._carrier.member, self._lanes, windows, digests, number
-            )
-            await runtime.offload(partial(self._write, windows, received))
-            self._next_windows = next(self._window_sets, None)
+    async def _store_header(self, header: bytes, runtime: Runtime) -> None:
+        try:
+            specs, notes = safetensors_io.specs_of(header, self._lanes.data_bytes)
+        except ValueError as error:
+            raise not_safetensors(self.num_bytes, error) from None
+        # A handle without tensors, under which `Expect` has the ranks allocate theirs.
+        self._state = safetensors_io.noted({}, notes)
+        await runtime.offload(partial(self._expect, specs, self._state))
 
-    def _read(self, num_bytes: int) -> bytes | None:
-        """Takes bytes of rank 0's stream, or returns None if not that many have arrived."""
-        if len(self._unread) < num_bytes:
-            return None
-        data = self._unread[:num_bytes]
-        self._unread = self._unread[num_bytes:]
-        return bytes(data)
+    async def _receive_windows(
+        self, windows: list[range], digests: bytes, runtime: Runtime
+    ) -> None:
+        by_rank = _by_rank(windows)
+        received = self._calls.held.add(Handle())
+        number = self._calls.held.number(received)
+        receive = self._carrier.connections.receive_window
+        await self._calls.transfer_keeping(
+            received, receive, self._carrier.member, self._lanes, by_rank, digests, number
+        )
+        await runtime.offload(partial(self._write, by_rank, received))
 
     def _write(self, windows: Windows, received: Handle) -> None:
         number_of = self._calls.held.number
         self._calls.run(self._jobs.write, number_of(self._state), windows, number_of(received))
 
     def finish(self) -> NotedTensors:
-        if self._state is None or self._next_windows or self._unread != END:
-            raise DilocoError(Reason.TRUNCATED, "the inner state ends before its last window")
+        self._check_complete()
+        assert self._state is not None, "the header has arrived"
         return self._state

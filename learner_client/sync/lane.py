@@ -1,29 +1,39 @@
-"""One end of a lane, which carries optimizer state from a donor to a recovering learner.
+"""Sends and receives optimizer state in lanes, in the format that a process and an island share.
 
-For each window of the state, both ends make a ``Recover`` call to the same shard, relay or leader,
-which passes the bytes from one call to the other. The window's digest travels separately, on the
-recovery's main stream through the leader.
+The tensors' bytes are cut into windows, and each lane carries one window at a time. For each
+window, both ends make a ``Recover`` call to the same shard, relay or leader, which passes the bytes
+from one call to the other. The recovery's main stream, through the leader, carries the safetensors
+header, then each window's digest before that window is sent, and finally one end byte.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator
+import itertools
+import secrets
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from typing import Final
 
 import numpy as np
 import xxhash
 
 from decoupled_diloco import memory
-from decoupled_diloco.codecs import Payload, chunk_messages
+from decoupled_diloco.codecs import Payload, chunk_messages, iter_chunks
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.wire import INNER_STATE_CODEC, malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
+from learner_client.checkpoint.transfer import OutgoingTensors
+from learner_client.core.progress import ProgressMeter
 from learner_client.sync.routes import CHUNK_PATIENCE_S, Routes
+from learner_client.transport.runtime import Runtime
 
-MAX_WINDOW_BYTES: Final = 1 << 28
+WINDOW_BYTES: Final = 16 << 20
 DIGEST_BYTES: Final = 16
-END: Final = b"."
+_MAX_WINDOW_BYTES: Final = 1 << 28
+_END: Final = b"."
 """The main stream's last byte. The leader ends a recovery there, so it follows the last window."""
 
 
@@ -32,14 +42,26 @@ class Lane:
 
     Args:
         routes: this process's connections.
-        address: the shard or relay that the lane passes through; empty for the leader.
-        hello: names the learner and the window.
+        learner_id: the learner at this end.
+        incarnation: that learner's incarnation.
+        lanes: the donor's description of the transfer.
+        start: the window's first byte.
     """
 
-    def __init__(self, routes: Routes, address: str, hello: pb.RecoverHello) -> None:
+    def __init__(
+        self,
+        routes: Routes,
+        learner_id: str,
+        incarnation: types_pb2.Incarnation,
+        lanes: pb.Lanes,
+        start: int,
+    ) -> None:
+        window = pb.Window(key=lanes.key, number=start // lanes.window_bytes)
         self._routes = routes
-        self._address = address
-        self._hello = hello
+        self._hello = pb.RecoverHello(learner_id=learner_id, incarnation=incarnation, window=window)
+        # The lanes are spread over the shards or relays. An empty address means the leader.
+        addresses = lanes.shard_addresses or [""]
+        self._address = addresses[window.number % lanes.count % len(addresses)]
 
     async def send(self, window: Payload) -> None:
         """Sends a window. It needs no timeout, because the leader ends a donation that stalls."""
@@ -78,7 +100,7 @@ class Lane:
     ) -> AsyncIterator[AsyncGenerator[pb.RecoverResponse, None]]:
         """Yields a call's responses. Any error becomes ``NO_PROGRESS``.
 
-        The learner would take one such as ``UNAVAILABLE`` for the loss of its leader.
+        Otherwise the learner would mistake an error such as ``UNAVAILABLE`` for a lost leader.
         """
         try:
             transport = await self._routes.transport_to(self._address)
@@ -96,3 +118,120 @@ async def _next_in_time(responses: AsyncIterator[pb.RecoverResponse]) -> pb.Reco
             return await anext(responses, None)
     except TimeoutError:
         raise DilocoError(Reason.UNAVAILABLE, f"nothing came for {CHUNK_PATIENCE_S:g} s") from None
+
+
+def window_sets(num_bytes: int, num_lanes: int, window_bytes: int) -> Iterator[list[range]]:
+    """Yields the byte ranges of the windows that travel at the same time, in order of lane."""
+    starts = range(0, num_bytes, window_bytes)
+    windows = (range(start, min(start + window_bytes, num_bytes)) for start in starts)
+    while concurrent := list(itertools.islice(windows, num_lanes)):
+        yield concurrent
+
+
+class LaneSender(OutgoingTensors, ABC):
+    """Writes the main stream. A subclass calls `_set_header` before `describe`, and sends windows.
+
+    Attributes:
+        num_bytes: size of the main stream, without the bytes in the lanes.
+    """
+
+    lanes: pb.Lanes
+
+    def __init__(self, donate: pb.Donate, max_lanes: int, window_bytes: int) -> None:
+        self._header = b""
+        self.lanes = pb.Lanes(
+            key=secrets.token_bytes(16),
+            count=min(max_lanes, donate.max_lanes),
+            window_bytes=window_bytes,
+            shard_addresses=donate.shard_addresses,
+        )
+
+    def _set_header(self, header: bytes, data_bytes: int) -> None:
+        """Records the safetensors header and the size of the tensors that it describes."""
+        self._header = header
+        self.lanes.header_bytes = len(header)
+        self.lanes.data_bytes = data_bytes
+        num_windows = -(-data_bytes // self.lanes.window_bytes)
+        self.num_bytes = len(header) + DIGEST_BYTES * num_windows + len(_END)
+
+    async def describe(self, _runtime: Runtime, _meter: ProgressMeter) -> types_pb2.Encoding:
+        """Returns the main stream's size. It needs no digest, because each window has one."""
+        return types_pb2.Encoding(codec=INNER_STATE_CODEC, payload_bytes=self.num_bytes)
+
+    async def chunks(self, runtime: Runtime) -> AsyncIterator[bytes]:
+        """Yields the main stream, and sends each set of windows after yielding its digests."""
+        for chunk in iter_chunks(self._header):
+            yield bytes(chunk)
+        lanes = self.lanes
+        for windows in window_sets(lanes.data_bytes, lanes.count, lanes.window_bytes):
+            yield await self._load_windows(windows, runtime)
+            await self._send_windows(windows)
+        yield _END
+
+    @abstractmethod
+    async def _load_windows(self, windows: list[range], runtime: Runtime) -> bytes:
+        """Reads the windows for `_send_windows`, and returns their XXH3-128 digests, joined."""
+
+    @abstractmethod
+    async def _send_windows(self, windows: list[range]) -> None:
+        """Sends each loaded window in its lane."""
+
+
+class LaneReceiver(ABC):
+    """Reads the main stream. A subclass stores the header and receives the windows.
+
+    Attributes:
+        num_bytes: size of the whole state, with the bytes in the lanes.
+
+    Raises:
+        DilocoError: ``MALFORMED`` for more than ``max_lanes`` lanes, or windows that are too large.
+    """
+
+    def __init__(self, lanes: pb.Lanes, max_lanes: int) -> None:
+        if not (0 < lanes.count <= max_lanes and 0 < lanes.window_bytes <= _MAX_WINDOW_BYTES):
+            raise malformed(f"a donor offers {lanes.count} lanes of {lanes.window_bytes} bytes")
+        self.num_bytes = lanes.header_bytes + lanes.data_bytes
+        self._lanes = lanes
+        self._window_sets = window_sets(lanes.data_bytes, lanes.count, lanes.window_bytes)
+        self._next_windows = next(self._window_sets, None)
+        self._has_header = False
+        self._unread = bytearray()
+
+    async def take(self, _offset: int, data: bytes, runtime: Runtime) -> None:
+        """Reads a chunk of the main stream, and receives the windows whose digests have arrived."""
+        self._unread += data
+        if not self._has_header:
+            if (header := self._read(self._lanes.header_bytes)) is None:
+                return
+            await self._store_header(header, runtime)
+            self._has_header = True
+        while windows := self._next_windows:
+            if (digests := self._read(DIGEST_BYTES * len(windows))) is None:
+                return
+            await self._receive_windows(windows, digests, runtime)
+            self._next_windows = next(self._window_sets, None)
+        if len(self._unread) >= DIGEST_BYTES:
+            raise malformed("a donor sends more windows than it has announced")
+
+    def _read(self, num_bytes: int) -> bytes | None:
+        """Consumes bytes of the main stream, or returns None if not that many have arrived."""
+        if len(self._unread) < num_bytes:
+            return None
+        data = bytes(self._unread[:num_bytes])
+        del self._unread[:num_bytes]
+        return data
+
+    def _check_complete(self) -> None:
+        """Raises ``TRUNCATED`` unless every window and the end byte have arrived."""
+        if not self._has_header or self._next_windows or self._unread != _END:
+            raise DilocoError(Reason.TRUNCATED, "the inner state ends before its last window")
+
+    @abstractmethod
+    async def _store_header(self, header: bytes, runtime: Runtime) -> None:
+        """Allocates the tensors that the safetensors header describes."""
+
+    @abstractmethod
+    async def _receive_windows(
+        self, windows: list[range], digests: bytes, runtime: Runtime
+    ) -> None:
+        """Receives each window from its lane, checks its digest, and writes it to the tensors."""
