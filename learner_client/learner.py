@@ -96,16 +96,16 @@ class Learner(Participant):
             are learned without gradients. They are averaged over the learners once per full sync.
         weight_copies: a mapping or function from a parameter to its copies, master weights first.
             Needed if the optimizer or loop keeps copies under a name that the library does not
-            know. Giving the parameter itself declares that it has none.
-        check_updates: turns the guesses ``stale_weights`` and ``undone_updates`` on or off,
-            whatever ``automatic`` says. The first restores the published copy if the script loads
-            weights that this process had earlier, or a whole other model before its first step in
-            a trained run; with ``strict``, after any replacement of the weights. The second raises
-            an error if the loop keeps undoing the fleet's updates.
+            know. Map a parameter to itself to declare that it has no copies.
+        check_updates: turns two guesses on or off, whatever ``automatic`` says. ``stale_weights``
+            restores the published copy if the script loads weights that this process had earlier,
+            or loads another model before its first step in a trained run. With ``strict``, it does
+            so after any replacement of the weights. ``undone_updates`` raises an error if the loop
+            keeps undoing the fleet's updates.
         inner_state: the inner optimizer's state, which is sent to recovering peers.
-        recover: the source of the inner state at the start. ``peer`` asks another learner, unless
-            the own checkpoint is as good. ``checkpoint`` asks only if there is none. ``params``
-            uses neither, and is the default without ``checkpoints``.
+        recover: where the inner state comes from at the start. ``peer`` asks another learner,
+            unless this learner's checkpoint is as good. ``checkpoint`` asks a peer only if there is
+            no checkpoint. ``params`` uses neither, and is the default without ``checkpoints``.
         checkpoints: directory or URL for this learner's own checkpoint, which is written in the
             background and at a clean stop. Learners may share it. "" turns it off.
         checkpoint_every_s: seconds between these checkpoints.
@@ -116,7 +116,7 @@ class Learner(Participant):
         fingerprints: texts by name, such as ``{"tokenizer": digest}``. Entering fails with
             ``DATA_MISMATCH`` if the run has another text under one of these names.
             ``DILOCO_FINGERPRINTS`` adds to them and overrides them.
-        tokenizer: a tokenizer or processor of transformers. Exports contain that of the run's
+        tokenizer: a transformers tokenizer or processor. Exports contain the tokenizer of the run's
             first learner.
         join_timeout_s: seconds that joining may go without progress. It does not expire while
             the parameters or a peer's state are being transferred, or while the synchronizer loads
@@ -125,8 +125,8 @@ class Learner(Participant):
             script) or ``none``, followed by any ``+NAME`` or ``-NAME``; see docs/automatic.md. It
             applies after ``DILOCO_AUTOMATIC``, whose default is ``all``.
         exit_on_sigterm: whether to raise ``SystemExit`` at the end of the ``with`` block after
-            SIGTERM, so that the code after it does not take the training as complete. By default
-            it does, unless the guess ``script_ending`` finds that this code expects a stop.
+            SIGTERM, so that the code after it does not treat the training as complete. The default
+            is yes, unless the guess ``script_ending`` finds that this code expects a stop.
         security: TLS and authentication settings.
         connections: TCP connections that carry a push or update of 4 MiB or more, at most 8. The
             default, 0, uses several only if the round trip takes 20 ms or longer.

@@ -1,4 +1,4 @@
-"""``Participant``: what a training loop sees of a run, as a ``Learner`` and as an ``Island``."""
+"""``Participant``: the training loop's interface to a run, shared by ``Learner`` and ``Island``."""
 
 from __future__ import annotations
 
@@ -61,8 +61,8 @@ Step = tuple[int, float | None, int | None]
 class Participant(ABC):
     """The members that ``Learner`` and ``Island`` share. In an island, every rank has one.
 
-    It puts three layers together. The first is the `Session` on rank 0, and a subclass says how
-    calls reach it. The services and the guesses belong to each process.
+    It combines the session, the services and the guesses. Only rank 0 has a `Session`, and a
+    subclass defines how calls reach it. Every process has its own services and guesses.
     """
 
     _session: Session | None = None
@@ -93,8 +93,8 @@ class Participant(ABC):
         self._probe = LoopProbe(self._position, optimizers)
         self._meter = OverheadMeter()
         self._readings = StepReadings()
-        self._transfers = Transfers()  # A subclass sets those of its module.
-        # Any rank that hangs stops rank 0, which has the timeout. The others only log stacks.
+        self._transfers = Transfers()  # A subclass replaces this with its module's transfers.
+        # A hanging rank blocks rank 0, so only rank 0 has a timeout. The others only log stacks.
         self._watchdog = Watchdog(
             f"rank {rank}" if rank else str(options.learner_id),
             0.0 if rank else options.client.step_timeout_s,
@@ -173,7 +173,7 @@ class Participant(ABC):
     def _send_step(
         self, step: Step, encoded: EncodedPosition, warnings: list[ScriptWarning]
     ) -> bool:
-        """Brings every rank's step to `_step_session`. Returns whether the job got SIGTERM."""
+        """Passes every rank's step to `_step_session`. Returns whether the job got SIGTERM."""
 
     @abstractmethod
     def _align_copies(self) -> None:
@@ -200,12 +200,12 @@ class Participant(ABC):
         next and queues a report. It also copies the inner state if a peer has requested it, and the
         training state if a snapshot or checkpoint is due.
 
-        On a GPU, it waits for the end of the previous step, but not of this one. Pass the loss and
-        the tokens as tensors if they lie there: the next step then reads and reports them.
+        On a GPU, it waits for the end of the previous step, but not of this one. If the loss and
+        the tokens are on the GPU, pass them as tensors: the next step then reads and reports them.
 
         Args:
-            num_tokens: tokens trained in this step. In an island, those of this rank's batch. Of
-                the ranks that share a batch, the highest number counts.
+            num_tokens: tokens trained in this step. In an island, the tokens of this rank's batch.
+                If several ranks share a batch, the highest of their numbers counts.
             loss: training loss of this step, in nats per token. An island reports the mean of its
                 batches, weighted by their tokens.
             num_samples: leased samples trained in this step. The default is the count of
@@ -265,9 +265,9 @@ class Participant(ABC):
         self._num_samples = (self._num_samples or 0) + int(num_samples)
 
     def record_epochs(self, epochs: float) -> None:
-        """Sets the passes over the data shard so far, such as 0.5, for ``SHARDS_UNEVEN``.
+        """Sets the number of epochs trained on the data shard, such as 0.5, for ``SHARDS_UNEVEN``.
 
-        Without it, inner steps report those of the loader in ``batches``, if there is one.
+        Without it, inner steps report the epochs of the loader in ``batches``, if there is one.
 
         Raises:
             UsageError: ``CONFIG_INVALID`` if the number is negative or not finite.
@@ -316,7 +316,7 @@ class Participant(ABC):
             guess.after_step()
 
     def _follow_run(self) -> None:
-        """Moves the schedulers to the run's progress, which a replay needs too."""
+        """Moves the schedulers to the run's progress, and records that progress for a replay."""
         _, whole = self._step_and_progress
         progress = self._schedule.part_of(whole)
         if self._schedule.has_schedulers:
@@ -332,7 +332,7 @@ class Participant(ABC):
         session.step(*step, self._probe.signals(loaders))
 
     def _check_leases(self) -> None:
-        """Warns if a loader feeds the training without taking the samples that the run leases."""
+        """Warns if the run leases its data, but the script's loader draws no leased samples."""
         self._has_checked_leases = True
         if self.settings.data_mode == "leases" and not self._root.data.status.num_samples:
             self._root.warn(
@@ -351,15 +351,15 @@ class Participant(ABC):
         it. The count begins at the sampler's own ``epoch``. This method does not split the data
         among learners; use ``shard`` or ``FleetBatchSampler`` for that.
 
-        After a restart, a loader with the same samples continues at the position of the data shard.
-        Any other begins at its first batch with a warning, unless a guess of ``automatic`` takes it
-        for the same data. Nothing is skipped if the script has restored the learner.
+        After a restart, a loader with the same samples continues where the data shard left off. Any
+        other loader begins at its first batch with a warning, unless a guess of ``automatic``
+        recognizes the same data. Nothing is skipped if the script has restored the learner.
 
         Args:
             loader: any iterable. An iterator gives only one epoch. In an island, the loader must
                 have the same length on all ranks.
             start: the number of batches to skip instead, counted over all epochs. A loader that
-                cannot skip by index loads and drops those of the current epoch, or all of them if
+                cannot skip by index loads and drops the current epoch's batches, or all of them if
                 it has no length. In a branch, 0 discards only the parent's position.
             shuffle_seed: with the epoch, it determines the order of PyTorch's random samplers,
                 instead of their own or the global generator.
@@ -387,14 +387,14 @@ class Participant(ABC):
     ) -> Batches[T]:
         """Like ``batches``, for a trainer that has its own epochs and decides when to stop.
 
-        It positions the loader at once, even if the script has restored itself. The result shows
-        that ``place``, gives one epoch at a time by ``rest_of_epoch``, and outlasts the run's end.
+        It positions the loader at once, even if the script has restored itself. The result has that
+        ``place``, yields one epoch per ``rest_of_epoch``, and does not stop when the run ends.
 
         Args:
             loader: the trainer's loader.
             batches_per_step: the batches that ``data_by_steps`` skips for each unrecorded step.
             start: as in ``batches``.
-            set_epoch: is called before each epoch, instead of that method of the loader's parts.
+            set_epoch: called before each epoch, in place of the loader's and samplers' own methods.
 
         Raises:
             UsageError: as ``batches``, and ``CONFIG_INVALID`` if ``batches_per_step`` is below 1.
@@ -413,14 +413,14 @@ class Participant(ABC):
         return Batches(reader)
 
     def _may_go_on(self, cursor: Cursor[T]) -> bool:
-        """Whether a call of ``batches`` gives another batch. The first time, it seeks its place."""
+        """Whether ``batches`` yields another batch. The first call also positions the cursor."""
         if not cursor.has_begun:
             self._check_cursor(cursor)
         view = self._view
         if view.finished and not cursor.has_begun and self._meter.num_steps:
             _LOG.warning("batches() gives nothing in a complete run; evaluate on the loader itself")
         if view.draining and not view.finished:
-            # The first loop may end quietly. A later one would pass for an epoch of training.
+            # The first loop may end quietly. A later, empty one would look like a trained epoch.
             if not cursor.has_begun or cursor.ended_at == view.local_step:
                 self._termination.exit_unless_noticed()
             cursor.ended_at = view.local_step
@@ -483,7 +483,7 @@ class Participant(ABC):
         """Overwrites the model with the published parameters, which all learners share.
 
         Call it after the loop, before saving the model, or between steps. It discards local
-        progress since the last updates. It also takes the merged buffers, and sets the optimizer's
+        progress since the last updates. It also writes the merged buffers, and sets the optimizer's
         evaluation weights. If the run is complete, it waits for the final updates and buffers.
 
         Args:
@@ -514,7 +514,8 @@ class Participant(ABC):
     def draining(self) -> bool:
         """True once an operator or SIGTERM has asked this learner to finish its step and leave.
 
-        A script that has seen it gets no ``SystemExit``, and must tell a stop from the end itself.
+        A script that has read True here gets no ``SystemExit``, and must check ``finished`` itself
+        to tell a stop from the run's end.
         """
         is_draining = self._view.draining
         self._termination.is_noticed |= is_draining
@@ -603,7 +604,7 @@ class Participant(ABC):
         """Returns counters, versions and published copies, to save with the model and optimizer.
 
         Call it between steps. The result is a flat dict of CPU tensors, suitable for safetensors.
-        An island's has no published copies, which lie on all ranks, and is empty except on rank 0.
+        In an island, it lacks the published copies, and is empty except on rank 0.
         """
         return {} if self._session is None else self._session.state_dict()
 
@@ -611,7 +612,7 @@ class Participant(ABC):
         """Resumes from a ``state_dict``. Call it before entering.
 
         Restore the model from the same checkpoint. Fragments that have had no update since then
-        keep their local progress. The others are overwritten. An island takes rank 0's state.
+        keep their local progress. The others are overwritten. An island uses rank 0's state.
 
         Raises:
             UsageError: ``CONFIG_INVALID`` if ``state`` is not a learner's state,
@@ -712,7 +713,8 @@ class Participant(ABC):
             self._session.exchange.connection.warnings.keep_for_leave()
         # After SIGTERM, all ranks raise at the same step boundary.
         is_stop = kind in (None, SystemExit, StopIteration) and termination.is_requested()
-        # A run without an end can only ever be stopped, unless the script wants a final model.
+        # A stop must not look like the end of the training. In a run without a length, that matters
+        # only if the script has adopted a final model, or an iterator has run out.
         looks_complete = (
             is_stop
             and kind is not SystemExit
@@ -729,7 +731,7 @@ class Participant(ABC):
             stopping.exit_unless_noticed()
 
     def _reason_after(self, kind: type[BaseException] | None, error: BaseException | None) -> str:
-        """Returns the reason for leaving. After an error, the last periodic checkpoint stays."""
+        """Records any error, and returns the reason to leave. Errors skip the last checkpoint."""
         if is_own_failure(error) and not termination.is_requested():
             self._note_failure()
         if self._session is not None:
@@ -739,7 +741,7 @@ class Participant(ABC):
         return termination.reason_for_leaving(kind, error)
 
     def _note_failure(self) -> None:
-        """Makes the learner report the leased samples on which the script has raised."""
+        """Makes the learner report which leased samples the script held when it raised."""
         self._root.data.has_failed = lambda: True
 
     def close(self, reason: str = "done", timeout_s: float = CLOSE_S) -> None:
@@ -750,7 +752,7 @@ class Participant(ABC):
         self._leave(reason, timeout_s)
 
     def _leave(self, reason: str, timeout_s: float = CLOSE_S) -> None:
-        """Leaves without meeting the other ranks."""
+        """Leaves the run without waiting for the other ranks."""
         with self._supervision, self.paused():
             self._joined_guesses.close()
             self._hooks.remove()

@@ -1,7 +1,7 @@
 """A learner's session: it joins a run, ends inner steps, waits for updates and leaves.
 
 It is the ``Learner`` of examples/reference.py with a network in place of the inbox. It installs
-nothing in the process and infers nothing about the script. ``wiring.py`` builds its components.
+nothing in the process and guesses nothing about the script. `wiring` builds its components.
 """
 
 from __future__ import annotations
@@ -53,14 +53,14 @@ class Session:
         parameters: the weights, of all ranks in an island.
         registry: the state to save, of all ranks in an island. None if the optimizer is unknown.
         meter: the loop's overhead, for metrics.
-        process: for heartbeats, and for the reason for leaving.
+        process: the process's activity and signals, for heartbeats and the reason for leaving.
         training_state: replaces the state that goes into snapshots.
 
     Attributes:
         parameters: as given.
         exchange: shared with the background thread.
         data: the leased samples.
-        states: saves and restores.
+        states: saves and restores the training state.
         metrics: the Prometheus collector.
         module: the model, or rank 0's part of it; None for other ``Parameters``.
 
@@ -153,7 +153,7 @@ class Session:
         self._buffers.begin(buffers, is_restored=saved is not None and not self.view.finished)
         self.states.begin(self._monitor.journal, is_finished=self.view.finished)
         if saved is not None:
-            saved.published.clear()  # else they outlive the updates that replace them
+            saved.published.clear()  # Otherwise these copies outlive the updates that replace them.
             self._wake()
         if self.view.finished:
             _LOG.warning(
@@ -326,7 +326,7 @@ class Session:
         self.exchange.void_progress()
 
     def withhold_step(self) -> None:
-        """Makes no copies of the step that is about to be counted. A later push has its work."""
+        """Skips the captures of the next step to be counted. A later push includes its work."""
         self.exchange.withhold_step()
 
     def record_error(self, error: BaseException | None) -> None:

@@ -39,7 +39,7 @@ from learner_client.transport.leaders import LeaderSearch
 
 
 class ProcessState(NamedTuple):
-    """What the services know of this process. Any thread may call these functions.
+    """Callbacks that describe this process's activity and signals. Any thread may call them.
 
     Attributes:
         idle_seconds: the time since the training thread last progressed; None if it is unknown.
@@ -64,12 +64,12 @@ class Components:
         boundary: writes updates into the model, and copies fragments out of it.
         divergence: asks for a restore after NaN steps.
         buffers: shares the persistent buffers.
-        states: saves and restores.
+        states: saves and restores the training state.
         monitor: the journal, the metrics endpoint and the script's callbacks.
         metrics: the Prometheus collector.
         search: finds the leader; None in local mode.
-        model: the parameters, if they know their model.
-        observers: those of that model.
+        model: the parameters, if they implement `KnowsModel`; otherwise None.
+        observers: the `WeightObserver` objects that watch the model's weights.
         module: see `Session`.
         frozen: see `Session`; empty until `open_worker`.
     """

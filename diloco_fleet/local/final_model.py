@@ -22,10 +22,7 @@ from learner_client.services.saved_model import (
 
 
 def name_final_model(files: RunFiles, last: Round) -> list[str]:
-    """Corrects the marks in the trainers' folders, and returns the lines for the user.
-
-    A learner cannot know whether the run goes on after it has left. Here the last round is known.
-    """
+    """Updates the folders' marks now that the last round is known, and returns the summary."""
     records = map(SavedModel.read, sorted(files.metrics.glob(f"*{RECORD_SUFFIX}")))
     models = [_settled(x, last) for x in records if x is not None]
     # A folder that several learners have written to holds the model of the last one.

@@ -30,7 +30,7 @@ class DueFragments:
         self._scheduled: tuple[int, ...] = ()
         self._scheduled_at = -1
         self._is_lockstep = False
-        self._pulled: int | None = None  # the fragment of a pull that took the last step
+        self._pulled: int | None = None  # the fragment of the last pull since the last step
         self._num_pulls = 0  # since the last step
         self._num_steady_steps = 0  # in a row, each of which served exactly one round
 
@@ -67,16 +67,16 @@ class DueFragments:
             self._pulled = None
 
     def pulled(self, fragment: int) -> None:
-        """Records a pull, which uses up the steps that were reported before it."""
+        """Records a pull, from which `take_needed` predicts the round of the next step."""
         self._pulled = fragment
         self._num_pulls += 1
 
     def take_needed(self, spares: Container[int] = ()) -> tuple[int, ...]:
         """Returns the fragments to copy for the step now ending.
 
-        A step that follows a pull usually serves the round after that pull's. If the quorum needs
-        every learner, that is certain. Otherwise that round may pass the learner by while its
-        report travels, so every due fragment needs a copy.
+        A step that follows a pull usually serves the next round. If the quorum needs every learner,
+        that is certain. Otherwise that round may go ahead before this learner's report arrives, so
+        every due fragment needs a copy.
 
         Args:
             spares: fragments whose earlier copy could be pushed without losing work. A learner
@@ -96,7 +96,7 @@ class DueFragments:
         return due
 
     def now(self) -> tuple[int, ...]:
-        """Returns the fragments to copy, most urgent first. A stale schedule gives their count."""
+        """Returns the due fragments, most urgent first. If the schedule is stale, it predicts."""
         if self._scheduled and self._scheduled_at >= self._global_step:
             return self._scheduled
         first = self._global_step + 1

@@ -210,8 +210,8 @@ class Stall:
     def raises_doubt(self) -> bool:
         """Whether to check that the leader still answers, although no probe is due yet.
 
-        This is True once in a wait that has lasted a lease timeout, and twice as long as any recent
-        wait. A run with long rounds therefore costs the leader no further calls.
+        It returns True once per wait, when the wait has lasted both a lease timeout and twice as
+        long as any recent wait. A run with long rounds therefore costs the leader no further calls.
         """
         if self._waited_s < self._doubts_at_s:
             return False

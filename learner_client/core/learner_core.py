@@ -21,7 +21,7 @@ class Stamp:
     Attributes:
         fragment: its index.
         base: the version applied at that moment, which is the base of the outer gradient.
-        application: counts the updates applied to the fragment until then.
+        application: the number of updates applied to the fragment until then.
         local_step: local step at which it was copied.
         totals: position in the training at which it was copied.
     """
@@ -43,7 +43,7 @@ class PullRequest:
         global_step: global step of the round.
         fragment: the fragment asked for.
         codec: the synchronizer's choice, if the run's codec is ``auto``.
-        skips_zstd: whether the link is too fast for compression to pay.
+        skips_zstd: whether the link is so fast that compression would only slow the push.
         max_parts: the most parts in which an island may send one range.
         is_relayed: whether the ranges go to the relays of the learner's site.
     """
@@ -166,8 +166,8 @@ class LearnerCore:
     def observe(self, version: Version) -> None:
         """Records a published version.
 
-        A version of an earlier term that lies beyond the start of the current term was lost in a
-        failover. It is ignored, because following it would copy the wrong fragments.
+        It ignores a version of an earlier term whose global step is past the start of the current
+        term. That version was lost in a failover, and following it would copy the wrong fragments.
         """
         if version.term >= self._term or version.global_step <= self._begun_at:
             self.due.observe(version.global_step)
@@ -197,7 +197,7 @@ class LearnerCore:
         self.counters.reset(stamp.fragment, stamp.totals)
 
     def take_report(self) -> StepReport | None:
-        """Takes all unsent steps as one report."""
+        """Removes and returns all unsent steps as one report."""
         report = self._report
         self._report = None
         return report
@@ -233,7 +233,7 @@ class LearnerCore:
     def to_copy(self, *, keeps_steps: bool = False) -> tuple[int, ...]:
         """Returns the fragments that are due next and were trained since their counters started.
 
-        With ``keeps_steps``, an update keeps the steps since a copy, so an older one can serve.
+        With ``keeps_steps``, an older copy may be pushed, because its update keeps the later steps.
         """
         needed = self.due.take_needed(spares=self._stamps if keeps_steps else ())
         return tuple(p for p in needed if p in self._versions and self.counters.is_trained(p))

@@ -1,4 +1,4 @@
-"""Condenses the fingerprints of a process's batches into its opening."""
+"""Hashes a process's first batches into its *opening*, by which the leader notices repeats."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from decoupled_diloco.values.openings import Opening
 
 OPENING_STEPS: Final = 12
 _MIN_DISTINCT: Final = 4
-"""Fewer different batches could come in the same order by chance, or be no data at all."""
+"""With fewer different batches, openings could match by chance, or the batches be dummies."""
 
 
 class OpeningRecorder:
@@ -19,7 +19,7 @@ class OpeningRecorder:
         local_step: the learner's local step when the process began.
 
     Attributes:
-        opening: None until it is complete, and for good if its batches hardly vary.
+        opening: None until it is complete. It stays None if the batches hardly vary.
         is_done: whether further fingerprints can change nothing.
     """
 
@@ -30,7 +30,7 @@ class OpeningRecorder:
         self._first: list[int] = []
 
     def observe(self, fingerprint: int) -> None:
-        """Takes the fingerprint of the next inner step."""
+        """Records the fingerprint of the next inner step."""
         if self.is_done:
             return
         if self.opening is not None:

@@ -26,7 +26,7 @@ class PendingUpdates(Generic[T]):
         self._items[fragment] = item
 
     def take(self) -> list[T]:
-        """Takes all, in the order in which they are to be applied."""
+        """Removes and returns all updates, in the order in which they are to be applied."""
         items = list(self._items.values())
         self._items.clear()
         return items

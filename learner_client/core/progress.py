@@ -1,4 +1,4 @@
-"""Measures the progress of long work, so that a deadline applies only while it stands still."""
+"""Measures the progress of long work, so that a timeout runs only while the work is stalled."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ class ProgressMeter:
         self.count += 1
 
     def reach(self, item: Hashable, position: int) -> None:
-        """Records a position in an item. Repeating a failed transfer is no advance."""
+        """Advances if ``position`` is the furthest yet in ``item``. A retry is thus no advance."""
         if position > self._furthest.get(item, -1):
             self._furthest[item] = position
             self.advance()
 
     def forget_positions(self) -> None:
-        """Lets items count from their start again, as when they are wanted in a later version."""
+        """Lets items count from their start again, for example to fetch them in a later version."""
         self._furthest.clear()
 
     @contextmanager
     def tracking(self) -> Iterator[None]:
-        """Counts this thread's calls of `note_progress`, also those behind a user's callback."""
+        """Counts this thread's calls of `note_progress`, even from inside a user's callback."""
         token = _TRACKING.set(self)
         try:
             yield

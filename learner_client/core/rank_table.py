@@ -1,4 +1,4 @@
-"""A value for each rank and tensor, in a size that grows with their sum instead of their product.
+"""A table of values by rank and tensor, whose size grows with their sum instead of their product.
 
 A large model repeats a few shapes, so a rank has few distinct values, such as its box of each
 shape. Its *pattern* says which name has which of them, and most ranks have the same pattern. Names
@@ -91,7 +91,7 @@ class RankTable(Generic[V]):
         return {name: column(*positions) for name, positions in found.items()}
 
     def grouped(self, group_of: Callable[[str], str]) -> dict[str, dict[str, Column[V]]]:
-        """Returns the columns by group and name, such as those of the views of each tensor."""
+        """Returns the columns by group and name, for example the views of each tensor."""
         groups: dict[str, dict[str, Column[V]]] = {}
         for name, column in self.columns.items():
             groups.setdefault(group_of(name), {})[name] = column

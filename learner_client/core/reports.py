@@ -22,11 +22,11 @@ class Signals(NamedTuple):
 
     Attributes:
         learning_rate: the highest rate of the last step, if it is known.
-        opening: that of this process, once it is known.
-        first_opening: that of the learner's first process, if a checkpoint had it.
+        opening: this process's opening, once it is known.
+        first_opening: the opening of the learner's first process, if a checkpoint had it.
         loaders: None if the script has given ``batches`` no loader.
         epochs: passes over the data shard; 0 in the first one if its length is unknown.
-        steps_left: until the trainer's limit, if it has one.
+        steps_left: the steps until the trainer's limit, if it has one.
     """
 
     learning_rate: float | None = None

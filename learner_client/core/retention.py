@@ -1,4 +1,4 @@
-"""Decides which updates leave a learner the steps that it has taken since its push.
+"""Decides which updates keep the steps that a learner has trained since its push.
 
 Such an update makes the fragment ``(now - pushed) + published``. No step can reach the model twice,
 because ``pushed`` is always the newest copy of the fragment that has left the learner, and no

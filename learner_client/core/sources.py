@@ -1,4 +1,4 @@
-"""Decides where a starting learner takes its optimizer state from."""
+"""Decides where a starting learner gets its optimizer state from."""
 
 from __future__ import annotations
 
@@ -35,15 +35,15 @@ class Source(Enum):
 EXACT: Final = (Source.GIVEN, Source.SNAPSHOT)
 """The files from which a learner continues exactly, with its data leases. The better is first."""
 CHECKPOINTS: Final = (Source.OWN, Source.EARLIER_SNAPSHOT, Source.OTHER)
-"""The files that the fleet may have left behind. The best is first."""
+"""The files that may be older than the fleet's current state. The best is first."""
 
 RECENT_SYNCS: Final = 5
-"""A younger checkpoint is not worth a peer's state, which is larger than all the missed updates."""
+"""A checkpoint younger than this beats a peer, whose state is larger than all missed updates."""
 _LONG_SYNCS: Final = 2.0
 _LONG_S: Final = 10.0
-"""A transfer is long if it exceeds both, so that short syncs alone do not make it so."""
+"""A transfer is long only if it exceeds both limits, so that very short syncs do not count."""
 _AGE_PER_WAIT: Final = 4.0
-"""A checkpoint is slightly older than a peer's state if its age is at most so many transfers."""
+"""A checkpoint beats a long transfer if its age is at most this multiple of the transfer's time."""
 _SHORTEST_SAMPLE_S: Final = 1.0
 
 
@@ -67,7 +67,7 @@ class Download(NamedTuple):
         return self.num_bytes > 0 and self.seconds >= _SHORTEST_SAMPLE_S
 
     def wait_for(self, num_bytes: int) -> Wait:
-        """Returns the time for further bytes at the same speed; none without a measurement."""
+        """Returns the time for further bytes at the same speed; zero without a measurement."""
         factor = num_bytes / self.num_bytes if self.is_measured else 0.0
         return Wait(factor * self.seconds, factor * self.num_syncs)
 
@@ -134,7 +134,7 @@ def best_source(offers: Iterable[Offer], recover: str) -> Choice:
 
 def _beats_script(file: Offer, script: Offer) -> bool:
     if file.source is Source.OWN and script.may_be_discarded:
-        return True  # The learner's own checkpoint names its history.
+        return True  # Unlike a trainer's, the learner's own checkpoint is checked for that.
     return file.source is not Source.OTHER and file.num_steps > script.num_steps
 
 

@@ -27,7 +27,7 @@ class Count:
             process.
         first_limit: the limit of its first stage, by which the script is recognized.
         local_step: the learner's, at this count.
-        branch_step: that of the run in which it was recorded.
+        branch_step: the branch step of the run in which it was recorded.
         has_own_schedule: whether the schedule begins at that step.
         late_steps: where the fleet's schedule stood when this count began.
         plateaus: the state of each scheduler that follows a metric. A record may lack it.
@@ -80,8 +80,8 @@ class Count:
     def after_skip(self, *, follows_data: bool) -> Count:
         """Returns the count with which a trainer goes on, if a restore has skipped data.
 
-        It takes the discarded steps again, on later data. With ``follows_data`` they still count,
-        because a trainer that is to read its data so many times would otherwise repeat some.
+        The trainer repeats the discarded steps, on later data. With ``follows_data``, those steps
+        stay counted, because a trainer with a fixed number of epochs would otherwise repeat data.
         """
         before = Count.read(self.restored or {})
         if before is None or before.stage != self.stage or before.step >= self.step:
@@ -184,7 +184,10 @@ def role_of(recorded: Count, start: Start) -> Finding:
 
 
 def _role_before(recorded: Count, start: Start) -> Finding:
-    """The script has begun at its first stage again, or it leaves out the finished ones itself."""
+    """Returns the role of a trainer whose inferred stage is earlier than the recorded one.
+
+    Either the script has begun at its first stage again, or it skips the finished stages itself.
+    """
     own = start.own
     data = start.data
     has_same_limit = own.limit == recorded.limit
@@ -226,7 +229,7 @@ def continued(recorded: Count, start: Start, role: Role) -> Count:
 
 
 def begun(recorded: Count | None, start: Start, *, has_own_schedule: bool) -> Count:
-    """Returns the count of a trainer that has no record, or only that of its branch's parent."""
+    """Returns the count of a trainer that has no record, or only one from its branch's parent."""
     own = start.own
     anew = _anew(recorded, start)
     if has_own_schedule:

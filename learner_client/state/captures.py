@@ -20,8 +20,8 @@ class CaptureStore:
 
     Args:
         core: stamps the captures, and learns which ones may be pushed.
-        layout: gives the fragments' sizes.
-        is_divided: whether the values lie on the ranks of an island, and need no buffer here.
+        layout: has the fragments' sizes.
+        is_divided: whether an island's ranks hold the values, so that no buffer is needed here.
 
     Attributes:
         retained: the pushed captures that wait for their updates.
@@ -60,12 +60,12 @@ class CaptureStore:
             self.discard(capture)
 
     def drop_all(self, but: Collection[int] = ()) -> None:
-        """Drops the newest capture of each fragment, except of those given."""
+        """Drops the newest capture of each fragment that is not in ``but``."""
         for fragment in self._newest.keys() - but:
             self.drop(fragment)
 
     def discard(self, capture: Capture) -> None:
-        """Gives up a capture that no further push will read."""
+        """Marks a capture as outdated, and recycles its buffer unless a push still reads it."""
         capture.is_current = False
         self._recycle(capture)
 
@@ -91,7 +91,7 @@ class CaptureStore:
             self.release(capture)
 
     def on_model_overwritten(self) -> None:
-        """Retains no capture up to this step, because ``now - pushed`` would include the reset."""
+        """Stops retaining earlier captures, because ``now - pushed`` would include the reset."""
         self._overwritten_at_step = self._core.local_step
         for fragment in range(self._layout.num_fragments):
             self.drop_retained(fragment)

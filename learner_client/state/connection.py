@@ -31,7 +31,7 @@ class SharedConnection:
 
     Attributes:
         failure: the error that ends this process's training, if any.
-        warnings: those that the synchronizer has yet to receive.
+        warnings: the warnings that the synchronizer has yet to receive.
         synced: done once the learner holds every fragment, and training may start.
         join_progress: advances while the initial parameters or a peer's state are transferred.
         farewell: the leader's response to the leave, if one has arrived.
@@ -163,7 +163,7 @@ class SharedConnection:
     def hold_training_until(self, may_train: Callable[[], bool]) -> None:
         """Delays training until ``may_train`` returns True.
 
-        Only `on_all_fragments_held` asks it, so call that again once the answer has changed.
+        Only `on_all_fragments_held` calls it, so call that method again when the answer changes.
         """
         self._may_train = may_train
 

@@ -51,7 +51,7 @@ class Exchange:
     Args:
         learner_id: for log lines.
         on_change: called with every change of state, outside the lock.
-        is_divided: whether copies lie on the ranks of an island, and need no buffer here.
+        is_divided: whether an island's ranks hold the copies, so that no buffer is needed here.
         idle_seconds: returns for how long the training thread has shown no activity, if known.
         is_paused: returns whether that thread has a reason not to step.
     """
@@ -116,9 +116,9 @@ class Exchange:
             return dict(self._bases)
 
     def merged_copy(self, fragment: int, version: Version) -> Capture | None:
-        """Returns the pushed copy whose later steps an update keeps, or None if it overwrites them.
+        """Returns the pushed capture if this update keeps the steps since the push, or else None.
 
-        The copy stays intact until the training thread makes its next copies.
+        The capture stays intact until the training thread makes its next captures.
         """
         with self._lock:
             pushed = self._captures.retained.merged_into(fragment, version)
@@ -171,7 +171,7 @@ class Exchange:
         """Records that all updates from before the stream opened have been offered.
 
         Args:
-            confirm: takes the newest version of each fragment, once for each stream.
+            confirm: called once per stream, with the newest version of each fragment.
         """
         if not self.is_caught_up:
             confirm(self._newest_versions)
@@ -222,7 +222,7 @@ class Exchange:
     def on_push_merged(self, work: PushWork) -> None:
         """Records that a round has accepted this capture, so that its update may keep steps.
 
-        Do not call it for a duplicate, where the round may have taken an earlier capture instead.
+        Do not call it for a duplicate, because the round may have merged an earlier capture.
         """
         pull = work.answer.pull
         with self._lock:
@@ -273,8 +273,8 @@ class Exchange:
     def on_update_applied(self, update: Update, pushed: Stamp | None = None) -> None:
         """Records that an update was written into the model, and makes it the fragment's base.
 
-        ``pushed`` stamps the capture whose later steps the update kept. It is None if it overwrote
-        them.
+        ``pushed`` is the stamp of the pushed capture if the update kept the steps since that push,
+        and None if it overwrote them.
         """
         self.trace.applied(update.fragment, update.version, pushed.local_step if pushed else 0)
         with self._lock:
@@ -293,7 +293,7 @@ class Exchange:
             self._captures.on_model_overwritten()
 
     def withhold_step(self) -> None:
-        """Makes no copies of the step that is about to be counted. A later push has its work."""
+        """Skips the captures of the next step to be counted. A later push includes its work."""
         with self._lock:
             self._withheld_step = self.core.local_step + 1
 
@@ -385,7 +385,7 @@ class Exchange:
         branch_step, branch_tokens = self.grant.branch_point  # Where it forked from another run.
         self.run_progress = RunProgress(
             global_step=self.core.global_step,
-            # Both are 0 in a run of a token budget, until the leader ends it.
+            # With a token budget, this is 0 until the leader ends the run.
             last_step=settings.total_global_steps or self._final_global_step,
             num_tokens=self._run_tokens,
             total_tokens=settings.total_tokens,

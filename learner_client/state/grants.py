@@ -45,10 +45,10 @@ class Grant:
         is_final: whether that step is the last of the run.
         seed: True if this incarnation must upload the initial parameters.
         is_recipe_default: True if it seeds a run whose operator has not named a recipe.
-        snapshot: global step of the newest snapshot that began before this join, and so lacks it.
+        snapshot: global step of the newest snapshot that began before this join, and omits it.
         protocol: the negotiated protocol version.
         shard_addresses: where the initial parameters go, if the synchronizer has shards.
-        max_parts: the most parts in which an island may send one range of them.
+        max_parts: the most parts into which an island may split one range of those parameters.
         accepts_warnings: whether the synchronizer reads warnings on the report stream.
         origin: the run's identity and history.
         loaders: how far the script's loaders have read its data shard, if the leader knows.

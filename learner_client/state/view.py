@@ -62,8 +62,8 @@ def count_not_final(exchange: Exchange) -> int:
     view = view_of(exchange)
     if not view.finished:
         return 0
-    # Rounds take the n fragments in turn, so a fragment is final if its version stems from the
-    # run's last n rounds. All are checked, because updates may arrive out of order.
+    # The n fragments are merged in turn, so a fragment is final if its version comes from the run's
+    # last n rounds. All are checked, because updates may arrive out of order.
     versions = exchange.core.versions.values()
     last_step = view.progress.last_step
     num_last_rounds = min(last_step, len(versions))

@@ -24,7 +24,7 @@ class PendingWarnings:
         self._pending.append((reason, message[:_MAX_CHARACTERS]))
 
     def keep_for_leave(self) -> None:
-        """Sets ``are_kept``, which holds the warnings back for the ``Leave`` request.
+        """Holds the warnings back from now on, so that the ``Leave`` request carries them.
 
         The report stream is about to close, and could lose them.
         """

@@ -27,7 +27,7 @@ _POLL_S: Final = 0.02
 
 
 class ModelAccess(Protocol):
-    """The part of a learner's carrier that works on the training thread."""
+    """The methods of a learner's carrier that the training thread calls."""
 
     def write(self, fragment: Fragment, published: Published, pushed: Capture | None, /) -> None:
         """Writes a published copy into the model, plus what has changed since ``pushed``."""
@@ -43,7 +43,7 @@ class Boundary:
         learner_id: for log lines.
         model: reads and writes the fragments.
         exchange: shared with the background thread.
-        observers: they may veto the copies.
+        observers: watch the weights, and may veto the push of a capture.
         data: the leases, which a snapshot saves.
         snapshots: says when a snapshot is due.
     """
@@ -76,7 +76,8 @@ class Boundary:
         """Counts the step, writes pending updates into the model and copies the fragments due next.
 
         If a snapshot is due, the learner checkpoint is captured after the updates up to its cut and
-        before any later update. It is put off while the model may hold a discarded round.
+        before any later update. That capture is postponed while the model may hold a round that a
+        restore or a failover has discarded.
 
         Args:
             num_tokens: tokens of the step.
@@ -87,7 +88,7 @@ class Boundary:
             Whether a checkpoint was captured and needs writing.
         """
         updates = self._exchange.count_step(num_tokens)
-        # Read this after taking the updates. A cut's marker always precedes updates beyond it.
+        # Read this after taking the updates: a snapshot is announced before any update beyond it.
         name = self._snapshots.due
         is_captured = False
         if name is not None and capture is not None:
@@ -138,9 +139,9 @@ class Boundary:
     def saved_state(self) -> ResumePoint:
         """Returns the learner's own state. During a snapshot, this is its state at the cut.
 
-        A snapshot treats pushes accepted since a fragment's last update as not accepted. Either
-        such a push went to a round after the cut, or the cut has a newer update of the fragment,
-        which resets the counters anyway.
+        A snapshot counts a push as unmerged if it was accepted after its fragment's last applied
+        update. Either that push went to a round after the cut, or the cut has a newer update of the
+        fragment, which resets the counters anyway.
         """
         self._buffers.check()
         core = self._exchange.core

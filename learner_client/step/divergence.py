@@ -15,7 +15,7 @@ MAX_RESTORES: Final = 5
 
 
 class DivergenceGuard:
-    """Asks for a restore when the synchronizer has refused a push as ``NON_FINITE``.
+    """Asks for a reset to the published copy when a push is refused as ``NON_FINITE``.
 
     The synchronizer checks every push anyway, so healthy steps pay for no check of their own.
     """

@@ -1,4 +1,4 @@
-"""Reads a step's loss and tokens. Those that lie on an accelerator are read one step late."""
+"""Reads a step's loss and tokens. Values on an accelerator are read one step late."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ from learner_client.model.devices import LateCopy, has_streams
 
 
 class LateNumber:
-    """A number that a loop gives once per step, and that its device may have yet to compute."""
+    """A number that the loop passes once per step, and that a device may still be computing."""
 
     def __init__(self) -> None:
         self._copy: LateCopy | None = None
 
     def read(self, value: float | Tensor | None) -> float | None:
-        """Takes this step's value, and returns the newest that is known and was not yet returned.
+        """Returns a value on the host at once, and starts to copy a value on an accelerator.
 
-        That is the value itself if it is on the host, and otherwise that of the call before.
+        For a value on an accelerator, or None, it returns the value that the previous call began to
+        copy, or None if there was no such copy.
         """
         earlier = self._copy
         self._copy = None
@@ -38,10 +39,11 @@ class StepReadings:
         self._loss = LateNumber()
 
     def read(self, tokens: int | Tensor, loss: float | Tensor | None) -> tuple[int, float | None]:
-        """Takes what the loop has given for a step, and returns what the step reports.
+        """Returns the tokens and the loss to report, given the values that the loop passed.
 
-        A step without tokens would have no weight, so the first late count is also read at once.
-        It then counts twice, in place of the last one, which no step reports.
+        A token count on an accelerator arrives one step late. The first step reads its count at
+        once, because a step without tokens would have no weight. That count is thus reported twice,
+        and the last step's count never.
         """
         known = self._tokens.read(tokens)
         # A float, such as the sum of a mask, would fail in the report and look like an outage.

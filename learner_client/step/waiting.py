@@ -25,7 +25,7 @@ def catch_up_patiently(
     until: Callable[[bool], bool],
     count_chunks: Callable[[], int],
 ) -> bool:
-    """Waits as `Boundary.catch_up`, while the learner is behind and its received chunks grow."""
+    """Repeats `Boundary.catch_up` while the learner is behind and chunks keep arriving."""
     reminder = Reminder(time.monotonic)
     while True:
         num_chunks = count_chunks()

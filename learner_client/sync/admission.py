@@ -1,8 +1,7 @@
 """Joins a run and checks that the learner and the run agree on the layout.
 
-The learner and the leader each compute the layout, and compare its fingerprint. The leader answers
-a join with a `Grant`, which names the learner's incarnation. A *claim* is a synchronizer's signed
-statement that it leads a term. Joins run in the background event loop.
+The learner and the leader each compute the layout, and compare its fingerprint. A *claim* is a
+synchronizer's signed statement that it leads a term. Joins run in the background event loop.
 """
 
 from __future__ import annotations
@@ -65,8 +64,8 @@ class Admission:
     async def relay(self, calls: Transport) -> None:
         """Forwards the highest leadership claim to a stale leader, without joining it.
 
-        The synchronizer may lead a later term by the time the request arrives. The request is
-        therefore marked as a relay, and never counts as a join.
+        The request is marked with ``relays_claim``, and never counts as a join, because the
+        synchronizer may lead a later term by the time it arrives.
         """
         link = self._link
         supported = ours()
@@ -184,7 +183,7 @@ class Admission:
         leases = link.data.list_claims()
         previous, snapshot = self._find_predecessor(has_leases=bool(leases))
         fingerprints = dict(link.identity.fingerprints)
-        # It has its own field, because an earlier release refuses any difference in fingerprints.
+        # This has its own field, because an older leader refuses any difference in fingerprints.
         added_tokens = fingerprints.pop(DETECTED_ADDED_TOKENS, "")
         return synchronizer_pb2.JoinRequest(
             protocol_version=supported.oldest,
@@ -206,7 +205,7 @@ class Admission:
             labels=link.identity.labels,
             fingerprints=fingerprints,
             added_tokens=added_tokens,
-            leases=default_leases_to(leases),  # For a leader of an earlier release.
+            leases=default_leases_to(leases),  # For leaders before release 0.7.0.
             source_leases=source_leases_to(leases),
             knows_sources=True,
             data_length=link.data.length,

@@ -1,4 +1,4 @@
-"""Shares a model's persistent buffers with the run: offers this learner's, and takes the run's.
+"""Shares a model's persistent buffers: uploads this learner's, and downloads the run's.
 
 The training thread copies and writes buffers between steps. A background task encodes, sends and
 fetches them, so a step never waits for the network. For a model without persistent buffers every
@@ -52,7 +52,7 @@ _FINAL_MERGE_WAIT_S: Final = 5.0
 """How long the last average waits for slower learners. ``adopt_published`` waits twice as long."""
 
 _MERGE_WAIT_SHARE: Final = 0.25
-"""The share of a full sync for which earlier averages wait. They overwrite that time's changes."""
+"""The share of a sync for which other averages wait. Changes made meanwhile are overwritten."""
 
 _COMPARED_BYTES: Final = 4 << 20
 """Bytes per full sync that are fetched only for a comparison. Larger sets are compared rarely."""
@@ -74,7 +74,7 @@ class _Fetch(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Offer:
-    """Buffers to offer. Without tensors, it confirms the run's current set for the global step."""
+    """Buffers to upload. An offer without tensors confirms the run's set for this global step."""
 
     tensors: Tensors | None
     global_step: int
@@ -117,14 +117,14 @@ class BufferSync:
     # -- training thread -------------------------------------------------------------------
 
     def copy_initial(self) -> None:
-        """Before joining: copies the buffers that a new run would take as its initial ones."""
+        """Before joining: copies the buffers, which become the initial ones if the run is new."""
         if self._buffers is not None:
             self._last_sound = self._read(self._buffers)
 
     def fetch(self, merge_wait_s: float = 0.0) -> Future[Fetched]:
         """Requests the run's buffers, which are fetched after any pending offer has been sent.
 
-        The leader waits up to ``merge_wait_s`` for the other learners' offers to its average.
+        The leader first waits up to ``merge_wait_s`` for more offers to include in its average.
         """
         future: Future[Fetched] = Future()
         future.set_running_or_notify_cancel()  # A waiter that times out must not cancel it.
@@ -228,7 +228,7 @@ class BufferSync:
         }
 
     def _offer_final(self) -> Future[Fetched]:
-        """Makes the final offer, once. After the answer to its fetch, the run's set is final."""
+        """Queues the final offer, once, and returns the fetch of the run's final buffers."""
         if self._final_fetch is None:
             progress = self._exchange.run_progress
             self._offer(max(progress.last_step, progress.global_step), is_last=True)
@@ -239,7 +239,7 @@ class BufferSync:
         """Queues an offer in place of any unsent one, and returns its tensors.
 
         It returns None if the learner has not trained since the last offer, or a buffer is not
-        sound. Only a last offer is queued then.
+        finite. In that case it queues an empty offer if ``is_last``, and otherwise nothing.
         """
         # `after_step` may have begun the copy for a regular offer, but not for a last one.
         tensors = (
@@ -258,7 +258,7 @@ class BufferSync:
         return tensors
 
     def _ask_for_review(self, offered: Tensors) -> None:
-        """Fetches the run's set if it has a mean to take, or is due for a comparison."""
+        """Fetches the run's set if it has averaged buffers, or a check for drift is due."""
         now = time.monotonic()
         is_due = bool(self._merged_names)
         sync_s = now - self._offered_at
@@ -299,7 +299,7 @@ class BufferSync:
             )
 
     def _find_non_finite(self, tensors: Tensors) -> list[str]:
-        """Returns the buffers that have newly turned NaN or infinite, unlike a mask of ``-inf``."""
+        """Lists the buffers that have newly turned NaN or infinite. A ``-inf`` mask is not new."""
         return newly_non_finite(float_arrays(tensors), float_arrays(self._last_sound))
 
     def _copy_if_sound(self, *, was_started: bool) -> Tensors | None:
@@ -390,7 +390,7 @@ class BufferSync:
                 )
 
     async def flush(self, link: LearnerLink) -> None:
-        """Before leaving: gives a pending offer a moment to arrive."""
+        """Before leaving: waits briefly until a pending offer has been sent."""
         # A scripted runtime has no timeouts, and would wait forever on a broken connection.
         if link.runtime.has_time and self._exchange.connection.online:
             with contextlib.suppress(TimeoutError):
@@ -400,7 +400,7 @@ class BufferSync:
                         await self._attempt_ended.wait()
 
     async def _attempt(self, link: LearnerLink, offer: _Offer | None) -> bool:
-        """Sends the offer, or without one serves the oldest fetch; False if it is to be retried."""
+        """Sends the offer, or else serves the oldest fetch. Returns False if it must be retried."""
         try:
             if offer is not None:
                 await self._send(link, offer)
@@ -435,7 +435,7 @@ class BufferSync:
         )
         with if_implemented(self._warn_unimplemented):
             leader_averages = await upload_buffers(link.transport, message, payload)
-            if self._merged_names and not leader_averages:  # An earlier release.
+            if self._merged_names and not leader_averages:  # A leader before release 0.3.0.
                 self._warn_once(
                     "not merged",
                     "the synchronizer does not average merged_buffers, so all learners take those "
@@ -483,6 +483,6 @@ def _are_equal(tensor: torch.Tensor, other: torch.Tensor | None) -> bool:
 
 
 def _pattern_for(name: str) -> str:
-    """Returns a pattern for a buffer and its like in other layers, such as ``*.running_mean``."""
+    """Returns a pattern that matches a buffer in every layer, such as ``*.running_mean``."""
     path, _, own = name.rpartition(".")
     return f"*.{own}" if path else own

@@ -1,10 +1,9 @@
 """Finds weights that a joining learner has already, so that it need not download them.
 
 A *candidate* is a fragment's published copy in the restored checkpoint, or else its weights in the
-model. The learner sends the candidate's digest when it asks for updates, in a version that
-``Version.guess`` makes from the digest alone. If the leader knows that digest, it sends only the
-later updates, and otherwise the whole fragment. A wrong candidate therefore costs only the time to
-read it.
+model. When the learner asks for updates, it sends each candidate's digest as a ``Version.guess``.
+If the leader knows that digest, it sends only the later updates, and otherwise the whole fragment.
+A wrong candidate therefore costs only the time to read it.
 """
 
 from __future__ import annotations

@@ -58,15 +58,15 @@ _NUM_COMPARED_FIRST: Final = 64
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PushFormat:
-    """How the leader wants a push.
+    """The format in which the leader wants a push.
 
     Attributes:
         codec: the name of the codec.
         protocol: the protocol version.
-        shards: the addresses of the shards; none if the leader takes whole fragments.
+        shards: the addresses of the shards; empty if the leader receives whole fragments.
         max_parts: the most parts in which one range may arrive.
-        compress: whether a codec with zstd is to use it.
-        feedback_decay: the factor of the last residual, or None without error feedback.
+        compress: whether to apply zstd, if the codec has it.
+        feedback_decay: multiplies the last residual; None without error feedback.
     """
 
     codec: str
@@ -94,7 +94,7 @@ class Fetched(NamedTuple, Generic[P]):
 
     Attributes:
         num_bytes: its size on the wire.
-        apply: takes the resulting version and the held copy, and works like `Carrier.apply`.
+        apply: like `Carrier.apply`, given the resulting version and the held copy.
     """
 
     num_bytes: int
@@ -102,13 +102,13 @@ class Fetched(NamedTuple, Generic[P]):
 
 
 class Carrier(Protocol[P, C_contra, R_contra]):
-    """Does all work on the values of fragments, whose types it chooses.
+    """Reads, writes, encodes and decodes the values of fragments.
 
-    Those are its published copy, its capture and its residual. Methods that are not coroutines
-    compute for long, so they are not for the event loop.
+    An implementation chooses the types of a published copy, a capture and a residual. Methods that
+    are not coroutines may compute for a long time, so the event loop must not call them.
 
     Attributes:
-        fetches_parts: whether it wants updates announced, even by a leader without shards.
+        fetches_parts: whether it fetches updates itself, even from a leader without shards.
     """
 
     fetches_parts: bool
@@ -133,7 +133,7 @@ class Carrier(Protocol[P, C_contra, R_contra]):
         """
 
     def stage_pushed(self, fragment: Fragment, published: P, pushed: C_contra) -> None:
-        """Prepares ``pushed`` for `write` in the background, as by moving it to pinned memory.
+        """Prepares ``pushed`` for `write` in the background, for example by pinning its memory.
 
         Call it after `apply` has prepared ``published``.
         """
@@ -145,7 +145,7 @@ class Carrier(Protocol[P, C_contra, R_contra]):
         """Returns the `copy_digest` of a published copy."""
 
     def encode_seed(self, fragment: Fragment, published: P, wanted: PushFormat) -> Encoded:
-        """Encodes a fragment's initial weights, which a new run takes as its published copy."""
+        """Encodes a fragment's initial weights, which become a new run's published copy."""
 
     def encode_push(
         self,
@@ -167,7 +167,7 @@ class Carrier(Protocol[P, C_contra, R_contra]):
 
 
 AnyCarrier: TypeAlias = Carrier[Any, Any, Any]
-"""A carrier as the learner sees it, which only gives each value back to the one that made it."""
+"""Any carrier. The learner never inspects its values, and only passes them back to it."""
 
 
 class DividedModel:
@@ -211,7 +211,7 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
     def write(
         self, fragment: Fragment, published: torch.Tensor, pushed: HostCapture | None = None
     ) -> None:
-        """See `Carrier`. ``pushed`` needs no wait for its device, because its push has waited."""
+        """See `Carrier`. ``pushed`` is complete, because its push has waited for the device."""
         parameters = self._parameters
         if pushed is None:
             parameters.write_fragment(fragment, published)
@@ -288,14 +288,14 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         return self._stage(fragment, apply_update(update, held, is_private=True))
 
     def _stage(self, fragment: Fragment, published: torch.Tensor) -> torch.Tensor:
-        """Lets the parameters prepare a copy for `write`, as by pinning it, and returns it."""
+        """Lets the parameters prepare a copy for `write`, such as by pinning, and returns it."""
         if self._staging is not None:
             self._staging.stage(fragment, published)
         return published
 
 
 def _keeps_steps_in_place(parameters: Parameters) -> TypeGuard[ModuleParameters]:
-    """Whether an update may keep the steps since a push directly in the model's tensors.
+    """Whether `write` may compute ``(now - pushed) + published`` in the model's own tensors.
 
     That bypasses ``read_fragment`` and ``write_fragment``, so a script must have replaced neither.
     """
@@ -306,7 +306,7 @@ def _keeps_steps_in_place(parameters: Parameters) -> TypeGuard[ModuleParameters]
 
 
 def carrier_of(model: Parameters | DividedModel) -> AnyCarrier:
-    """Returns the carrier that a model brings with it, or else that of one process."""
+    """Returns a divided model's own carrier, or else a new `ProcessCarrier`."""
     return model.carrier if isinstance(model, DividedModel) else ProcessCarrier(model)
 
 
@@ -372,8 +372,8 @@ class OuterGradient:
     ) -> list[int]:
         """Returns the indices of the pieces that require no gradient and still equal the base.
 
-        A piece is a tensor, or a slice of one, within the fragment. Its values are compared because
-        a script may change a frozen parameter itself, as with averaged weights.
+        The values are compared because a script may change a frozen parameter itself, for example
+        by averaging weights.
 
         Args:
             pieces: all pieces of the fragment.

@@ -43,14 +43,14 @@ _STALL_S: Final = 120.0
 
 
 class CutReader:
-    """Reads cuts for one observer. After a lost connection, it goes on in the same cut.
+    """Reads cuts for one observer. After a lost connection, it continues with the same cut.
 
     Args:
         search: has the transport to the leader, and dials the shards.
         layout: the layout of the run.
         request: names the run and the observer.
-        held: the observer's copies by fragment, which this brings to the cut's versions.
-        store: returns the form in which a new copy is held. It runs in a thread.
+        held: the observer's copies by fragment. The reader updates them to the cut's versions.
+        store: converts a new copy to the form in which ``held`` keeps it. It runs in a thread.
     """
 
     def __init__(
@@ -90,7 +90,7 @@ class CutReader:
             raise DilocoError(Reason.UNAVAILABLE, why)
 
     async def read(self) -> Clock | None:
-        """Brings the held copies to one cut, and returns its clock; None if the leader cannot pin.
+        """Updates the held copies to one cut. Returns its clock, or None if the leader cannot pin.
 
         Raises:
             DilocoError: the leader is lost, or nothing arrives.

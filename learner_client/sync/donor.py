@@ -38,7 +38,7 @@ class _CopiedAt(NamedTuple):
 
     Attributes:
         local_step: the donor's step.
-        fresh_at: the global step at which this state began as a new optimizer's.
+        fresh_at: the global step at which the optimizer that built this state was new.
         applied: the global step of each fragment's last applied update.
     """
 
@@ -90,7 +90,7 @@ class Donor:
         if any(step < least for step, least in zip(applied, required, strict=True)):
             return
         if not donation.copied.set_running_or_notify_cancel():
-            return  # The event loop has given the donation up.
+            return  # The event loop has canceled the donation.
         donation.begin()
         try:
             make_room()
@@ -104,7 +104,7 @@ class Donor:
     def postpone(self, progress: int) -> None:
         """Keeps the peer waiting while other work, such as a snapshot, delays the copy.
 
-        ``progress`` is a counter of that work. The notices stop if it stands still.
+        ``progress`` counts that work's progress. The keep-alive notices stop if it stops rising.
         """
         if (donation := self._donation) is not None and not donation.copied.done():
             donation.begin()
@@ -191,7 +191,7 @@ class _Donation:
 
     async def open(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
         """Returns the messages, once the first one can be sent."""
-        # A leader of release 0.1.0 takes no pending hello, so the stream waits for the copy.
+        # A leader of release 0.1.0 accepts no pending hello, so the stream waits for the copy.
         if self.copied.done() or not self.donate.accepts_pending:
             await self._preparing
         return self._generate_messages()

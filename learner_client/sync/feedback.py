@@ -18,10 +18,10 @@ class _Kept(NamedTuple, Generic[R]):
 class Feedback(Generic[R]):
     """The residuals of one learner: 4 bytes per parameter, on the host.
 
-    A residual belongs to the version that its push was merged into. Only the first push of the
-    same term against exactly that version carries it. A round that was rolled back or lost in a
-    failover therefore leaves no residual, and none is sent twice. A replay can then tell what was
-    added from a flag in the push's header.
+    A residual is added only to the first push in the same term whose base is the version that
+    merged the residual's own push. A round that was rolled back or lost in a failover therefore
+    leaves no residual, and none is sent twice. A replay can then tell what was added from a flag in
+    the push's header.
     """
 
     def __init__(self) -> None:

@@ -31,8 +31,8 @@ _LOG = logging.getLogger("learner_client")
 async def follow(link: LearnerLink, search: LeaderSearch) -> None:
     """Counts other processes' work as this join's progress, and logs it, until the join ends.
 
-    That work is the *seed*, in which the run's first learner uploads the initial weights, or the
-    leader's loading of its store. This task runs in the background event loop.
+    That work is the first learner's upload of the seed, or the leader's loading of its store. This
+    task runs in the background event loop.
     """
     exchange = link.exchange
     name = link.identity.learner_id

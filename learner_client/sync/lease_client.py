@@ -106,10 +106,10 @@ class Leaser:
         request: synchronizer_pb2.LeaseDataRequest,
         response: synchronizer_pb2.LeaseDataResponse,
     ) -> bool:
-        """Hands a response's leases to the learner. Returns False if the leader gave nothing new.
+        """Passes a response's leases to `LeasedData`. Returns whether it held anything new.
 
-        The leader also returns its record of each source. If that corrects the learner's
-        description, it counts as new even without a lease.
+        The response also has the run's record of each source. A record that corrects the length or
+        the seed that the learner sent counts as new, even without a lease.
         """
         data = self._link.data
         if response.granted:
@@ -123,7 +123,7 @@ class Leaser:
                 for own, run in zip(asked, recorded, strict=True)
             )
             return is_corrected or any(x.leases for x in response.granted)
-        # A leader of an earlier release knows no sources, and answers with a single range.
+        # A leader before release 0.7.0 knows no sources, and answers with a single range.
         has_lease = response.stop > response.start
         if has_lease:
             data.offer(

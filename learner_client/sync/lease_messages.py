@@ -35,7 +35,7 @@ def source_leases_to(leases: _BySource) -> list[pb.SourceLeases]:
 
 
 def default_leases_to(leases: _BySource) -> list[pb.DataLease]:
-    """Returns the leases of the default source, which are all that earlier releases read."""
+    """Returns the messages of the default source's leases, for a leader without named sources."""
     return list(map(_lease_to, select_default(leases)))
 
 

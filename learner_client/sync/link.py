@@ -28,8 +28,8 @@ class Identity:
         labels: key-value metadata for operators.
         fingerprints: texts by name, which the synchronizer compares with the run's.
         frozen: the model's frozen tensors, which the synchronizer compares with the run's.
-        export_names: the model's `ExportNames` as JSON, which a new run keeps.
-        tokenizer: the script's, whose files a new run keeps too; None without one.
+        export_names: the model's `ExportNames` as JSON, which a new run stores.
+        tokenizer: the script's tokenizer, whose files a new run stores too; None without one.
     """
 
     learner_id: str

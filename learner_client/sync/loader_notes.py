@@ -33,7 +33,7 @@ class NoteSender:
         self._has_sent_starts = False
 
     def add(self, step: pb.InnerStep, notes: LoaderNotes | None) -> None:
-        """Adds the notes if they are of that step. Newer ones go with the next report."""
+        """Adds the notes if they describe that step. Newer notes wait for the next report."""
         if notes is None or notes.local_step != step.clock.own_step:
             return
         record = pb.LoaderRecord(local_step=notes.local_step, places=_pack(notes.places))
@@ -56,8 +56,8 @@ def notes_from(record: pb.LoaderRecord) -> LoaderNotes | None:
     try:
         places = _unpack(record.places)
         if record.restored_places:
-            # The loaders stay at their newest places, while a trainer goes back to the snapshot's
-            # step count. The flag carries that count, which is the same on all ranks.
+            # The loaders stay at their newest places, but a trainer must go back to the snapshot's
+            # step count. Each place is marked with that count, which is the same on all ranks.
             rank_0_at_snapshot, *_ = _unpack(record.restored_places)
             places = tuple(flag_skipped_data(x, rank_0_at_snapshot) for x in places)
         return LoaderNotes(record.local_step, _unpack(record.starts), places)

@@ -49,7 +49,7 @@ class Published:
         versions: version of every fragment, by index.
         vectors: published copies, by fragment; read them with `values_of`.
         is_final: whether the leader has declared it the end of the run.
-        term: that of the leader which served it.
+        term: the term of the leader that served it.
         num_tokens: the tokens that the run had trained; 0 if the leader does not count them.
     """
 
@@ -130,7 +130,7 @@ class Observer:
     async def catch_up(self) -> Published:
         """Returns the published copy as it is now, however long that takes to arrive.
 
-        It retries only after the loss of an extra connection.
+        It retries only if a stripe's connection is lost.
 
         Raises:
             DilocoError: the stream failed.
@@ -164,7 +164,7 @@ class Observer:
 
     async def _watch(self) -> AsyncGenerator[Published, None]:
         """Yields the model at one global step, if the leader can pin it, and then newer ones."""
-        # A leader before release 0.5.0 gives no cut, and streams the whole model instead.
+        # A leader before release 0.5.0 cannot pin a cut, and streams the whole model instead.
         if (cut_clock := await self._while_leading(self._reader.read())) is not None:
             yield self._assemble_model(cut_clock)
         stager = UpdateStager(self._layout)
@@ -176,7 +176,7 @@ class Observer:
         async with contextlib.aclosing(routes), contextlib.aclosing(call) as responses:
             while (response := await self._while_leading(anext(responses, None))) is not None:
                 kind = response.WhichOneof("kind")
-                if response.header.shard_addresses:  # The bytes lie at the synchronizer's shards.
+                if response.header.shard_addresses:  # The synchronizer's shards have the bytes.
                     await self._while_leading(self._reader.fetch_announced(routes, response.header))
                     self._num_chunks += 1
                 elif kind == "header":

@@ -28,14 +28,14 @@ def is_announcement(header: pb.UpdateHeader) -> bool:
 
 
 async def skip_outdated(responses: Responses) -> Responses:
-    """Yields a stream's messages, but of the waiting announcements only each fragment's newest.
+    """Yields a stream's messages, and skips an announcement if a newer one of its fragment waits.
 
     Announcements are so small that flow control never holds them back. A learner that is slower
     than the rounds would otherwise fall ever further behind, and ask for versions that are gone.
     The stream's error is raised after the last message.
     """
-    # Announcements are keyed by fragment, so a newer one takes the older one's turn. Any other
-    # message has the key None and waits for an empty queue, which keeps flow control working.
+    # Announcements are keyed by fragment, so a newer one replaces an older one in the queue. Any
+    # other message has the key None and waits for an empty queue, which keeps flow control working.
     waiting: dict[object, pb.WatchResponse] = {}
     changed = asyncio.Condition()
 
@@ -113,9 +113,9 @@ class Prefetcher(Generic[T]):
             async for response in responses:
                 header = response.header
                 fragment = header.fragment if is_announcement(header) else None
-                # A fetch names the version that the learner holds, which the consumer may be
-                # changing. It starts early only if the consumer's message announces another
-                # fragment. None stands for any other message, which may concern this one.
+                # A fetch names the version that the learner holds, so it starts early only if the
+                # consumer is working on an announcement of another fragment. Any other message
+                # (None) may change this fragment's version.
                 if fragment is not None and previous_fragment not in (None, fragment):
                     self._started[fragment] = asyncio.create_task(self._fetch(header))
                 await queue.join()

@@ -79,7 +79,7 @@ class Ranges:
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """The payload of a push that lies on the ranks of an island. Its length is in bytes.
+    """The payload of a push, held by the ranks of an island. Its length is in bytes.
 
     Attributes:
         ranges: the encoding of each shard's range; none without shards.
@@ -215,7 +215,7 @@ async def send(
     """Sends a push from byte ``offset`` on; with ``begins_small``, `SMALL_CHUNK_BYTES` first.
 
     With ``striping``, a large payload crosses a long link on several connections. ``upload``
-    gives the size of the chunks and receives the progress.
+    sets the size of the chunks and records the progress.
 
     Raises:
         DilocoError: the call failed, or the response is invalid (``MALFORMED``).

@@ -68,13 +68,13 @@ class _Push:
     """A push in flight.
 
     It has no deadline while its round waits for it. Only the leader can tell a stalled push from
-    one that waits for staging room, and the leader answers every push.
+    one that waits for free memory at the leader, and the leader answers every push.
 
     Attributes:
         pull: the pull that it answers.
         grant: the join under which it started.
         upload: its use of the link.
-        next_report: the timer of its next progress report.
+        next_report: the timer of the next notice that the push is still in progress.
         expires_at: when to give up on the answer, in the loop's time; None while the round waits.
         limit: the timeout of its delivery, while that runs.
     """
@@ -135,7 +135,7 @@ class Pusher:
 
         The number of pushes in flight is capped, so that a synchronizer cannot make the learner
         hold unlimited payloads. After a positive ``report_after_s``, the leader gets regular
-        notices that the push is still being worked on. ``chunk_bytes`` is the size that it offers.
+        notices that the push is still in progress. ``chunk_bytes`` is the leader's largest chunk.
         """
         # A round that pulls again no longer waits for its earlier push.
         self._start_timeouts(lambda global_step: global_step == pull.global_step)
@@ -221,7 +221,7 @@ class Pusher:
             _LOG.error("%s: a push failed", self._link.identity.learner_id, exc_info=error)
 
     def _report_after(self, push: _Push, delay_s: float) -> None:
-        """Reports repeatedly that a push is being worked on, until it ends.
+        """Tells the leader at intervals that a push is still in progress, until it ends.
 
         Reports go on after encoding, because the learner cannot see when the header has arrived.
         """
@@ -308,7 +308,7 @@ class Pusher:
             )
 
     def _withdraw(self, pull: PullRequest, stamp: Stamp) -> None:
-        """Declines a pull after all, because a check of the captured weights has objected."""
+        """Declines a pull that was already accepted, because an observer has vetoed the capture."""
         self._link.exchange.on_push_result(stamp, accepted=False, outcome=str(Reason.NOT_READY))
         declined = synchronizer_pb2.PullDeclined(
             global_step=pull.global_step, fragment=pull.fragment, reason=Reason.NOT_READY
@@ -318,7 +318,7 @@ class Pusher:
     def _wait_for_turn(self, push: _Push) -> contextlib.AbstractAsyncContextManager[None]:
         """Queues a push behind the earlier ones.
 
-        Only a push whose progress is reported may wait, or the leader would take it for stalled.
+        A push waits only if its progress is reported. Otherwise the leader would think it stalled.
         """
         may_wait = push.next_report is not None
         return self._uplink.turn(push.upload) if may_wait else contextlib.nullcontext()
@@ -396,7 +396,7 @@ class Pusher:
                     header.is_relayed = False
                     continue
                 offset = response.staged_bytes
-                # Each further chunk that has arrived earns a new series of attempts.
+                # The count of attempts restarts whenever another full chunk has arrived.
                 if offset >= offset_at_series_start + CHUNK_BYTES:
                     num_attempts = 0
                     offset_at_series_start = offset
@@ -425,8 +425,8 @@ class Pusher:
         reason = reason_of(response.reason)
         refused = response.outcome == synchronizer_pb2.PUSH_OUTCOME_REFUSED
         if reason is Reason.NORM_BOUND:
-            # The leader bounds a push's norm by those of other pushes. If the whole fleet's norm
-            # jumps, a healthy learner may be rejected in two rounds of a fragment, which lie
+            # The leader compares a push's norm with the norms of other pushes. If the whole fleet's
+            # norm jumps, a healthy learner may be rejected in two rounds of a fragment, which are
             # ``num_fragments`` global steps apart. Only a longer series is a fault.
             first_rejected_step = self._first_norm_rejection.setdefault(
                 header.fragment, header.global_step

@@ -5,9 +5,9 @@ copy. It inherits no unmerged work, so its first pushes have little weight in th
 
 The leader picks a donor, and passes on the donor's header and chunks. The bytes may instead travel
 in lanes, which can avoid the leader. A peer's state is not always worth the wait, so the learner
-compares it with its own checkpoint before the request, at the header, and as the download shows the
-link's speed. All of this runs in the background event loop, while the training thread waits for the
-join.
+compares it with its own checkpoint three times: before the request, when the header arrives, and
+during the download, which shows the link's speed. All of this runs in the background event loop,
+while the training thread waits for the join.
 """
 
 from __future__ import annotations
@@ -63,8 +63,8 @@ class Recoverer:
         expected_bytes: the size of the inner state in its checkpoint, or of rank 0's part of it.
 
     Attributes:
-        choice: the source that won; None until then, or if a peer won but gave no state.
-        fresh_at: the global step at which the peer's state began as a new optimizer's, or None.
+        choice: the chosen source; None until then, or if a peer was chosen but sent no state.
+        fresh_at: the global step at which the peer's optimizer state was new, or None.
         mismatch: the last error, if a peer's state did not fit.
     """
 
@@ -120,7 +120,7 @@ class Recoverer:
             self._link.exchange.connection.on_all_fragments_held()
 
     async def _catch_up(self) -> None:
-        """Waits until every fragment is held, and measures the link by their download."""
+        """Waits until every fragment is held, and measures the link's speed on that download."""
         counts = self._link.exchange.counts
         measure = self._start_stopwatch()
         before = counts.bytes_down
@@ -150,13 +150,13 @@ class Recoverer:
         return measure
 
     def _prefer_peer(self, peer: Offer) -> bool:
-        """Returns whether a peer's offer is the best source, and else records the better one."""
+        """Returns whether the peer is the best source. If it is not, `choice` records the best."""
         choice = self._choose_source(peer)
         self.choice = None if choice.source is Source.PEER else choice
         return self.choice is None
 
     def _log_failure(self, failure: DilocoError) -> None:
-        """Logs why no state came. It warns, unless a checkpoint serves or no peer was there."""
+        """Logs why no state arrived. It warns, unless a checkpoint was loaded or no peer exists."""
         learner_id = self._link.identity.learner_id
         if failure.reason is Reason.LAYOUT_MISMATCH:
             self.mismatch = failure
@@ -188,7 +188,7 @@ class Recoverer:
                 failure.details = error.details
             else:
                 return None
-            # A donor's lanes may fail where its main stream works. The next attempt uses that.
+            # A donor's lanes may fail while its main stream works, so retry without lanes.
             may_be_lanes_fault = self._requested_lanes > 0 and "donor" in failure.details
             if failure.reason in _NOT_RETRIED and not may_be_lanes_fault:
                 break
@@ -218,8 +218,9 @@ class Recoverer:
     async def _write_published(self, earlier_write: asyncio.Future[None] | None) -> None:
         """Writes the published weights into the model, as they are when a donor starts to send.
 
-        An optimizer may keep its own copies of the weights, and the donor's match these. Later
-        updates then shift the restored copies by as much as the run has moved during the transfer.
+        An optimizer may keep its own copies of the weights, and the donor's copies match the
+        published weights of this moment. Updates that arrive during the transfer then shift the
+        restored copies along with the model.
         """
         if earlier_write is not None:
             await asyncio.gather(earlier_write, return_exceptions=True)
@@ -351,7 +352,7 @@ class Recoverer:
             accepts_waiting=True,
         )
         if self._num_attempts == 1:
-            # An island takes a lane per rank. One process needs a lane only for its site's relay.
+            # An island uses a lane per rank. One process needs a lane only for its site's relay.
             hello.max_lanes = self._registry.max_lanes or (1 if self._link.identity.site else 0)
         self._requested_lanes = hello.max_lanes
         yield synchronizer_pb2.RecoverRequest(hello=hello)

@@ -69,8 +69,8 @@ class _Stripings(NamedTuple):
             return cls(UNSTRIPED, UNSTRIPED)
         if not address:  # The leader holds the range itself.
             return cls(DIRECT, DIRECT)
-        # If all ranges fall back on the leader at once, they share its limit on stripes. A part may
-        # get none, because an island's ranks have many connections anyway.
+        # If all ranges fall back on the leader at once, they share its limit on stripes. An
+        # island's part may get no stripe, because the ranks have many connections anyway.
         most = max(MAX_CONNECTIONS // num_shards, 0 if is_part else 1)
         return cls(to_shard=DIRECT, to_leader=ANY_STREAM._replace(most=most))
 
@@ -91,7 +91,7 @@ class Routes:
         name: the learner, for log lines.
         leader: the transport to the leader.
         dial: opens a transport to an address from the leader, or raises if that is not allowed.
-        arrivals: advances when a watch gets further into a fragment than any before it.
+        arrivals: advances when a download gets further into a fragment than any earlier one.
 
     Attributes:
         num_chunks: chunks of updates received so far, from any source.
@@ -161,7 +161,7 @@ class Routes:
     async def _push_ranges(
         self, header: pb.PushHeader, ranges: Ranges, upload: Upload
     ) -> pb.PushResponse:
-        """Sends each range to its shard and the header to the leader, whose answer ends both."""
+        """Sends each range to its shard, and the header to the leader, until the leader answers."""
         leader_header = pb.PushHeader(ranges=[x.encoding for x in ranges.parts])
         leader_header.MergeFrom(header)
         uploads = zip(ranges.parts, upload.split(len(ranges.parts)), strict=True)
@@ -255,7 +255,7 @@ class Routes:
             direct = await self._reach(part.address)
 
     async def _check_stalled_route(self, address: str, upload: Upload) -> None:
-        """Raises DilocoError if an upload stands still, and its shard does not answer a ping."""
+        """Raises DilocoError if an upload has stalled and its shard does not answer a ping."""
         if asyncio.get_running_loop().time() < (upload.progressed_at or 0.0) + PATIENCE_S / 2:
             return
         # On the upload's connection, the ping would wait behind the payload.
@@ -438,7 +438,7 @@ class Routes:
 
     async def _probe(self, address: str, route: _Route) -> None:
         """Dials and pings a shard, and closes its transport if that fails."""
-        # Shards may move, so the least recently used address is forgotten in the end.
+        # Shards may move to new addresses, so the least recently used routes are closed.
         if len(self._routes) > 2 * MAX_SHARDS and (oldest := next(iter(self._routes))) != address:
             await _close(self._routes.pop(oldest))
         try:

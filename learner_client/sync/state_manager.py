@@ -3,19 +3,14 @@
 The `Registry` copies and loads the state, the `Finder` locates files, and `best_source` chooses
 among the *offers* of files, a peer and the script. The manager decides when each of them acts.
 
-The state is copied for three purposes. A periodic *checkpoint* is this learner's own. A *snapshot*
-saves the whole fleet at one global step, its *cut*. A *donation* goes to a peer that is starting.
-Host memory must hold only one such copy. A checkpoint therefore gives way to the other two, a
-donation waits for a snapshot, and a snapshot leaves out a learner that is donating.
+The state is copied for a periodic checkpoint, for a snapshot, and for a *donation* to a peer that
+is starting. Host memory must hold only one such copy. A checkpoint is therefore abandoned for
+either of the other two, a donation waits for a snapshot, and a snapshot omits a learner that is
+donating.
 
 An operator may restore the run from a snapshot while this learner trains. Its optimizer state then
-stems from *discarded* rounds, and is neither checkpointed nor donated until `before_step` has tried
-to load the snapshot's.
-
-A learner *joins* to be admitted to the run. A *global step* is one round, which merges one
-*fragment* of the model into its *published copy*, the run's shared version. A *sync* is one round
-for every fragment. A run's *origin* says which run it is, and which snapshot it last went back to.
-A *branch* is a new run that begins at another's snapshot. The *inner* state is the optimizer's.
+comes from *discarded* rounds, and is neither checkpointed nor donated until `before_step` has tried
+to load the snapshot's state. The run's `Origin` names the snapshot that it last went back to.
 """
 
 from __future__ import annotations
@@ -59,7 +54,7 @@ from learner_client.sync.watcher import Watcher
 _LOG: Final = logging.getLogger("learner_client")
 
 _OUTAGE_S: Final = 60.0
-"""A start waits this long for unreachable storage, since it would replace the checkpoint there."""
+"""How long a start waits for unreachable storage, whose checkpoint it would later overwrite."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,7 +94,7 @@ class StateOptions:
 
 
 class StateManager:
-    """The one object that a learner calls to save and restore, from both of its threads.
+    """Saves and restores a learner's state. Both of the learner's threads call it.
 
     Args:
         learner_id: the learner's id.
@@ -143,7 +138,7 @@ class StateManager:
             self._finder = Finder(learner_id, folder, options.resume_from)
         self.saved: ResumePoint | None = None
         self.source: Choice | None = None
-        # The global step at which the state began as a new optimizer's, here or in a donor.
+        # The global step at which the optimizer that built this state was new, here or in a donor.
         self._fresh_at = 0
         # The state that the optimizer holds; None unless a file was loaded or a state declared.
         self._loaded_offer: Offer | None = None
@@ -191,7 +186,7 @@ class StateManager:
         self._has_trainer = True
 
     def restore(self, run: RunFacts, *, waited_s: float = math.inf) -> None:
-        """Restores the best file of this run, if there is one. It blocks.
+        """Loads the best checkpoint file that belongs to this run, if there is one. It blocks.
 
         Args:
             run: describes the run.
@@ -230,11 +225,11 @@ class StateManager:
             self._read_published(finder, run.origin)
 
     def _demote_trainer_state(self) -> None:
-        """Lets other sources beat a trainer's state, which may stem from discarded rounds."""
+        """Ranks a trainer's state below other sources, because it may be from discarded rounds."""
         if self._registry is None or self._loaded_offer not in (None, Offer(Source.DECLARED)):
             return
         # Lightning loads a declared state only after the join, so its steps cannot be counted yet,
-        # and the best is assumed. None means that the optimizer has no state.
+        # and count as infinite. None means that the optimizer has no state.
         num_steps = math.inf if self._loaded_offer else self._registry.num_steps
         if num_steps is not None:
             self._trainer_offer = Offer(Source.SCRIPT, num_steps, may_be_discarded=True)
@@ -267,7 +262,7 @@ class StateManager:
     def _load_if_best(self, source: Source, found: Found | None) -> None:
         """Loads a file if its contents confirm that it is the best source.
 
-        Another learner's file gives its optimizer state, but not its counters or its data position.
+        From another learner's file, it loads the optimizer state, but no counters or data position.
         """
         if found is None:
             return
@@ -386,12 +381,12 @@ class StateManager:
             self._writer.checkpoint_id = self._checkpoint_id
 
     def settle(self) -> None:
-        """Waits until no checkpoint reads the live state. An island's ranks do so themselves."""
+        """Waits until no checkpoint reads the live state. In an island, each rank waits itself."""
         if self._registry is not None:
             self._registry.copier.settle()
 
     def before_step(self) -> None:
-        """Calls `settle`, and follows the run if that was restored from a snapshot.
+        """Calls `settle`, and loads the snapshot's state if the run has been restored from one.
 
         A thread reads this learner's file in the snapshot while training goes on, and a later call
         loads it. A script that restores the optimizer by itself keeps its state.
@@ -421,7 +416,7 @@ class StateManager:
             self._warn_of_damage(finder)
         self._origin_of_state = origin
         if self._writer is not None:
-            self._writer.make_due()  # The checkpoint on disk stems from discarded rounds too.
+            self._writer.make_due()  # The checkpoint on disk is from discarded rounds too.
 
     def capture_for_snapshot(self) -> TrainingState:
         """Copies the state for the snapshot whose cut the step boundary has reached."""
@@ -482,7 +477,7 @@ class StateManager:
         ):
             return
         if self._required_registry.can_capture:  # An island's other ranks may be gone.
-            # Host memory holds one copy, so those of a snapshot and a donation go first.
+            # Host memory holds one copy, so first write a snapshot's copy and drop a donation's.
             self.snapshots.write(self._learner_id)
             if self._donor is not None:
                 self._donor.drop_copy()
@@ -529,7 +524,7 @@ class StateManager:
         self._report_problems(Reason.FRESH_STATE)
 
     def _free_checkpoint_copy(self) -> None:
-        """Abandons any checkpoint that is being written, which is repeated soon, for its memory."""
+        """Frees memory by abandoning any checkpoint in progress. The writer repeats it soon."""
         if self._writer is not None:
             self._writer.give_way()
             self._required_registry.release()
@@ -551,7 +546,7 @@ class StateManager:
     def _capture(self, target: Location, keep: str, may_overlap: bool = False) -> TrainingState:
         """Copies the state and the resume point to the host, for the file ``target``.
 
-        ``keep`` is the id of an island's checkpoint that lies there now, whose files must survive.
+        ``keep`` is the id of the island checkpoint now at ``target``, whose files must survive.
         With ``may_overlap``, the copying may go on until the next optimizer step.
         """
         point = replace(self.resume_point(), is_void=self._is_progress_void)
@@ -576,7 +571,7 @@ class StateManager:
             journal.write("not_resumed", reason=str(failures[0].reason), detail=failures[0].message)
 
     def _warn_of_damage(self, finder: Finder) -> None:
-        """Warns of unreadable checkpoints even if another source served, as the fault may recur."""
+        """Warns of unreadable checkpoints even if another source was used: the fault may recur."""
         for failure in finder.failures:
             if failure.reason in (Reason.CORRUPT, Reason.STORAGE_FAILED):
                 self._exchange.connection.warn(

@@ -77,7 +77,7 @@ async def push_striped(
 class _Stripe:
     extra: ExtraConnection
     unconfirmed: set[int] = field(default_factory=set)
-    """Offsets of the chunks that it took."""
+    """Offsets of the chunks that it has sent, until the synchronizer confirms them."""
 
 
 class _StripedPush:

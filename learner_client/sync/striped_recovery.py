@@ -44,7 +44,7 @@ async def receive(link: LearnerLink, grant: Grant, requests: Requests) -> Respon
             requests = _extend_hellos(requests, hello_fields)
         async with aclosing(link.transport.recover(requests)) as responses:
             async for response in responses:
-                # A response may only name the stripe on which its chunk arrives.
+                # A response may be a placeholder, which names the stripe that carries its chunk.
                 yield await stripes.resolve(response)
 
 
@@ -98,7 +98,7 @@ async def _extend_hellos(requests: Requests, fields: pb.RecoverHello) -> Request
 async def _send_stripe(
     extra: ExtraConnection, number: int, hello_fields: pb.RecoverHello, dealer: Dealer
 ) -> None:
-    """Sends chunks on one stripe. It takes none until it is admitted, so a refusal loses none."""
+    """Sends chunks on one stripe, but only once it is admitted, so that a refusal loses none."""
     admitted: asyncio.Future[bool] = asyncio.Future()
 
     def answer(*, is_admitted: bool) -> None:

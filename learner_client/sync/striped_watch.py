@@ -1,8 +1,8 @@
 """Receives large updates over several connections, and yields their chunks in order.
 
-An update's header arrives on the main stream, and names the stripes that take turns with that
-stream. The stripes carry only chunks. Reading in the same turns restores the order without a
-buffer.
+An update's header arrives on the main stream and lists its stripes. The sender deals the chunks to
+the main stream and the stripes in turn. Reading the streams in the same rotation restores the order
+without a buffer.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _SLOWDOWN_FACTOR: Final = 4
 async def watch(
     transport: Transport, request: pb.WatchRequest, largest_bytes: int, striping: Striping = DIRECT
 ) -> AsyncGenerator[pb.WatchResponse, None]:
-    """Like `Transport.watch`, but stripes updates of up to ``largest_bytes`` where that pays.
+    """Like `Transport.watch`, but opens stripes if they speed up an update of ``largest_bytes``.
 
     Raises:
         DilocoError: also TRUNCATED if an extra connection is lost in the middle of an update. The
@@ -44,8 +44,8 @@ async def watch(
         main_request.watcher_id,
         main_request.incarnation if main_request.HasField("incarnation") else None,
     )
-    # Asking again whether the server takes stripes costs a round trip. That suits a long stream,
-    # but not the fetch of one shard's range, which happens in every round.
+    # Asking again whether the server accepts stripes costs a round trip. That is acceptable for a
+    # long stream, but not for the fetch of one shard's range, which happens in every round.
     asks_again = not main_request.HasField("range")
     pool = extra_connections(transport)
     if pool and (extras := await pool.choose(largest_bytes, striping, asks_again=asks_again)):
@@ -53,7 +53,7 @@ async def watch(
         main_request.num_stripes = stripes.open(extras)
     async with aclosing(stripes), aclosing(transport.watch(main_request)) as responses:
         async for response in responses:
-            # A response may only name the stripe on which its chunk arrives.
+            # A response may be a placeholder, which names the stripe that carries its chunk.
             yield await stripes.resolve(response)
             if response.header.stripes:
                 async with aclosing(_read_in_turns(response.header, responses, stripes)) as chunks:

@@ -69,7 +69,7 @@ class StagedUpdate:
         """Decodes the payload. ``held`` is the version and the copy that the learner has now.
 
         Raises:
-            DilocoError: ``BASE_MISMATCH`` if a delta builds on another, or a decoding error.
+            DilocoError: ``BASE_MISMATCH`` if a delta's base is not ``held``, or a decoding error.
         """
         vector = get_codec(self.codec).view(self.payload, self.num_elements)
         version, _ = held or (None, None)
@@ -185,7 +185,7 @@ def _verify(fragment: int, vector: Floats, slab_digests: bytes, result: Version)
     """Returns a whole fragment as a tensor if it has the digest of ``result``, XXH3 or SHA-256."""
     kind = DigestKind.of(result.digest)
     is_xxh3 = kind is DigestKind.XXH3
-    # Earlier releases use SHA-256, which takes another pass over the whole vector.
+    # Older leaders send SHA-256 digests, which need another pass over the whole vector.
     digest = digest_of_slabs([slab_digests]) if is_xxh3 else copy_digest(bytes_of(vector), kind)
     check_digest(fragment, digest, result)
     return torch.from_numpy(vector)
@@ -216,7 +216,7 @@ def apply_changes(
 ) -> tuple[Floats, bytes]:
     """Returns the new values of consecutive ranges, and the digests of their slabs.
 
-    ``held`` has the values of the same elements now, fp32 on the CPU. It is never modified.
+    ``held`` has the current values of those elements, fp32 on the CPU. It is never modified.
 
     Raises:
         DilocoError: ``MALFORMED`` for a delta without ``held``.

@@ -61,7 +61,7 @@ class Watcher:
         link: the learner's connection and shared state.
         held: published copies from a saved state. Training waits until the watch has confirmed or
             replaced them.
-        candidates: local weights that may turn out to be the published copies of other fragments.
+        candidates: local weights that may equal the published copies that ``held`` lacks.
     """
 
     def __init__(
@@ -90,8 +90,8 @@ class Watcher:
     async def read_seed(self, fragment: Fragment) -> Published:
         """Returns a fragment's initial weights for a leader that has no model.
 
-        Those are the newest published copy, if there is one. The model is read only before
-        training.
+        It returns the newest published copy, if the learner has one. Otherwise training has not
+        begun, and it returns the candidate.
         """
         vector = self.vector(fragment.index)
         if vector is None:
@@ -198,7 +198,7 @@ class Watcher:
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream of updates")
 
     def _observe_clock(self, clock: Clock) -> None:
-        """Takes a new snapshot, the run's tokens and its end from the leader's clock."""
+        """Reads from the leader's clock any new snapshot, the run's tokens and the run's end."""
         self._link.snapshots.observe(clock)
         self._run_tokens = clock.num_tokens
         if clock.is_final:

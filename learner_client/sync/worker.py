@@ -206,7 +206,7 @@ class Worker:
             self._exchange.connection.on_worker_ended()
 
     async def _serve(self, link: LearnerLink) -> None:
-        """Restores a checkpoint and stays connected. A permanent error goes to the next step."""
+        """Restores a checkpoint and stays connected. The next step raises any permanent error."""
         try:
             if self._states.has_files:
                 await self._restore(link)
@@ -437,8 +437,8 @@ class Worker:
     ) -> AsyncGenerator[synchronizer_pb2.ReportRequest, None]:
         """Yields a hello, and then notices and step reports, with heartbeats in between.
 
-        It ends once ``stream_token`` is no longer that of the current stream, so that a dead call
-        takes no reports away from its successor.
+        It ends once ``stream_token`` belongs to an old stream, so that a dead call cannot consume
+        the reports of its successor.
         """
         yield synchronizer_pb2.ReportRequest(
             hello=synchronizer_pb2.ReportHello(
@@ -507,13 +507,13 @@ class Worker:
         state = self._exchange.connection.state
         if grant is not None and state not in (State.FENCED, State.REFUSED):
             data = self._data
-            failed_on = data.list_failures()  # The untrained samples of a script that has raised.
+            failed_on = data.list_failures()  # The samples that the script held when it raised.
             request = synchronizer_pb2.LeaveRequest(
                 learner_id=self._identity.learner_id,
                 incarnation=incarnation_to(grant.incarnation),
                 reason=self._stop_reason,
                 clock=link.clock(),
-                failed_on=default_leases_to(failed_on),  # For a leader of an earlier release.
+                failed_on=default_leases_to(failed_on),  # For leaders before release 0.7.0.
                 failed_on_sources=source_leases_to(failed_on),
                 failed_after_steps=data.num_steps,
                 warnings=self._take_warnings(),

@@ -28,7 +28,7 @@ T = TypeVar("T")
 class GrpcTransport:
     """Two TCP connections: reports, Join and Leave on one, pushes and updates on the other.
 
-    A recovery opens a third, so that those do not queue behind its megabytes.
+    A recovery opens a third, so that pushes and updates do not queue behind its megabytes.
 
     Create it within the event loop that uses it. A forked child must not use it.
 

@@ -22,8 +22,8 @@ def number_in(error: DilocoError, key: str) -> int | None:
 class LoadWatcher:
     """Reads the count of loaded fragments in the errors of synchronizers that cannot serve yet.
 
-    Only a new highest count is an advance, so a process that keeps dying in its load keeps no
-    learner waiting. An error without a count is ignored.
+    Only a new highest count is an advance, so a process that keeps crashing while it loads cannot
+    keep a learner waiting. An error without a count is ignored.
 
     Args:
         name: the caller's name, for log lines.
@@ -41,7 +41,7 @@ class LoadWatcher:
         self.on_advance: Callable[[], None] = lambda: None
 
     def observe(self, address: str, error: DilocoError) -> None:
-        """Takes any error of the synchronizer at an address."""
+        """Reads the count in any error of the synchronizer at an address."""
         key = address, error.reason  # A leader counts only the ranges of its shards.
         before = self._highest.get(key, 0)
         count = number_in(error, "num_loaded") or 0
@@ -50,6 +50,6 @@ class LoadWatcher:
         self._highest[key] = count
         self.on_advance()
         self._reminder = self._reminder or Reminder(self._clock)
-        # The first count may be that of a standby whose load ended long ago.
+        # The first count may come from a standby whose load ended long ago.
         if before and self._reminder.is_due():
             _LOG.info("%s: the synchronizer at %s is still loading the model", self._name, address)
