@@ -37,7 +37,7 @@ def portions_of(tensor: Tensor) -> Iterator[Tensor]:
 
 
 class Checksums:
-    """Starts to sum the portions of each of some tensors, in the order of the current stream."""
+    """Starts to compute the checksums of some tensors' portions, on the current stream."""
 
     def __init__(self, tensors: Iterable[Iterable[Tensor]]) -> None:
         factors: dict[torch.device, Tensor] = {}
@@ -58,7 +58,7 @@ class Checksums:
 
 
 def digests_of(tensors: Sequence[Tensor]) -> list[str]:
-    """Returns a digest of this rank's part of each tensor. Those on the host have another kind."""
+    """Returns a digest of this rank's part of each tensor. CPU tensors use another algorithm."""
     sums = iter(Checksums(portions_of(_values(x)) for x in tensors if not x.is_cpu).result())
     return [
         xxhash.xxh3_128_hexdigest(bytes_of(_values(x).view(-1)))
@@ -79,7 +79,7 @@ def _values(tensor: Tensor) -> Tensor:
 
 
 def _factors(count: int, device: torch.device) -> Tensor:
-    """Scrambles the positions. A generator would give other numbers on other kinds of GPU."""
+    """Returns odd factors hashed from the positions. A generator would vary with the GPU."""
     factors = torch.arange(1, count + 1, dtype=torch.int64, device=device)
     for mixer in _MIXERS:
         factors *= mixer

@@ -1,7 +1,7 @@
 """Copies a checkpoint off the accelerators during the next forward and backward pass.
 
-That is safe for a tensor that stays as it is until the next optimizer step. Scripts also clamp,
-swap and offload weights between steps, so nothing is assumed:
+That is safe only for a tensor that stays unchanged until the next optimizer step. Scripts may
+clamp, swap or offload weights between steps, so each tensor is checked:
 
 1. A tensor's first checkpoint copies it at once, and *watches* it: its checksums are taken then,
    and again before the next optimizer step.
@@ -49,11 +49,11 @@ class StateCopier:
     """Makes the host copies of one process. Its methods are for the training thread.
 
     Args:
-        optimizers: all that change the state.
-        trained: returns the weights and the optimizers' state. Nothing else is copied late.
+        optimizers: all optimizers that change the state.
+        trained: returns the weights and the optimizers' state. Only these may be copied late.
 
     Attributes:
-        waited_s: seconds that training has waited for the last copy after it began.
+        waited_s: seconds that training has waited for the last background copy to finish.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class StateCopier:
     def settle(self) -> None:
         """Waits until the live state may change again."""
         if self._watch is not None and not self._watch.has_ended:
-            self._watch = None  # No optimizer has stepped, so it shows nothing.
+            self._watch = None  # No optimizer has stepped, so the watch proves nothing.
         if self._copying is not None:
             began = time.monotonic()
             if (error := self._copying.exception()) is not None:
@@ -115,7 +115,7 @@ class StateCopier:
             self._hooks.pop().remove()
 
     def _find_steady(self, tensors: Iterable[Tensor]) -> set[_Address]:
-        """Returns the tensors that have stayed as they were, and begins to watch the new ones."""
+        """Returns the tensors known to stay unchanged until a step, and watches the new ones."""
         found = _by_address(tensors)
         known = self._is_steady | ({} if self._watch is None else self._watch.result())
         self._is_steady = {address: known[address] for address in found.keys() & known.keys()}
@@ -146,7 +146,7 @@ def is_torn(error: Exception) -> bool:
 
 
 class _Watch:
-    """Compares tensors at two times, and waits for their devices at neither."""
+    """Compares tensors' checksums at two times, without waiting for their devices."""
 
     def __init__(self, tensors: dict[_Address, Tensor]) -> None:
         self._readings = [self._read(tensors)]

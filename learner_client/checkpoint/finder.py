@@ -1,7 +1,8 @@
 """Finds the files that a learner may resume from, and reads them. It does not rank them.
 
-A file in a snapshot is resumed exactly only once per restore, since a learner that restarts later
-must follow the fleet. It stays and gets a marker. A single file in ``resume_from`` is deleted.
+A learner resumes exactly from its file in a snapshot only once per restore, because after a later
+restart it must follow the fleet instead. Such a file is kept, and marked as used. A single file
+that ``resume_from`` names is deleted after use.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class RunFacts:
 
 
 class Found(NamedTuple):
-    """A checkpoint's main file, its contents, and the resume point among them."""
+    """A checkpoint's main file, its contents, and the resume point in those contents."""
 
     path: Location
     main: TrainingState
@@ -93,7 +94,7 @@ class Finder:
         self.failures: list[DilocoError] = []
 
     def own_path(self, run_uid: str) -> Location | None:
-        """Returns the own checkpoint's file. It is in a subfolder if another run came first."""
+        """Returns this learner's checkpoint path, in a subfolder if another run came first."""
         if self._checkpoints is None:
             return None
         return self._in_subfolder(run_uid if self._is_folder_taken else "")
@@ -116,7 +117,7 @@ class Finder:
             has_moved = bool(uid) and locations.exists(self._in_subfolder(uid))
             first = run.origin if has_moved else read_label(plain).origin
             is_foreign = first.is_foreign_to(run.origin)
-            # A branch also keeps clear of the file that its parent has yet to write.
+            # A branch also avoids the path that its parent has yet to write.
             is_originals = _line_of(first) != _line_of(run.origin) and (
                 bool(run.ancestor_uids) or locations.exists(plain)
             )
@@ -129,7 +130,7 @@ class Finder:
             )
 
     def candidates(self, snapshots: SnapshotDirectory | None) -> dict[Source, Location]:
-        """Returns the files that may exist. For another learner's, it is the own file's path."""
+        """Returns the files that may exist. For `Source.OTHER`, `read` searches beside the path."""
         found = self._in_snapshot(snapshots)
         origin = self._origin
         if (given := self._given()) is not None and self._is_unused(given):
@@ -173,7 +174,7 @@ class Finder:
             )
         if run.fingerprint and run.fingerprint != saved.fingerprint:
             raise model_mismatch(f"{path} has another layout than the run")
-        # Otherwise the fleet has moved on, and others have taken over the snapshot's data leases.
+        # Only an exact resume keeps the snapshot's leases. Later, other learners hold them.
         return Found(path, main, saved if is_exact else replace(saved, cut=None, leases=None))
 
     def read_restored(self, origin: Origin, snapshots: SnapshotDirectory | None) -> Found | None:
@@ -193,9 +194,10 @@ class Finder:
 
     @contextlib.contextmanager
     def noting_failure(self, *, is_required: bool = False) -> Iterator[None]:
-        """Survives a bad checkpoint or storage, which must not keep a fleet from restarting.
+        """Records a bad checkpoint or storage in `failures`, so that the start can go on.
 
-        Storage that ``is_required`` is awaited for as long as the join may take.
+        It raises ``UNAVAILABLE`` instead if the search may be retried, or if ``is_required``. The
+        caller then retries until the join times out.
         """
         try:
             yield

@@ -13,14 +13,14 @@ _GROWTH: Final = 1.1
 
 
 class CopyNeed(NamedTuple):
-    """The bytes that one process copies for a checkpoint, and the limits that they count for."""
+    """The bytes that one process copies for a checkpoint, and the memory limits that apply."""
 
     num_bytes: int
     groups: list[MemoryGroup]
 
 
 def memory_shortage(needs: Sequence[CopyNeed]) -> str | None:
-    """Describes the limit that a checkpoint would exceed most, or returns None if all hold it.
+    """Describes the limit that a checkpoint would exceed most, or returns None if it fits all.
 
     Args:
         needs: by rank. The ranks that share a limit count together.

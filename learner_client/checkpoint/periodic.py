@@ -23,7 +23,7 @@ _LOG: Final = logging.getLogger("learner_client")
 
 _LONG_COPY_S: Final = 1.0
 _MAX_SHARE: Final = 0.02
-"""Long copies are spaced so that they take at most this share of the training time."""
+"""Long copies are spaced so that they stall at most this share of the training time."""
 
 
 class PeriodicWriter:
@@ -92,7 +92,7 @@ class PeriodicWriter:
         self._capture_s = self._clock() - self._began_at
 
     def give_way(self) -> None:
-        """Expects the write in flight to fail, since its copy is released, and repeats it soon."""
+        """Marks the write in flight as abandoned, so that it is repeated soon without a warning."""
         if self._writing is not None and not self._writing.done():
             self._has_given_way = True
             self.make_due()
@@ -107,7 +107,7 @@ class PeriodicWriter:
 
     def _write(self, state: TrainingState) -> None:
         try:
-            # A killed process leaves an unfinished file, which may take the room for this one.
+            # A killed process leaves an unfinished file, which may use the space that this needs.
             remove_leftovers(self._path, keep=self.checkpoint_id, rank=0)
             write_checkpoint(self._path, state)
             self.checkpoint_id = checkpoint_id_of(state)
@@ -143,7 +143,7 @@ def write_checkpoint(path: Location, state: TrainingState) -> None:
     """Creates the folder and writes a state, unless it could not be restored.
 
     Raises:
-        DilocoError: ``NON_FINITE``, that of a torn copy, or as ``save_training_state``.
+        DilocoError: ``NON_FINITE``, the error of a torn copy, or as ``save_training_state``.
     """
     if state.copying is not None:
         state.copying.result()

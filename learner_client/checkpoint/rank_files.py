@@ -36,8 +36,8 @@ class Index(TypedDict):
 
     Attributes:
         token: the checkpoint's id.
-        sources: for each rank, itself or one with equal weights and optimizer state. In that case
-            its file has only the buffers.
+        sources: for each rank, the rank whose file has its weights and optimizer state. If that is
+            an equal replica, the rank's own file has only the buffers.
         is_partitioned: whether the optimizer divides the parameters among the ranks, if known.
         boxes: a `RankTable` of each file's shards of the model's tensors.
         kinds: a `RankTable` that describes each file's optimizer state.
@@ -57,7 +57,7 @@ def checkpoint_id_of(main: TrainingState) -> str:
 
 
 def index_of(main: TrainingState) -> Index:
-    """Returns the index of an island's checkpoint, or an equivalent for that of one process."""
+    """Returns the index of an island's checkpoint, or builds one for a single process's file."""
     if INDEX in main.extra:
         index: Index = json_from(main.extra[INDEX])
         return index
@@ -88,7 +88,7 @@ def rank_file(main: Location, checkpoint_id: str, rank: int) -> Location:
 
 
 def remove_leftovers(main: Location, *, keep: str, rank: int | None = None) -> None:
-    """Removes one learner's unfinished files, and its rank files of other ids than ``keep``.
+    """Removes one learner's unfinished files, and its rank files whose id is not ``keep``.
 
     Args:
         main: the learner's main file, which stays.
@@ -145,7 +145,7 @@ class ShardReader:
         index: its index.
         rank: the reading rank.
         main: the contents of the main file, if this rank has read it.
-        names: those of this rank's tensors. The checkpoint may have a wrapper's prefix before them.
+        names: the names of this rank's tensors, which the checkpoint may store with a prefix.
 
     Attributes:
         num_ranks: the ranks that wrote the checkpoint.
@@ -166,7 +166,7 @@ class ShardReader:
         self.num_ranks = len(index["sources"])
         self._file_of = functools.partial(rank_file, path, index["token"])
         self._files = {} if main is None else {0: self._renaming.state(main)}
-        # With unchanged ranks, these two files suffice, and are on this machine.
+        # If the ranks are unchanged, this rank's and its source's files suffice, and are local.
         self._rank = rank % self.num_ranks
         self._source = index["sources"][self._rank]
         self._holders: dict[str, Holders] = {}
@@ -177,7 +177,7 @@ class ShardReader:
             self._holders[name] = Holders(sharding, columns)
 
     def file(self, rank: int | None = None) -> TrainingState:
-        """Returns a rank's file; by default that of the reading rank, or of one that it follows."""
+        """Returns a rank's file. The default is the reading rank's, modulo `num_ranks`."""
         rank = self._rank if rank is None else rank
         if rank not in self._files:
             self._files[rank] = self._renaming.state(load_training_state(self._file_of(rank)))
@@ -239,7 +239,7 @@ class ShardReader:
         return result
 
     def _shards_for(self, sharding: Sharding, box: Box) -> list[Shard]:
-        """Returns shards that cover a box, at least one, and from the own files if possible."""
+        """Returns at least one shard, and enough to cover a box, preferring this rank's files."""
         own = (x for rank in (self._source, self._rank) for x in sharding.by_rank.get(rank, ()))
         near = {x.box: x for x in own}
         boxes = [box] if box in near or box in sharding.by_box else sharding.meeting(box)

@@ -1,6 +1,6 @@
-"""Describes the state of one process, for checkpoints, snapshots and peers alike.
+"""Captures and restores the state of one process, for checkpoints, snapshots and peers alike.
 
-Each part is of one of four kinds, which decides who may take it.
+Each part of the state is of one of four kinds, which decides where it may be restored from.
 
 =========  ===============================================  ==================  ==================
 Kind       Parts                                            Name in a file      Comes from
@@ -11,9 +11,9 @@ shareable  the optimizer's state, with its learned groups   ``inner``           
 private    generators, data position, ``stateful`` objects  ``rng``, ``extra``  its own file only
 =========  ===============================================  ==================  ==================
 
-A file holds all four. A peer, like another learner's file, gives the shareable part. On each route
-that part is read by `Registry._inner_tensors` and loaded by `Registry._prepared`, so that none of
-them can lack a piece of it.
+A file holds all four. A peer, or another learner's file, provides only the shareable part. Files
+and peers both read that part with `Registry._inner_tensors` and load it with `Registry._prepared`,
+so that neither can miss a piece of it.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ Extent = Literal["all", "all but data", "optimizer", "published"]
 class Registry:
     """Copies the states to the host, and loads them again. An island has a subclass for its ranks.
 
-    Only one copy exists at a time: making a copy releases that of the last checkpoint.
+    Only one copy exists at a time: making a copy releases the last checkpoint's copy.
 
     Args:
         model: the model without its wrappers; None if it is no module, and so cannot be saved.
@@ -88,7 +88,7 @@ class Registry:
 
     Attributes:
         can_save: whether files can hold the states. Peers need only the optimizer.
-        objects: the further objects.
+        objects: the objects in ``stateful``, with the data position and the learning rates.
         copies: finds the copies of the weights, which a checkpoint holds too.
         copier: must settle before the learner writes into the weights or the optimizer.
         saved_copies: the published copies of a checkpoint, from `restore` until `finish_restore`.
@@ -138,14 +138,14 @@ class Registry:
     def num_steps(self) -> float | None:
         """The optimizer's step count, or None if it is fresh.
 
-        State without a count has 0 and so loses to a file, because it may be from a warm-up step.
+        State without a count returns 0, so that a file beats it: it may be from a warm-up step.
         """
         slots = [x for each in self._optimizers for x in each.state.values() if _is_set(x)]
         counts = [float(x[_STEP]) for x in slots if isinstance(x, Mapping) and _STEP in x]
         return (max(counts) or None) if counts else (0 if slots else None)
 
     def check_step(self) -> list[str]:
-        """Returns warnings about what the first steps after a restore show to be missing."""
+        """Returns warnings about state that the first steps after a restore show to be missing."""
         warnings = [x for x in [self.objects.rates.after_step()] if x]
         if lost := self._groups.find_lost():
             warnings.append(
@@ -177,13 +177,13 @@ class Registry:
         *,
         may_overlap: bool = False,
     ) -> TrainingState:
-        """Copies all but the learner's resume point. Call it on the training thread, between steps.
+        """Copies all state except the resume point. Call it on the training thread, between steps.
 
         Args:
             merged: names of the parameters that the run merges. The script provides the others,
                 so they are saved only if training has changed them.
             target: the file that the caller will write. An island's ranks write beside it.
-            keep: the id of the island's checkpoint that is there now.
+            keep: the id of the island checkpoint now at ``target``, whose files must survive.
             published: the copies applied last, of which an island's ranks save their ranges.
             may_overlap: whether the copy may go on until the next optimizer step.
         """
@@ -209,7 +209,7 @@ class Registry:
         Args:
             main: the contents of the checkpoint's main file.
             path: that file.
-            extent: what `finish_restore` adds.
+            extent: what to restore. `finish_restore` loads the objects and generators later.
 
         Raises:
             DilocoError: the checkpoint is incomplete or does not fit. Nothing is changed then.
@@ -217,7 +217,7 @@ class Registry:
         self._read(ShardReader(path, index_of(main), 0, main, self._names()), extent)()
 
     def finish_restore(self) -> None:
-        """Restores the rest, after the join and on the training thread, whose device is current."""
+        """Restores the objects and generators, on the training thread, whose device is current."""
         self.saved_copies.keep({})
         self._groups.settle()
         finish = self._finish
@@ -272,7 +272,7 @@ class Registry:
     def _prepared(self, state: Tensors, *, is_checked: bool = True) -> Callable[[], None]:
         """Checks a state as far as that is possible, and returns the function that restores it.
 
-        Without ``is_checked``, an ``InnerState`` of the script's judges the values by itself.
+        Without ``is_checked``, a script's own ``InnerState`` gets no check for non-finite values.
         """
         if self._optimizer is not None and type(self._inner).restore is OptimizerState.restore:
             return self._optimizer.prepare_restore(state)
@@ -331,7 +331,7 @@ class Registry:
         )
 
     def _copied_sizes(self, merged: Collection[str]) -> dict[str, int]:
-        """Returns the bytes of each tensor, except those of an ``InnerState`` of the script's."""
+        """Returns the bytes of each tensor to copy. A script's own ``InnerState`` is left out."""
         live: Tensors = {}
         with contextlib.suppress(Exception):  # The first checkpoint will report it.
             live |= self._tensors(merged)
@@ -360,7 +360,10 @@ class Registry:
         return self._changed
 
     def _tensors(self, frozen: Collection[str]) -> Tensors:
-        """Returns the buffers, and the trained and named parameters with their outside copies."""
+        """Returns the buffers, the trainable parameters, the ``frozen`` ones, and their copies.
+
+        A copy that is part of the optimizer's state is left out, because it is saved there.
+        """
         in_optimizer = {
             local_tensor(value).data_ptr()
             for optimizer in self._optimizers
@@ -374,7 +377,7 @@ class Registry:
             if not isinstance(tensor, nn.Parameter):
                 if _is_dense(tensor):
                     found[name] = tensor
-            # A restore takes the other weights from the ranks that have their master weights.
+            # A restore reads the other weights from the ranks that have their master weights.
             elif (tensor.requires_grad or whole_name(name) in frozen) and is_source(tensor):
                 master, others = self.copies.of(tensor)
                 copies = others if master is None else [master, *others]
@@ -395,7 +398,7 @@ class Registry:
         return whole_name(name)
 
     def _stored_name(self, name: str, saved: Collection[str]) -> str:
-        """Master weights that were not saved take the values of their parameter."""
+        """Returns a tensor's name in the file. An unsaved weight copy loads from its parameter."""
         original = _original(name)
         names = whole_name(original), self._first_name(original)
         choices = (x + ending for ending in (name.removeprefix(original), "") for x in names)
@@ -474,7 +477,7 @@ def _live_tensors(model: nn.Module) -> Tensors:
 
 
 def _is_set(state: object) -> bool:
-    """Whether an item of an optimizer's ``state`` is more than the result of a look-up."""
+    """Whether an item of an optimizer's ``state`` is set. A mere look-up leaves an empty one."""
     return isinstance(state, torch.Tensor) or bool(state)
 
 
@@ -484,5 +487,5 @@ def _is_dense(tensor: torch.Tensor) -> bool:
 
 
 def _original(name: str) -> str:
-    """Returns the parameter's name for that of a weight copy, and any other name unchanged."""
+    """Returns the name of a weight copy's parameter, and any other name unchanged."""
     return name.partition(COPY_MARK)[0]

@@ -1,7 +1,7 @@
-"""Decides which rank takes which part of an optimizer's state, from files and from peers alike.
+"""Decides which rank loads which part of an optimizer's state, from files and from peers alike.
 
-In the layout that saved it, each rank gets back exactly what it had. Any other layout cuts its
-shards from whole tensors. State that forms no whole tensor, or in which a rank differs from its
+If the sharding is unchanged, each rank gets back exactly what it saved. Otherwise each rank cuts
+its shards from whole tensors. State that forms no whole tensor, or in which a rank differs from its
 replicas, is that rank's *own*, and is listed as ``KEY@rank-R/OWN_KEY``.
 """
 
@@ -67,7 +67,7 @@ def renamed(key: str, name: str) -> str:
 def combine(
     boxes: RankTable[Box], kinds: RankTable[Kind], whole_of: Callable[[str], tuple[str, Shape]]
 ) -> dict[str, Whole]:
-    """Returns the tensors that hold the states of all ranks.
+    """Combines the optimizer states of all ranks into whole tensors, and returns those by key.
 
     Args:
         boxes: each rank's parameters, by its own names for them.
@@ -101,7 +101,7 @@ def has_own_state(keys: Iterable[str]) -> bool:
 def _divide(
     states: Sequence[Column[Kind]], parameters: Sequence[Column[Box] | None], shape: Shape
 ) -> tuple[tuple[Shape, str, Sharding] | None, list[tuple[_Held, Sharding]]]:
-    """Divides the ranks' tensors for one key into a whole tensor and those that are their own."""
+    """Sorts the ranks' tensors for one key into the shards of a whole tensor, and own state."""
     boxes = [{} if x is None else x.by_rank for x in parameters]
     held = [_Held(rank, i, *kind, boxes[i].get(rank)) for rank, i, kind in cells_of(states)]
     shape, shards = _joined(held, shape)
@@ -115,7 +115,7 @@ def _divide(
 
 
 def _joined(held: Sequence[_Held], shape: Shape) -> tuple[Shape, list[Shard]]:
-    """Returns the tensor that the first replica of each box forms; no shards if they form none."""
+    """Returns the whole tensor's shape and shards; no shards if they do not cover it exactly."""
     first = held[0]
     if any(x.dtype != first.dtype for x in held):
         return shape, []
@@ -148,7 +148,7 @@ def select(
     elsewhere: Container[str] = (),
     rank: int | None = None,
 ) -> dict[str, tuple[str, Box]]:
-    """Returns the tensor and the box that one rank takes, by its own key for them.
+    """Returns the whole tensor and the box to load for each of one rank's own state keys.
 
     Args:
         shapes: of the tensors that `combine` has listed.
@@ -199,7 +199,7 @@ def names_by_whole(shards: Mapping[str, TensorShard]) -> dict[str, list[str]]:
 def own_notes(
     notes: Mapping[str, Any], shards: Mapping[str, TensorShard], rank: int
 ) -> dict[str, Any]:
-    """Returns the notes of a state in the whole model with a rank's own names."""
+    """Translates a state's notes from the whole model's parameter names to a rank's own."""
     names = names_by_whole(shards)
     own = dict(notes)
     own["forms"] = {
@@ -215,7 +215,7 @@ def own_notes(
 
 
 def merged_notes(notes: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
-    """Returns the notes of `OptimizerState.live` that cover the states of several ranks."""
+    """Merges the notes that `OptimizerState.live` has returned on several ranks."""
     keys = defaultdict[str, set[str]](set)
     forms = dict[str, Any]()
     merged = dict[str, Any]()

@@ -1,4 +1,4 @@
-"""The published copies in a restored checkpoint, from which a learner catches up by updates.
+"""The published copies in a restored checkpoint, so that a learner downloads only the updates.
 
 One process saves fragment P as ``published.P`` in `TrainingState.learner`. Each rank of an island
 saves its range as ``published.P.START`` in its own file. A restore never depends on them, because
@@ -33,13 +33,13 @@ def range_key(fragment: int, start: int) -> str:
 
 
 def read_ranges(reader: ShardReader, rank: int, world_size: int) -> SavedRanges:
-    """Returns the ranges in this rank's share of the files, as views that keep those mapped."""
+    """Returns the ranges in this rank's share of the files, as views of the mapped files."""
     ranges: SavedRanges = {}
     writers = (x for x in range(reader.num_ranks) if x * world_size // reader.num_ranks == rank)
     for writer in writers:
         try:
             tensors = reader.file(writer).learner
-        except DilocoError as error:  # A replica's file may lie on a machine that is gone.
+        except DilocoError as error:  # A replica's file may be on a machine that is gone.
             _LOG.warning("the published weights of rank %d must be downloaded: %s", writer, error)
             continue
         for key, vector in tensors.items():

@@ -19,7 +19,7 @@ from learner_client.model.buffer_pool import host_vector
 from learner_client.model.tensors import bytes_of
 
 _WITH_COPIES, _WITHOUT_COPIES = _FORMATS = (1, 2)
-"""The second format has the digests of the published copies in their place."""
+"""The second format stores the digests of the published copies instead of their values."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,7 +160,7 @@ def _validating() -> Iterator[None]:
 
 
 def _read(state: Mapping[str, torch.Tensor]) -> ResumePoint:
-    """Returns a state that shares the published copies, with digests that give only their kind."""
+    """Parses a state without copying. Each digest of a copy is a placeholder of the right kind."""
     if state["format"].tolist() not in [[x] for x in _FORMATS]:
         raise ValueError(f"format {state['format'].tolist()}, but this version reads {_FORMATS}")
     totals, *origins = _totals_from(state["counters"])

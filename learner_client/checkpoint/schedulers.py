@@ -1,4 +1,4 @@
-"""Reaches into learning-rate schedulers, for the code that saves them and that drives them."""
+"""Reads and sets the internals of learning-rate schedulers, to save them and to drive them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def plain_scheduler(given: T) -> T:
 
 
 def parts_of(scheduler: object) -> list[LRScheduler]:
-    """Returns the schedulers that one consists of. It is empty if PyTorch does not show them."""
+    """Returns the schedulers inside a composite one; none if this PyTorch version hides them."""
     if not isinstance(scheduler, SequentialLR | ChainedScheduler):
         return list(getattr(scheduler, "_schedulers", ()))
     names = ["_schedulers", *(["_milestones"] if isinstance(scheduler, SequentialLR) else [])]

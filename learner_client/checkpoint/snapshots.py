@@ -43,7 +43,7 @@ class SnapshotDirectory:
             ``s3://bucket/run``.
         keep: how many of a learner's newest checkpoints to keep. Use None if the synchronizer
             shares the directory (``STORE/snapshots``) and prunes it. Files of other learners and
-            other runs are never removed. Those that a restore has discarded go first.
+            other runs are never removed. Checkpoints that a restore has discarded go first.
 
     Raises:
         UsageError: CONFIG_INVALID for a malformed URL, or if the package for its scheme is missing.
@@ -88,7 +88,8 @@ class SnapshotDirectory:
         parts = {name: self.part(name, learner_id) for name in names if name <= newest}
         origins = {name: read_label(x).origin for name, x in parts.items() if locations.exists(x)}
         ours = [name for name, origin in origins.items() if origin.run_uid == run_uid]
-        # A private folder has no marks, but each checkpoint names the restore before it.
+        # A private folder has no markers of discarded snapshots, but each checkpoint names the
+        # restore that preceded it.
         valid: list[SnapshotName] = []
         for name in reversed(ours):
             if not any(_is_discarded(name, origins[later]) for later in valid):
@@ -205,7 +206,7 @@ class SnapshotExchange:
     def capture(
         self, learner_id: str, name: SnapshotName, copy: Callable[[], TrainingState]
     ) -> bool:
-        """Keeps a copy in place of an unwritten one. A failure is reported, and returns False."""
+        """Calls ``copy``, and replaces any unwritten checkpoint. Returns False if that fails."""
         self._meter.advance()
         try:
             with self._meter.tracking():
@@ -222,7 +223,7 @@ class SnapshotExchange:
         return True
 
     def take_missing(self) -> list[tuple[SnapshotName, str]]:
-        """Takes the snapshots that this learner will miss, each with the reason."""
+        """Removes and returns the snapshots that this learner will miss, each with the reason."""
         with self._lock:
             missing = self._missing
             self._missing = []
@@ -231,7 +232,7 @@ class SnapshotExchange:
     def write(self, learner_id: str) -> None:
         """Writes the captured checkpoint, if any. A failure is logged and reported, not raised.
 
-        The synchronizer omits a learner that reports a failure or never returns the marker.
+        The synchronizer omits a learner that reports a failure or never reports the cut as written.
         """
         with self._writing:
             with self._lock:
@@ -245,7 +246,7 @@ class SnapshotExchange:
         try:
             with self._meter.tracking():
                 self.directory.write(name, learner_id, state)
-        except Exception as error:  # Such as that of a copy that a later snapshot has released.
+        except Exception as error:  # For example, a later snapshot has released this copy.
             _LOG.error(
                 "%s: could not write its checkpoint for snapshot %s: %s", learner_id, name, error
             )

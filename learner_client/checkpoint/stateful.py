@@ -1,4 +1,4 @@
-"""Saves and restores the further objects of a training loop, such as a scaler or a loader."""
+"""Saves and restores a training loop's other objects, such as a scaler or a loader."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ class Stateful(Protocol):
 
 
 class StatefulObjects:
-    """Named objects. One that fails is left out, so that it does not cost the optimizer state.
+    """Saves and restores named objects. One that fails is skipped, so that the rest is kept.
 
-    Each tensor returns to the device that it came from, which ``devices`` numbers.
+    Each tensor returns to the device that it came from, by that device's number in ``devices``.
 
     Attributes:
         problems: one sentence for each failure so far.
@@ -103,7 +103,7 @@ class StatefulObjects:
         return weights, copies
 
     def weights_among(self, saved: Collection[str]) -> Tensors:
-        """Returns the live tensors for the saved names of `capture`'s first result."""
+        """Returns the live tensors of the objects' weights, for the names among ``saved``."""
         owners = {key.partition("/")[0] for key in saved}
         return {
             key: tensor
@@ -114,7 +114,7 @@ class StatefulObjects:
         }
 
     def restore(self, tensors: Tensors, *, is_resized: bool, with_data: bool = True) -> None:
-        """Loads the objects that were saved. A loader's state fits only the same ranks."""
+        """Loads the saved objects. A loader's state is skipped if the number of ranks changed."""
         for name, value in self._objects.items():
             is_left_out = (is_resized or not with_data) and isinstance(value, DataLoader)
             is_left_out |= value is self._position and not with_data
@@ -133,7 +133,7 @@ class StatefulObjects:
             self._position.forget_loader_state()
 
     def _on_devices(self, name: str, owner: Stateful, tensors: Tensors) -> Tensors:
-        """Moves an object's tensors. Without a record, they go where its present ones are."""
+        """Moves an object's tensors to their saved devices, or else to their current devices."""
         keys = {key for key in tensors if key.startswith(f"{name}/")}
         if not keys or not (order := self._devices()).is_in_use:
             return {}
@@ -147,7 +147,7 @@ class StatefulObjects:
 
 
 class _ScheduleOptions:
-    """The values with which the script has created its schedulers, so that it may change them."""
+    """Records the schedulers' initial values, so that a restart can use the script's new ones."""
 
     def __init__(self, given: Mapping[str, Stateful]) -> None:
         self._created = {
@@ -166,7 +166,7 @@ class _ScheduleOptions:
         self._saved = state
 
     def applied(self, name: str, state: Any) -> Any:  # noqa: ANN401 - any state
-        """Returns a saved state with the script's values for all that training left unchanged."""
+        """Returns a saved state, with the script's new values wherever training changed nothing."""
         then = self._saved.get(name, {})
         now = self._created.get(name, {})
         if not then:
@@ -181,7 +181,7 @@ class RateCheck:
     """Notices a schedule that began again at a restart, and a rate that the user has changed.
 
     An optimizer does not know its schedulers, and a script may compute the rate itself. So this
-    compares a process's rates with those of the one that wrote the checkpoint.
+    compares this process's rates with the rates of the process that wrote the checkpoint.
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
@@ -212,7 +212,7 @@ class RateCheck:
         return None
 
     def load_scheduler(self, scheduler: LRScheduler, state: dict[str, Any]) -> None:
-        """Loads a scheduler's position, and scales its rates as the script's own have changed."""
+        """Loads a scheduler's position. If the script's rates have changed, it scales to match."""
         pairs = zip(self._groups(), self._given, self._saved.get("given", ()), strict=False)
         factors = {id(group): now / then for group, now, then in pairs if now is not None and then}
         parts = _with_parts(scheduler)

@@ -70,7 +70,7 @@ class Tracer:
         )
 
     def borrowed(self, learner_id: str, saved: bytes) -> None:
-        """Records that the inner state came from a checkpoint with this result of `saved`."""
+        """Records that the inner state came from another learner's file with trace ``saved``."""
         trace = pb.Trace.FromString(saved)
         self._begin = pb.Begin(
             donor_id=learner_id,

@@ -42,7 +42,7 @@ from learner_client.model.subclasses import write_values
 from learner_client.model.tensors import bytes_of
 
 OBJECT_MARK: Final = "@"
-"""Begins the name of every tensor of a further object."""
+"""Begins the name of every tensor of an object in ``stateful``."""
 COPY_MARK: Final = "#"
 """Follows a parameter's name in the name of a copy of its weights."""
 INDEX: Final = "index"
@@ -51,9 +51,9 @@ INDEX: Final = "index"
 
 _DIGEST: Final = "sha256"
 _NOTES_DIGEST: Final = "notes_sha256"
-"""The notes have their own digest, because releases up to 0.7.0 compute the first without them."""
+"""The notes have their own digest, because releases up to 0.7.0 omit them from the main one."""
 _HEADER_BYTES: Final = 1024
-"""The label lies within this many bytes of a file's start. Notes may follow it."""
+"""The label is within this many bytes of a file's start. Notes may follow it."""
 _LABEL: Final = re.compile(r'"(origin|global_step)":("(?:[^"\\]|\\.)*")')
 _PARTS: Final = ("model", "inner", "learner", "rng", "data", "extra")
 _SLICE_BYTES: Final = 4 << 20
@@ -79,9 +79,9 @@ class TrainingState:
         learner: the result of ``Learner.state_dict``.
         rng: random generator states of PyTorch (CPU, and accelerators if in use), Python and NumPy.
         data: the position in the training data, as named integers.
-        extra: the states of further objects, and an island's index of its files.
+        extra: the states of the ``stateful`` objects, and an island's index of its files.
         other_ranks: completes when an island's other ranks have written their files.
-        copying: completes when ``model`` and ``inner`` have their values, if they lack any.
+        copying: completes when a background copy has filled ``model`` and ``inner``; or None.
     """
 
     model: Tensors

@@ -32,21 +32,21 @@ class Incoming(Protocol):
     num_bytes: int
 
     async def take(self, offset: int, data: bytes, runtime: Runtime, /) -> None:
-        """Takes the next chunk. Raises DilocoError."""
+        """Consumes the next chunk. Raises DilocoError."""
 
     def finish(self) -> NotedTensors:
         """Returns this rank's tensors if all is intact. It may block. Raises DilocoError."""
 
 
 class OutgoingTensors:
-    """A captured state that is sent from its own tensors. Each is released once it is sent.
+    """Sends a captured state straight from its tensors, and frees each tensor once it is sent.
 
     Args:
         state: CPU tensors that do not change any more.
 
     Attributes:
         num_bytes: size of the payload.
-        lanes: describes the data that travels beside it, between two islands or inside a site.
+        lanes: describes the data that travels in lanes; None if the payload is the whole state.
     """
 
     lanes: pb.Lanes | None = None
@@ -68,7 +68,7 @@ class OutgoingTensors:
                 num_bytes += len(view)
             return num_bytes > 0
 
-        # Short jobs leave the threads to pushes and updates in between.
+        # Short jobs let pushes and updates use the threads in between.
         while await runtime.offload(hash_some):
             meter.advance()
         return types_pb2.Encoding(
@@ -98,7 +98,7 @@ class OutgoingTensors:
 
     def discard(self) -> None:
         """Releases what has not been sent."""
-        self._views = deque()  # Another thread may still be taking from the old one.
+        self._views = deque()  # Another thread may still be reading from the old deque.
 
 
 class IncomingTensors:
@@ -142,7 +142,7 @@ class IncomingTensors:
         await runtime.offload(lambda: self.add(offset, data))
 
     def add(self, offset: int, data: bytes | memoryview) -> None:
-        """Takes the next chunk.
+        """Hashes the next chunk, and writes it into the tensors.
 
         Raises:
             DilocoError: ``OFFSET_MISMATCH``, ``OVERSIZED`` or ``CORRUPT``.

@@ -1,9 +1,9 @@
 """A shuffle that reads a few blocks of neighboring samples at a time.
 
 A *block* is ``block_size`` consecutive samples. The blocks are divided into ``open_blocks``
-consecutive *strata*. A *window* of positions takes one random block from each stratum, so it
-resembles the whole data even if that is sorted by topic. Its blocks take turns, and each gives its
-samples in random order. With three strata, and blocks of two samples::
+consecutive *strata*. A *window* of positions draws one random block from each stratum, so it
+resembles the whole dataset even if that is sorted by topic. The window reads its blocks in turn,
+and each block's samples in random order. With three strata, and blocks of two samples::
 
     data       | a a b b | c c d d | e e f f |
     positions  | e b c e b c | a f d a f d |
@@ -74,7 +74,7 @@ class BlockOrder:
         """Returns the blocks of a full window in the order of their turns, each with a shift.
 
         All blocks share one shuffle of their samples, which saves most of the time of a lookup.
-        Each rotates it by its shift, so that a batch does not take the same part of every block.
+        Each block rotates it by its shift, so that a batch does not read the same part of them all.
         """
         strata = Permutation(self._open_blocks, *self._key, _TURNS, window)
         blocks = [self._choose_block(strata[x], window) for x in range(self._open_blocks)]

@@ -12,12 +12,12 @@ T = TypeVar("T")
 
 
 class Cursor(ABC, Generic[T]):
-    """The place of one call of ``batches`` in its loader.
+    """Tracks how far one call of ``batches`` has read its loader.
 
     Attributes:
         loader: any iterable of batches. An iterator has only one epoch.
         has_begun: whether the script has asked for a batch.
-        is_closed: whether it gives no more batches.
+        is_closed: whether it has stopped yielding batches.
         ended_at: the local step at which it last told the script to stop.
     """
 
@@ -83,7 +83,7 @@ def empty_loader_error() -> UsageError:
 
 
 def loader_parts(loader: object) -> list[Any]:
-    """Returns a loader, its data set and its samplers, as far as it has them."""
+    """Returns a loader, and whichever of its dataset and samplers exist."""
     parts = [getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
     inner = getattr(parts[-1], "batch_sampler", None)  # Accelerate wraps the batch sampler.
     parts += [getattr(x, "sampler", None) for x in (parts[-1], inner)]

@@ -19,11 +19,11 @@ _CONTAINERS: Final = (list, tuple, range, np.ndarray, np.memmap, torch.Tensor, T
 
 
 def make_fingerprint(data: object, declared: str) -> str:
-    """Returns a `DataSource.fingerprint`, or an empty string if the data shows nothing of itself.
+    """Returns a `DataSource.fingerprint`, or an empty string if no sample can be read safely.
 
     Args:
         data: a data set or its length.
-        declared: the script's own description of the data, which counts if it is not empty.
+        declared: the script's own description of the data. If not empty, only this is hashed.
     """
     if declared:
         return f"declared:{xxh3_64_hexdigest(declared.encode(errors='replace'))}"
@@ -39,7 +39,7 @@ def make_fingerprint(data: object, declared: str) -> str:
 
 
 def are_different(first: str, second: str) -> bool:
-    """Whether two fingerprints are of the same kind, and of other data."""
+    """Whether two fingerprints differ. Fingerprints of different kinds cannot be compared."""
     return first != second and first.partition(":")[0] == second.partition(":")[0]
 
 

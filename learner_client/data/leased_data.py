@@ -18,7 +18,7 @@ counts them at each step, oldest first. The learner's background thread sends th
 `list_wishes` to the leader, and passes the answer to `on_granted`. The leader leases again whatever
 is not merged, so a sample must never count as trained too early.
 
-A leader of an earlier release (``leader_has_sources`` is False) leases only the default source, in
+A leader before release 0.7.0 (``leader_has_sources`` is False) leases only the default source, in
 ranges of a fixed length.
 """
 
@@ -54,10 +54,10 @@ _PLANNED_LEASES: Final = 512
 """The unmerged leases that a learner plans for, which is half of what it can remember."""
 
 _IDLE_SYNCS: Final = 4
-"""A source's reserve is given back once the batches of so many syncs have come from others."""
+"""A source's reserve is returned after this many syncs in which it had no share of the batches."""
 
 _MAX_AHEAD_STEPS: Final = 1024
-"""No script reads the samples of so many steps ahead, so it must be counting too few."""
+"""A script that seems to read more steps ahead than this must be counting too few samples."""
 
 _POLL_S: Final = 0.05
 
@@ -119,9 +119,9 @@ class LeasedData:
         has_failed: returns True if the script has raised an exception of its own.
         num_steps: the inner steps of this process.
         ignores_epochs: whether the script is known never to stop at the end of an epoch. Only then
-            may the reserve of a single source reach into later ones.
-        may_wait: False if the script shares the event loop that fetches the leases. The first ones
-            are then fetched at the join, before it could declare a length.
+            may the reserve of a single source include later epochs.
+        may_wait: False if the script shares the event loop that fetches the leases. The first
+            leases are then fetched at the join, before the script can declare a length.
     """
 
     def __init__(
@@ -171,8 +171,8 @@ class LeasedData:
         """Yields (epoch, index) until the run ends.
 
         Args:
-            length: the samples of the whole data set, by which the run tells it from others. 0
-                accepts the run's first data without a name, or else endless data.
+            length: the size of the whole dataset, by which the run identifies it. 0 accepts the
+                run's first unnamed dataset, or else means endless data.
             shuffle_seed: shuffles each epoch in an order that depends only on a seed and the
                 epoch. The run records the first seed, and all learners follow that. Only a restore
                 or a branch may change it. None keeps the original order.
@@ -291,7 +291,7 @@ class LeasedData:
         return list(map(next, map(samples.__getitem__, drawn)))
 
     def take_back(self) -> None:
-        """Lets all untrained samples be handed out again, because their reader has dropped them."""
+        """Lets all untrained samples be handed out again, because the loader has dropped them."""
         with self._lock:
             self._take_back(len(self._untrained))
             self._prefetch = None
@@ -338,7 +338,8 @@ class LeasedData:
     def _count_steps_past_epoch(self, mixture: Mixture | None) -> float | None:
         """Returns the `LeaseQueue.steps_past_epoch` of a batch's sources.
 
-        A script cannot stop a mixture at the end of an epoch, so only the end of the run counts.
+        A script cannot stop a mixture at the end of an epoch. For a mixture, it therefore estimates
+        the steps left in the run, from the run's progress so far.
         """
         if self.ignores_epochs:
             return math.inf
@@ -354,7 +355,7 @@ class LeasedData:
         return (self.num_steps - first_step) * (1 - share) / (share - first_share)
 
     def _check_ready(self, counts: Mapping[LeaseQueue, int]) -> bool:
-        """Returns whether the queues can hand out so many samples now.
+        """Returns whether each queue can hand out its number of samples in ``counts`` now.
 
         Raises:
             UsageError: CONFIG_CONFLICT if a source has grown, and its earlier leases are used up.
@@ -385,7 +386,7 @@ class LeasedData:
             queue.per_step = share * per_step
 
     def _compute_min_lease_length(self, num_samples: int) -> float:
-        """Returns the shortest leases with which such batches stay within the leader's limits."""
+        """Returns the shortest lease with which this batch size stays within `_PLANNED_LEASES`."""
         # A sample is merged about H steps after training, so at most 2H steps are unmerged.
         return 2 * self._settings.sync_interval * num_samples / _PLANNED_LEASES
 
@@ -409,13 +410,13 @@ class LeasedData:
                     f"{describe_source(queue.name)} more than {_PLANNED_LEASES // 2} times in each "
                     "sync; use more data, or a lower batch size or weight"
                 )
-                # An older leader ends each lease with its epoch, which would need too many leases.
+                # Before release 0.7.0, each lease ends with its epoch, so this would need too many.
                 if not self._sources.leader_has_sources:
                     raise UsageError(Reason.CONFIG_CONFLICT, message)
                 self._sources.warn_once(Reason.SOURCE_REPEATS, queue.name, message)
 
     def _awaits_answer(self, queue: LeaseQueue) -> bool:
-        """Whether the next batch must wait until the leader has answered a seed or a growth.
+        """Whether the next batch must wait for the leader to confirm a seed or a longer source.
 
         Leases may arrive before the script states a seed. Another learner may have recorded a
         different one, and shuffling with the script's would then train the wrong samples.
@@ -426,7 +427,7 @@ class LeasedData:
         return is_unconfirmed and self.may_wait and self._sources.leader_has_sources
 
     def _follow_loader(self, iterator: object | None) -> None:
-        """Tracks the loader that takes samples now, and takes back what an abandoned one held.
+        """Tracks the loader that is drawing samples, and reclaims an abandoned loader's samples.
 
         ``iterator`` is that of a ``DataLoader`` with workers, or None for any other caller.
         """
@@ -438,7 +439,7 @@ class LeasedData:
         self._prefetch = None if iterator is None else Prefetch(iterator)
 
     def _take_back(self, num_samples: int) -> None:
-        """Lets the newest samples be handed out again, as far as they are untrained."""
+        """Lets up to ``num_samples`` of the newest untrained samples be handed out again."""
         first = max(len(self._untrained) - num_samples, 0)
         for queue, count in _count_by_queue(self._untrained[first:]).items():
             queue.take_back(count)
@@ -460,7 +461,7 @@ class LeasedData:
     def trained(self, num_samples: int | None = None) -> LeaseProgress:
         """Ends an inner step: counts the oldest ``num_samples`` handed-out samples as trained.
 
-        None stands for all that do not still wait in a loader's workers.
+        None means all handed-out samples, except any that still wait in a loader's workers.
 
         Raises:
             UsageError: CONFIG_INVALID for more samples than were handed out.
@@ -550,7 +551,7 @@ class LeasedData:
             return any(self._find_queues_to_refill()) or bool(self._find_idle())
 
     def _find_idle(self) -> list[LeaseQueue]:
-        """Returns the queues that hold a reserve, but had no share in the batches of some syncs."""
+        """Returns the queues that hold a reserve, but have gone unused for `_IDLE_SYNCS` syncs."""
         since = self._last_draw_step - _IDLE_SYNCS * self._settings.sync_interval
         idle = (x for x in self._sources.queues.values() if x.wanted_at < since and x.has_reserve)
         return [x for x in idle if x is not self._default or not self._should_lease_unasked()]
@@ -558,7 +559,7 @@ class LeasedData:
     def drop_idle_reserves(self) -> dict[DataSource, list[Lease]]:
         """Removes and returns the reserves of the sources that the script no longer reads.
 
-        The leader must hear of them before the next request for leases, or at the next join.
+        The leader must be told of them before the next lease request, or at the next join.
         """
         with self._lock:
             return {x.source: x.drop_reserve() for x in self._find_idle()}
@@ -596,7 +597,7 @@ class LeasedData:
             }
 
     def find_script_seed(self, name: str) -> str:
-        """Returns the shuffle seed that the script has given for nameless data, or else nothing."""
+        """Returns the script's shuffle seed for unnamed data, or "" for a named source."""
         with self._lock:
             return self._sources.queues[name].declared.seed if is_nameless(name) else ""
 
@@ -622,16 +623,16 @@ class LeasedData:
         return self.list_failures().get(self._default.source, [])
 
     def list_failures(self) -> dict[DataSource, list[Lease]]:
-        """Returns the samples that the script was given and did not train on, if it has failed."""
+        """If the script has raised, returns the samples that it received and did not train on."""
         with self._lock:
             queues = self._sources.queues.values()
             parts = {x.source: own for x in queues if (own := x.list_untrained())}
         return parts if parts and self.has_failed() else {}
 
     def offer(self, lease: Lease, length: int | None = None) -> None:
-        """Adds a lease of the default source, with the run's ``length`` if it has stated that.
+        """Adds a lease of the default source, with the run's ``length`` if the leader stated it.
 
-        This is the answer of a leader of an earlier release. A current one leads to `on_granted`.
+        Only a leader without named sources answers in this form. Other answers go to `on_granted`.
 
         Raises:
             DilocoError: MALFORMED if the lease is invalid.

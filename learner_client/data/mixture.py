@@ -1,9 +1,10 @@
 """Blends named data sources by weight.
 
-Sample k takes the fractional part of k times the golden ratio, and comes from the source into whose
-part of the unit interval that falls. Such points cover the interval evenly, so any run of samples
-has each source's share to within a few samples. The choice needs no state but k, so the weights may
-change at any time, and every learner and every rank gets the same blend.
+Each source owns a part of the unit interval in proportion to its weight. Sample k comes from the
+source whose part contains the fractional part of k times the golden ratio. Such points cover the
+interval evenly, so any run of samples has each source's share to within a few samples. The choice
+needs no state but k, so the weights may change at any time, and every learner and every rank gets
+the same blend.
 """
 
 from __future__ import annotations
@@ -36,14 +37,14 @@ _GOLDEN_STEP: Final = np.uint64(0x9E3779B97F4A7C15)
 
 @dataclass(frozen=True, eq=False)
 class Source:
-    """A data set with declarations, which a sampler's mapping takes in place of the data set.
+    """A dataset with options. Pass it in a sampler's mapping of sources, in place of the dataset.
 
-    It passes ``len`` and indexing on to the data set, so it also fits into a ``ConcatDataset``.
+    It passes ``len`` and indexing on to the dataset, so it also fits into a ``ConcatDataset``.
     The run records a source's order once, and every later script follows that record.
 
     Attributes:
-        data: the data set, or its number of samples.
-        block_size: shuffles blocks of so many consecutive samples, and then the samples of a few
+        data: the dataset, or its number of samples.
+        block_size: shuffles blocks of this many consecutive samples, and then the samples of a few
             blocks at a time, so that a learner reads few files at once. 0 shuffles single samples.
         open_blocks: the number of blocks whose samples are mixed at a time.
         was_unnamed: continues the data that the run has leased without a name, if it has any.
@@ -51,7 +52,7 @@ class Source:
             has recorded, the source then continues, and no sample repeats before the new ones.
         fingerprint: any text that tells this data from other data, such as its files' names in
             order. With leases, a site whose text differs gets a warning. Without it, sites compare
-            a few samples of arrays, lists and Hugging Face data sets.
+            a few samples of arrays, lists and Hugging Face datasets.
     """
 
     data: Any
@@ -70,11 +71,11 @@ class Source:
 
 
 class Mixture:
-    """Named sources, which are numbered in a row as in a ``ConcatDataset``, and their shares.
+    """Named sources and their shares. Their samples are numbered as in a ``ConcatDataset``.
 
     Args:
         lengths: by name, each data set, its number of samples, or a `Source`.
-        seed: the shuffle seed of those that the run has not recorded yet.
+        seed: the shuffle seed for sources that the run has not recorded yet.
 
     Attributes:
         sources: in the order of ``lengths``. One that continues nameless data has a ``given_name``.

@@ -22,7 +22,7 @@ from learner_client.data.record import SourceCount
 from learner_client.private_names import Warn
 
 _STAGGERED: Final = 1
-"""The ``contents`` of a named count if `NamedCounts.are_ranks_staggered`, and otherwise it is 0."""
+"""A named count's ``contents`` is this value if `NamedCounts.are_ranks_staggered`, or else 0."""
 
 
 class NamedCounts:
@@ -34,7 +34,7 @@ class NamedCounts:
     Attributes:
         counts: by name, as of the last inner step.
         are_ranks_staggered: whether each rank of an island begins at another point of the blend.
-            In a run that an earlier release began, all ranks keep choosing the same sources.
+            In a run that release 0.7.0 began, all ranks keep choosing the same sources.
     """
 
     def __init__(self, warn: Warn) -> None:

@@ -1,9 +1,9 @@
 """Shuffled orders of samples, in memory that does not grow with their number.
 
 The leader leases positions in an epoch's order, and stored runs count them. So all learners must
-compute the same order, and it can never change. For data without a name and up to 2**30 samples, it
-is that of ``torch.randperm``, which is computed in pages once a table would be too large. Longer
-data and named sources use a `Permutation`, which takes constant time. A source with blocks uses a
+compute the same order, and it can never change. Unnamed data of up to 2**30 samples has the order
+of ``torch.randperm``, which is computed in pages once a table would be too large. Longer data and
+named sources use a `Permutation`, which takes constant time. A source with blocks uses a
 `BlockOrder`.
 """
 
@@ -87,8 +87,8 @@ def make_shard_order(
 ) -> Callable[[int], int]:
     """Returns the function from a position in one epoch of a fixed shard to a sample.
 
-    A shard of a named source has every n-th sample, or equally many samples in every n-th block.
-    ``shard`` and ``num_shards`` are a ``rank_shard`` in a run of ``num_learners``.
+    A shard of a named source has every n-th sample, or with blocks, every n-th block and a share of
+    the remainder. ``shard`` and ``num_shards`` are a ``rank_shard`` in a run of ``num_learners``.
     """
     strided = range(shard, source.length, num_shards)
     own = replace(source, length=len(strided))
@@ -106,9 +106,9 @@ def make_shard_order(
 
 
 def _deal_blocks(length: int, block_size: int, part: int, num_parts: int) -> Callable[[int], int]:
-    """Returns the function from an index within every n-th block to one among all samples."""
+    """Deals blocks to parts in turn. Returns the map from an index in ``part`` to its sample."""
     num_blocks, num_left = divmod(length, num_parts * block_size)
-    # Each part has one piece of the samples that are left after equally many blocks.
+    # The samples left after the last full round of blocks are split into one piece for each part.
     piece = length - num_left + part * (num_left // num_parts) + min(part, num_left % num_parts)
 
     def find_sample(index: int) -> int:

@@ -35,7 +35,7 @@ _MAX_UNCLAIMED: Final = 16
 
 
 class JoinResult(NamedTuple):
-    """The state in which a process has joined its run, that is, registered with the leader.
+    """The facts of a process's join that decide how its data resumes.
 
     Attributes:
         share: the index of this rank's part of the data, and the number of such parts in the run.
@@ -68,7 +68,7 @@ class DataPosition:
         encoded: the record as of the last inner step.
         trainer: JSON values that a trainer's callback keeps in the record.
         sources: the counts of this library's own sources.
-        joined: the state in which this process has joined.
+        joined: the result of this process's join.
         is_record_lost: whether the leader had a record that this process cannot read.
         loaded_record: the record of the process before this one.
         unclaimed: the positions of that record which no loader continues.
@@ -162,7 +162,7 @@ class DataPosition:
         return (state if self.bare_count is None else self.bare_count.stored) | opening
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Loads the record of a checkpoint. No loader moves before `begin`."""
+        """Loads the record of a checkpoint. A loader moves only when its cursor begins."""
         if "opening" in state:
             self.first_opening = Opening(*state["opening"])
         self._record_step = state.get("local_step", 0)
@@ -194,7 +194,7 @@ class DataPosition:
         try:
             record = Record.read(encoded, local_step)
         except (ValueError, TypeError, KeyError):  # A later release wrote it.
-            self.is_record_lost = self._record_step == 0  # No checkpoint has given one either.
+            self.is_record_lost = self._record_step == 0  # No checkpoint had a record either.
             return
         from_checkpoint = self.unclaimed
         positions = []
@@ -224,7 +224,7 @@ class DataPosition:
         self._load_sources()
 
     def _load_sources(self) -> None:
-        """Gives `sources` the recorded counts, extrapolated to the local step of the join."""
+        """Loads the recorded counts into `sources`, extrapolated to the join's local step."""
         local_step = self.joined.local_step
         counts = self.loaded_record.sources  # None if the earlier steps have left no counts.
         self.sources.load(
@@ -260,12 +260,12 @@ class DataPosition:
 
     @property
     def is_restarting(self) -> bool:
-        """Whether earlier processes have taken steps, and this one has not."""
+        """Whether earlier processes have trained steps, and this one has not."""
         return self.joined.local_step > 0 and not self.has_stepped
 
     @property
     def is_inherited(self) -> bool:
-        """Whether this run is a branch, and the loaded record is still that of its parent."""
+        """Whether this run is a branch, and the loaded record is still its parent's."""
         return self.joined.is_branch and self.loaded_record.run_uid != self.joined.run_uid
 
     @property

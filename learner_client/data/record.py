@@ -25,9 +25,9 @@ class LoaderKind:
     """The properties of a loader that are known without starting it, except for its batch size.
 
     Attributes:
-        classes: the names of its class, or of those of its data set and sampler.
+        classes: the loader's class name, or the class names of its dataset and sampler.
         lengths: the length of each, or 0 if that is unknown.
-        num_workers: those of a stream, whose order they determine; otherwise None.
+        num_workers: a stream's number of workers, which determines its order; otherwise None.
     """
 
     classes: list[str]
@@ -40,7 +40,7 @@ class LoaderKind:
         return text if self.num_workers is None else f"{text} and {self.num_workers} workers"
 
     def has_classes_of(self, other: LoaderKind) -> bool:
-        """Whether both have the same classes, and know the lengths of the same ones."""
+        """Whether both have the same classes, and the same parts have a known length."""
         are_sized_alike = list(map(bool, self.lengths)) == list(map(bool, other.lengths))
         return self.classes == other.classes and are_sized_alike
 
@@ -89,8 +89,8 @@ class Place(NamedTuple):
 
     Attributes:
         epoch: counted from 0.
-        num_samples: the samples that it has given in this epoch.
-        num_batches: the batches that it has given in all epochs.
+        num_samples: the samples that it has yielded in this epoch.
+        num_batches: the batches that it has yielded in all epochs.
     """
 
     epoch: int = 0
@@ -103,7 +103,7 @@ class LoaderPosition:
     """A place in a loader, with all that is needed to recognize the loader and return there.
 
     Attributes:
-        most_per_step: the most batches that one inner step has taken from it.
+        most_per_step: the most batches that one inner step has consumed from it.
         fewest_per_step: the fewest, or None if the position `is_idle`.
         state: a result of its ``state_dict``, with the place at which that was taken.
     """
@@ -131,7 +131,7 @@ class SourceCount(NamedTuple):
         name: tells the source from others.
         contents: a checksum of its files or parts, or 0 if they are unknown.
         num_shares: the number of shares into which the source was divided.
-        per_step: the samples that a step usually took; 0 if the last step took none.
+        per_step: the samples that a step usually consumed; 0 if the last step consumed none.
     """
 
     name: str

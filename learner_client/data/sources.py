@@ -141,9 +141,9 @@ class SourceMeter:
     def end_step(self) -> int:
         """Returns the samples that the step has consumed. Call it on the training thread.
 
-        - If other threads or workers draw, their pace says nothing about this step. It counts the
-          declared amount, as far as that many samples were drawn. It counts nothing once the
-          workers have ended, except in their first step, as after ``next(iter(loader))``.
+        - If other threads or workers draw, their pace says nothing about this step. The step counts
+          the declared amount, or fewer if fewer were drawn. Once the workers have ended, it counts
+          nothing, unless it is their first step, as after ``next(iter(loader))``.
         - The first step also fills the loader's prefetch queue. It counts the given samples, or
           else at most the declared amount. So does a step in which this process has drawn nothing.
         - In later steps that queue keeps its length, so they consume as much as they draw.
@@ -184,7 +184,7 @@ class SourceMeter:
         return self._total_drawn - self._total_consumed
 
     def publish(self, num_samples: int) -> None:
-        """Shows the source's count to the workers."""
+        """Writes the source's count to shared memory, where the workers read it."""
         self._slots.numpy()[_CONSUMED_SLOT] = num_samples
 
 
@@ -213,15 +213,15 @@ class SourceCounts:
         """Loads the counts of the learner's previous process.
 
         Args:
-            counts: those of the record.
-            unrecorded_steps: earlier steps of which no counts exist. Each is taken to have consumed
-                the declared amount from the script's present sources.
+            counts: the counts in the record.
+            unrecorded_steps: earlier steps for which no counts exist. Each is assumed to have
+                consumed the declared amount from the script's present sources.
         """
         self.counts = self.named.load(counts)
         self._unrecorded_steps = unrecorded_steps
 
     def to_record(self) -> list[SourceCount]:
-        """Returns the counts that `load` takes."""
+        """Returns the counts in the form that `load` reads."""
         return [*self.named.counts.values(), *self.counts]
 
     def samples_before(self, meter: SourceMeter, num_shares: int) -> int:
@@ -242,7 +242,7 @@ class SourceCounts:
         return min(same, key=lambda count: count.per_step != meter.per_step, default=None)
 
     def on_step(self) -> None:
-        """Ends the step of all meters, adds their amounts to `counts`, and publishes those."""
+        """Ends the step of all meters, adds their amounts to `counts`, and publishes the totals."""
         steps = [(x.end_step(), x, num_shares) for x, num_shares in self._list_own_meters()]
         dropped = self._list_dropped([meter for amount, meter, _ in steps if amount])
         updated: list[SourceCount] = []
@@ -288,7 +288,7 @@ class SourceCounts:
         num_shares = 1
         for amount, meter, own_shares in steps:
             if names := meter.drawn_names:
-                # This takes the maximum: as in `on_step`, only the furthest reader counts.
+                # ``|=`` keeps the maximum: as in `on_step`, only the furthest reader counts.
                 amounts |= Counter(names.popleft() for _ in range(min(amount, len(names))))
                 num_shares = own_shares
         self.named.on_step(amounts, num_shares)
@@ -351,8 +351,8 @@ class SourceCounts:
 def combine_checksums(files: int, mixing: int) -> int:
     """Returns the ``contents`` of a mixture from two CRC-32s.
 
-    Only the files select the count, because beginning anew after a change of the weights would
-    repeat all the data so far. A change of the mixing gives a warning.
+    Only the files identify the source, because beginning anew after a change of the weights would
+    repeat all the data so far. A change of the mixing only causes a warning.
     """
     # The 1 keeps the high part above 0, by which a mixture is recognized.
     return (mixing + 1) * _CHECKSUM_RANGE + files
@@ -371,7 +371,7 @@ def _own_slot() -> int:
 
 
 def _has_ended(worker_pid: int) -> bool:
-    """Whether there was a worker, and its loader has ended it and dropped what it had fetched."""
+    """Whether a worker has exited, which means that its loader dropped its prefetched batches."""
     if not worker_pid:
         return False
     try:

@@ -16,12 +16,12 @@ T = TypeVar("T")
 
 
 class LoopBatches(Generator[T, None, None]):
-    """Gives a cursor's batches. Unlike a generator function, it survives an error of the loader.
+    """Yields a cursor's batches. Unlike a generator function, it survives an error of the loader.
 
     Args:
         cursor: reads the loader.
-        may_go_on: is asked before each batch, and begins the cursor.
-        on_batch: takes each batch.
+        may_go_on: called before each batch. Its first call begins the cursor.
+        on_batch: called with each batch.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class Batches(LoopBatches[T]):
 
     @property
     def place(self) -> Place:
-        """The place after the last batch that was given or skipped."""
+        """The place after the last batch that was yielded or skipped."""
         return self._reader.epochs.place
 
     @property

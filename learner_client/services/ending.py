@@ -1,4 +1,4 @@
-"""Finds out whether a script ends with the run's final model, and says so."""
+"""Finds out whether a script ends with the run's final model, and tells the user."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _LOG: Final = logging.getLogger("learner_client")
 
 
 class Ending:
-    """The verdict on a learner's last weights. In an island, only that of rank 0 does anything.
+    """Judges whether a learner's last weights are final. In an island, only rank 0 judges.
 
     Args:
         options: the learner's resolved arguments.
@@ -36,11 +36,11 @@ class Ending:
         self._adopted = session.exchange.core.versions
 
     def on_changed(self) -> None:
-        """Notes that the model has left the published parameters, as by a step."""
+        """Notes that a step or the script has changed the weights since they were adopted."""
         self._adopted = None
 
     def on_left(self, session: Session, *, has_script_ended: bool) -> None:
-        """Gives the verdict once, after the learner has left."""
+        """Judges the weights, and records and logs the result, once the learner has left."""
         if self._has_left or self._options.is_local or not session.exchange.bases:
             return
         self._has_left = True
@@ -75,7 +75,7 @@ class Ending:
 
         Args:
             folder: its path.
-            place: where its mark lies.
+            place: where to put its mark.
             may_create: whether to create it, because the script has yet to save.
         """
         if self._saved is None:
@@ -122,8 +122,8 @@ class Ending:
 def finish_rounds(session: Session) -> None:
     """Stops pushing, and waits for the rounds that have this learner's pushes.
 
-    In a run without a length, one of them may be the last. With a higher quorum, such a round may
-    wait for a learner that has ended, and never commit.
+    In a run without a length, one of those rounds may be the run's last. It does not wait if the
+    quorum is above 1, because the round might need a learner that has ended, and never commit.
     """
     run = session.view.settings
     exchange = session.exchange

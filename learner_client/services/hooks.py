@@ -1,4 +1,4 @@
-"""Ends an inner step whenever the optimizer that the script has named takes one."""
+"""Hooks the script's optimizer, so that each of its steps ends an inner step."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class StepHooks:
             self._stepping = depth if self._stepping is None else min(depth, self._stepping)
 
         def after(optimizer: Optimizer, *_: object) -> None:
-            # An optimizer whose step calls that of its base class runs its hooks twice.
+            # If an optimizer's step calls its base class's step, the hooks run twice.
             if self._stepping == self._layers.index(optimizer):
                 self._stepping = None
                 step(self._tokens() if callable(self._tokens) else self._tokens)

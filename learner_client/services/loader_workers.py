@@ -2,7 +2,7 @@
 
 torchrun and Slurm signal the workers too. PyTorch raises an error in the training thread as soon as
 one dies, which would cost the last step, the last checkpoint and the script's own save. A worker
-therefore lets a SIGTERM pass if its parent's learner got one too. It uses a handler for that,
+therefore survives a SIGTERM if its parent's learner got one too. It uses a handler for that,
 because the programs that it starts would inherit a blocked or ignored signal.
 """
 
@@ -31,7 +31,7 @@ _SETTER: Final = "_set_worker_signal_handlers"
 """The workers of PyTorch and torchdata call this function first."""
 
 _Memory: TypeAlias = "mmap.mmap | ctypes.Array[ctypes.c_ubyte]"
-"""Whether a learner listens, and the number of signals."""
+"""Two shared bytes: whether a learner is counting signals, and their number."""
 
 
 class SignalCount:
@@ -51,7 +51,7 @@ class SignalCount:
         )
 
     def set_listening(self, *, is_listening: bool) -> None:
-        """States whether a learner counts them."""
+        """Tells the workers whether a learner is counting signals."""
         self._memory[0] = is_listening
         self._update_copy()
 
@@ -61,7 +61,7 @@ class SignalCount:
         self._update_copy()
 
     def shield_for_spawned(self) -> Callable[[], None] | None:
-        """Returns what a worker that is no fork must call first; None unless a learner listens."""
+        """Returns the function that a spawned worker calls first; None unless a learner listens."""
         if self._set_handlers is None or not self._memory[0]:
             return None
         if self._for_spawned is None:
@@ -76,7 +76,7 @@ class SignalCount:
             copy[:] = list(self._memory[:])
 
     def hand_to_child(self) -> None:
-        """Shields this new fork if it turns out to be a worker. It then counts for itself."""
+        """In a new fork: prepares the shield in case it is a worker, and starts its own count."""
         if signal.getsignal(signal.SIGTERM) is _let_pass:  # A worker has forked it.
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGTERM, signal.SIG_DFL)

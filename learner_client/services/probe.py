@@ -14,16 +14,16 @@ from learner_client.data.position import DataPosition
 
 
 class LoopProbe:
-    """Reads the learning rate and the epochs of each inner step. In an island, rank 0's count.
+    """Reads the learning rate and the epochs of each inner step. An island reports rank 0's.
 
     Args:
         position: counts the passes over the data.
-        optimizers: those that the script has named.
+        optimizers: the optimizers that the script has passed.
 
     Attributes:
         recorded_rate: a learning rate to report instead of the optimizers'.
         recorded_epochs: passes over the data to report instead of the loaders'.
-        steps_left: those until a trainer's limit, if it has one.
+        steps_left: the steps until a trainer's limit, if it has one.
         opening: the first batches of this process, if they are known.
     """
 
@@ -48,7 +48,7 @@ class LoopProbe:
         return Signals(rate, self.opening, first, loaders, epochs, self.steps_left)
 
     def _highest_rate(self) -> float | None:
-        """Returns the highest rate of all groups. Reading one on a GPU would wait for that GPU."""
+        """Returns the groups' highest rate. It skips rates on a GPU, to avoid waiting for it."""
         highest = None
         for optimizer in self._optimizers:
             for group in getattr(optimizer, "param_groups", ()):

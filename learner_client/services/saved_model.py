@@ -1,4 +1,4 @@
-"""The model with which a learner has ended, and the marks in folders that hold no final one.
+"""Records the model with which a learner has ended, and marks folders whose model is not final.
 
 The learner writes this record beside its journal, where ``diloco run`` reads it after the run.
 """
@@ -29,7 +29,7 @@ _CLOCK_TICK_S: Final = 0.02
 
 
 class MarkPlace(Enum):
-    """Where a folder's mark lies: in it as `MARK_FILE`, or beside it with the folder's name."""
+    """Where a folder's mark goes: inside as `MARK_FILE`, or beside it and named after it."""
 
     INSIDE = auto()
     BESIDE = auto()
@@ -40,7 +40,7 @@ class Finality(StrEnum):
     """How a learner's weights relate to the run's model, as far as it knew when it left."""
 
     FINAL = "final"
-    """They are the published ones, and no learner trains on."""
+    """They are the published weights, and no learner continues training."""
     OPEN = "open"
     """They were the newest published ones, but the run may go on."""
     BEHIND = "behind"
@@ -56,11 +56,11 @@ class SavedModel:
     Attributes:
         learner_id: its learner.
         finality: their relation to the run's model.
-        term: that of their newest update.
-        global_step: likewise.
+        term: the term of their newest update.
+        global_step: the global step of that update.
         folders: the absolute paths in which its trainer saves, each with the unix time at which
             it last did. Learners may share one.
-        marked_beside: the folders whose mark lies beside them instead of inside.
+        marked_beside: the folders whose mark is beside them instead of inside.
         marked_twice: the folders that get a mark in both places.
     """
 
@@ -159,9 +159,9 @@ def _backdate(mark: Path) -> None:
 
 
 def _touch_newest_checkpoint(folder: Path) -> None:
-    """Makes a checkpoint newer than the mark by `os.path.getctime` too, which cannot be set back.
+    """Makes the newest checkpoint's ctime later than the mark's, which cannot be backdated.
 
-    Setting a file's times to what they already are renews only that one.
+    Setting a file's times to their current values changes only its ctime.
     """
     with contextlib.suppress(OSError, ValueError):  # The folder may hold nothing else.
         others = (path for path in folder.iterdir() if path.name != MARK_FILE)

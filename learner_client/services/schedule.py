@@ -53,8 +53,8 @@ class GlobalSchedule:
         num_steps: see ``scheduler_steps`` of ``Learner``.
 
     Attributes:
-        lengths: set by a guess, before `fit`.
-        branches: likewise.
+        lengths: infers the length of a schedule. A guess sets it before `fit`.
+        branches: decides whether a branch restarts the schedule. A guess sets it before `fit`.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for a scheduler that is not a function of a step count,
@@ -95,7 +95,7 @@ class GlobalSchedule:
         return bool(self._schedulers)
 
     def watch(self, stateful: Iterable[object]) -> None:
-        """Keeps the states of the schedulers among objects that a checkpoint may overwrite."""
+        """Saves the initial states of the schedulers in ``stateful``, for a branch to restart."""
         plain = map(plain_scheduler, stateful)
         self._created = [(x, x.state_dict()) for x in plain if isinstance(x, LRScheduler)]
 
@@ -194,7 +194,7 @@ class GlobalSchedule:
         self._left_at = self._positions()
 
     def _drop_loaded_rates(self, target: int) -> None:
-        """Returns to the first rates if the optimizer has later ones of the same schedule.
+        """Resets the optimizer's rates to step 0 if they were loaded from later in this schedule.
 
         A script may load its optimizer and not its schedulers, which would then decay those rates a
         second time. Any other rate is the script's choice, and stays.
@@ -221,7 +221,7 @@ class GlobalSchedule:
                 set_rates(optimizer, rates)
 
     def _create_driver(self) -> ScheduleDriver:
-        # Without jumps, the rates have the bits of a plain loop, and one that the script set stays.
+        # Stepping matches a plain loop bit for bit, and keeps a rate that the script has set.
         driver = ScheduleDriver(may_jump=False)
         for scheduler in self._schedulers:
             driver.add(scheduler)

@@ -1,7 +1,7 @@
 """Moves learning-rate schedulers forward and back, for scripts and for trainers.
 
 Most schedulers compute a rate from the optimizer's current one. They therefore go back by returning
-to an earlier state and repeating their steps, and those of one optimizer must do so together.
+to an earlier state and repeating their steps. All schedulers of one optimizer must do so together.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ _FAR_STEPS: Final = 100
 """Beyond this many steps, a scheduler with a closed form jumps instead of stepping."""
 
 _MAX_SHARED_STEPS: Final = 1_000_000
-"""A jump drops the effect of the optimizer's other schedulers, so such a scheduler steps up to
-here. Beyond it, as in a stretched schedule of 10**9 steps, stepping would stall the training."""
+"""Schedulers that share an optimizer jump only beyond this step, since a jump drops the others'
+effect. In a schedule stretched to 10**9 steps, stepping would stall the training."""
 
 
 class ScheduleDriver:
-    """Takes each of its schedulers to a step: by a jump, or else by rewinding and stepping.
+    """Moves each of its schedulers to a step: by a jump, or else by rewinding and stepping.
 
     Args:
         may_jump: whether to use closed forms. They are fast, but drop a rate that was set by hand.
@@ -52,7 +52,7 @@ class ScheduleDriver:
         self._courses: dict[int, _Course] = {}
 
     def add(self, scheduler: LRScheduler) -> None:
-        """Takes over a scheduler in its present state."""
+        """Adds a scheduler, and saves its present state for later rewinds."""
         if id(scheduler) in self._courses:
             return
         key = id(scheduler.optimizer)
@@ -68,15 +68,15 @@ class ScheduleDriver:
         last_step: int | None = None,
         has_gone_back: bool = False,
     ) -> None:
-        """Sets the step to which the next `move` takes a scheduler.
+        """Sets the step to which the next `move` brings a scheduler.
 
         Args:
             scheduler: one that was added.
             step: its position, from 0.
-            last_step: the step whose rate holds from there on.
+            last_step: the step at which the rate stops changing.
             has_gone_back: whether the run was restored. Otherwise a scheduler that is ahead and
-                cannot jump waits, since a new estimate of the run's length can cause that in any
-                round, and repeating all steps is slow.
+                cannot jump waits. A new estimate of the run's length can put it ahead in any round,
+                and repeating all steps is slow.
         """
         course = self._courses[id(scheduler)]
         course.target = step if last_step is None else min(step, last_step)
@@ -84,7 +84,7 @@ class ScheduleDriver:
         course.may_rewind = has_gone_back
 
     def move(self) -> None:
-        """Takes all schedulers to their steps, and so sets the rates of their optimizers."""
+        """Moves all schedulers to their steps, which sets the rates of their optimizers."""
         self.is_moving = True
         try:
             for group in self._groups.values():
@@ -115,7 +115,7 @@ class _Course:
         return self.target - _position(self.scheduler)
 
     def list_steps(self) -> Iterator[tuple[float, LRScheduler]]:
-        """Yields the scheduler for each missing step, after that step's share of the whole way."""
+        """Yields a pair for each missing step: its fraction of the target, and the scheduler."""
         for step in range(_position(self.scheduler), self.target):
             yield (step + 1) / max(self.target, 1), self.scheduler
 
@@ -223,7 +223,7 @@ def can_follow(scheduler: object) -> bool:
 
 
 def rewind(several: Sequence[LRScheduler]) -> None:
-    """Takes schedulers back to step 0 without a saved state. Those that need a metric stay."""
+    """Resets schedulers to step 0 without a saved state. It skips any that need a metric."""
     counting = [x for x in several if can_follow(x) and not is_deepspeeds(x)]
     for optimizer in {x.optimizer for x in counting}:
         set_rates(optimizer, [x.get("initial_lr", x["lr"]) for x in optimizer.param_groups])
@@ -251,7 +251,7 @@ def _take_first_step(scheduler: LRScheduler) -> None:
 
 
 def _rewind_waiting(parts: Sequence[LRScheduler]) -> None:
-    """Prepares the later parts of a sequence, which at a milestone resets only their step."""
+    """Resets the later parts of a sequence, because a milestone resets only their step count."""
     for part in parts:
         if isinstance(part, schedulers.CosineAnnealingWarmRestarts):
             part.T_cur = 0

@@ -1,4 +1,4 @@
-"""What a participant knows of its script, and the hooks through which a guess adds to that."""
+"""The script's declarations and services, and the base class of the guesses that add to them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Script:
         options: the resolved arguments.
         rank: 0 for a single process.
         model: the model as the script gave it; of several pipeline stages, the first.
-        optimizers: those that the script has named.
+        optimizers: the optimizers that the script has passed.
         session: the connection to the run. Only rank 0 has it.
     """
 
@@ -50,7 +50,7 @@ class Script:
     _raised: set[str] = field(default_factory=set)
 
     def warn(self, reason: Reason, message: str) -> None:
-        """Raises a warning in the run. Other ranks than rank 0 send it with their next step."""
+        """Issues a warning in the run. Ranks other than 0 send it with their next step."""
         if self.session is None:
             _LOG.warning("rank %d: %s: %s", self.rank, reason, message)
             self._unsent.append((reason, message))
@@ -65,7 +65,7 @@ class Script:
         return unsent
 
     def relay(self, warnings: Iterable[ScriptWarning]) -> None:
-        """Raises other ranks' warnings on rank 0, and each reason once: they run one script."""
+        """Issues other ranks' warnings on rank 0, once per reason, since all run one script."""
         for reason, message in warnings:
             if reason not in self._raised:
                 self.warn(Reason(reason), message)
@@ -90,7 +90,7 @@ class Guess:
         """Runs once the model has the run's weights, before loaders and schedulers move."""
 
     def on_batch(self, batch: object) -> None:
-        """Takes each batch that ``batches`` yields."""
+        """Runs for each batch that ``batches`` yields."""
 
     def before_step(self) -> None:
         """Runs after the optimizer's step, before the session counts it and writes updates."""

@@ -12,13 +12,13 @@ from learner_client.checkpoint.schedulers import parts_of
 from learner_client.core.schedule import Span
 
 _LIBRARIES: Final = ("transformers", "torchtitan")
-"""Their functions keep the arguments with which the script has created the schedule."""
+"""Libraries whose schedule functions keep the arguments with which the script created them."""
 
 Factor = Callable[[int], float]
 """The function of a ``LambdaLR``."""
 
 InferSpan = Callable[[Factor, int | None], Span | None]
-"""Takes a function of the script's own, and its steps within the trainer's limit, if any."""
+"""Infers the phases from a script's own function and the steps within the trainer's limit."""
 
 
 def stated_span(
@@ -29,7 +29,7 @@ def stated_span(
     Args:
         scheduler: a scheduler that is a function of a step count.
         trainer_steps: the scheduler's steps within the trainer's own limit. Only for ``infer``.
-        infer: gives the phases of a function that states none.
+        infer: returns the phases of a function that states none.
     """
     if is_deepspeeds(scheduler) and hasattr(scheduler, "total_num_steps"):
         return Span(scheduler.total_num_steps, getattr(scheduler, "warmup_num_steps", 0))
@@ -110,5 +110,5 @@ def has_own_function(scheduler: LRScheduler) -> bool:
 
 
 def is_deepspeeds(scheduler: object) -> bool:
-    """DeepSpeed's schedulers are no ``LRScheduler``, and compute each rate from the step alone."""
+    """Whether a scheduler is DeepSpeed's: no ``LRScheduler``, and a function of the step alone."""
     return any(x.__module__ == "deepspeed.runtime.lr_schedules" for x in type(scheduler).__mro__)

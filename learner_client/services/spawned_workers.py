@@ -1,8 +1,8 @@
 """Prepares the loader workers that ``spawn`` or ``forkserver`` starts, which run no fork handler.
 
 Such a worker imports for seconds before any of our code runs in it, so it starts with SIGTERM
-blocked. Workers end with their fork server, so they get one of their own that keeps the signal
-blocked. The script's other processes, and their fork server, stay as they are.
+blocked. Workers end when their fork server does, so they get a separate fork server that keeps the
+signal blocked. The script's other processes, and their fork server, are left unchanged.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ _starting = threading.local()
 def watch_starts(preparation: Callable[[], Prepare | None]) -> None:
     """Calls ``preparation`` before each later worker starts.
 
-    Its result travels with the data set that the loader sends its worker, and runs there before
-    SIGTERM can. None leaves the worker alone.
+    ``preparation`` returns a function that is sent to the worker, and runs there before SIGTERM is
+    unblocked. If it returns None, the worker starts as usual.
     """
     connect = forkserver.connect_to_new_process
 
@@ -75,7 +75,7 @@ def _starting_worker() -> Iterator[None]:
 
 @functools.cache
 def _server_of(_pid: int) -> forkserver.ForkServer:
-    """Returns the server for a process's workers. A fork cannot use that of its parent."""
+    """Returns the fork server for a process's workers. A fork cannot use its parent's server."""
     server = forkserver.ForkServer()
     modules = private_name(
         "multiprocessing.forkserver:_forkserver._preload_modules",
@@ -94,7 +94,7 @@ def _run(prepare: Prepare, loop: Callable[..., None], /, *args: object, **kwargs
 
 
 def _end_with_parent() -> None:
-    """PyTorch's worker would wait for the end of its fork server, which waits for the worker."""
+    """Exits with the parent. Otherwise the worker and its fork server would wait for each other."""
     parent = multiprocessing.parent_process()
     assert parent is not None, "this is a worker"
     parent.join()

@@ -12,8 +12,9 @@ from decoupled_diloco.settings import RunSettings
 def describe_short_steps(run: RunSettings, layout: Layout) -> str:
     """Returns a warning for a script that has a scheduler, or an empty text.
 
-    A global step takes H / P inner steps. The recipe halves both, but a model with few tensors has
-    a low P anyway. Only in a run without a length does that change how long a script trains.
+    A global step lasts H / P inner steps. ``fast`` halves both H and P, but a model with few
+    tensors limits P under either recipe, so its global steps get shorter. That changes how long a
+    script trains only in a run without a length.
     """
     if run.has_end or not has_short_interval(asdict(run)):
         return ""

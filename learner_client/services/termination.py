@@ -1,4 +1,4 @@
-"""Ends the training loop at a step boundary after SIGTERM, and then the process as terminated."""
+"""Ends the training loop at a step boundary after SIGTERM, and then exits by that signal."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ class Termination:
         timeout_s: seconds that the script gets to end. It is 0 until there is training to save.
         exits: whether `exit_unless_noticed` may raise.
         is_noticed: whether the script has seen the request, and so ends its loop by itself.
-        expects_stop: takes the learner at the end of the block, and returns whether the code after
-            it should run although the script has not seen the request.
+        expects_stop: called with the learner at the end of the ``with`` block. Returns whether the
+            code after the block should run although the script has not seen the request.
     """
 
     def __init__(
@@ -125,7 +125,7 @@ def is_training() -> bool:
 def hosted() -> Iterator[None]:
     """Declares that the block is the whole script, in a process that another program owns.
 
-    A request then ends only the block. The process is terminated if that outlasts the stop timeout.
+    SIGTERM then ends only the block. The process is killed if that outlasts the stop timeout.
     """
     has_ended = threading.Event()
     _hosted_scripts[:] = [has_ended]
@@ -138,7 +138,7 @@ def hosted() -> Iterator[None]:
 def stop_signal() -> str:
     """Returns ``SIGTERM`` or ``SIGINT`` if one came during training, or else an empty string.
 
-    A signal also counts if the script's own handler took it.
+    A signal also counts if the script's own handler received it.
     """
     return _listener.stop_signal()
 
@@ -162,9 +162,9 @@ def request() -> None:
 
 
 def end_together(meet: Callable[[], None]) -> None:
-    """Keeps this terminated process until ``meet`` returns, or its stop timeout is over.
+    """Delays the exit after SIGTERM until ``meet`` returns, or the stop timeout is over.
 
-    Once a rank has ended, a launcher that got no signal itself kills the others after 30 s.
+    Once one rank exits, a launcher that got no signal itself kills the other ranks after 30 s.
     """
     _meetings[:] = [meet]
 

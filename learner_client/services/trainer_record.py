@@ -1,4 +1,4 @@
-"""What a trainer's callback reads from its learner, and keeps with the data shard."""
+"""Lets a trainer's callback read the run's state, and store its step count with the data shard."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ STAGE_ADVICE: Final = (
 class TrainerRecord:
     """The part of a ``Learner`` or ``Island`` that serves `LearnerCallback`.
 
-    The count goes wherever the position in the data does: into checkpoints, and to the leader.
+    The count is stored with the data position, in checkpoints and at the leader.
 
     Args:
         script: the process's declarations and services.
-        guesses: those that are on.
+        guesses: the guesses that are turned on.
         view: returns the session's state.
         call: runs a function on the session, and returns its JSON result on every rank.
-        ending: the verdict on the last weights.
+        ending: judges whether the last weights are final.
 
     Attributes:
         ending: as given.
@@ -57,7 +57,7 @@ class TrainerRecord:
 
     @property
     def progress(self) -> RunProgress:
-        """The run's, including that of a branch's parent."""
+        """The run's progress. In a branch, it includes the parent's."""
         return self._view().progress
 
     @property

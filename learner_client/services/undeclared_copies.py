@@ -1,4 +1,4 @@
-"""Warns of optimizer state that holds the weights, although no update reaches it."""
+"""Warns if the optimizer's state holds a copy of the weights that updates do not reach."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from learner_client.model.weight_copies import WeightCopies, fits, has_unknown_k
 from learner_client.private_names import Warn
 
 _SAMPLED_STEP: Final = 4
-"""By this inner step, the weights have left an anchor behind, also in a warm-up."""
+"""By this inner step, the weights differ from a fixed copy of their start, even in a warm-up."""
 
 
 class UndeclaredCopies(WeightObserver):
     """Compares the unknown state of one parameter per optimizer with its weights, once.
 
-    State that equals the weights after a step is what the optimizer computes them from. The check
-    changes nothing, and reads its samples one step later, so that it never waits for a device.
+    If a state equals the weights after a step, the optimizer computes the weights from it. The
+    check changes nothing, and reads its samples a step later, so it never waits for a device.
     """
 
     def __init__(self, copies: WeightCopies, warn: Warn) -> None:

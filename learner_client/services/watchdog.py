@@ -40,7 +40,7 @@ _HANGS: Final = (
 
 
 class SkipTimer(Protocol):
-    """Finds a loop that works, but takes no inner step. The watchdog's thread calls it.
+    """Detects a loop that trains but never ends an inner step. The watchdog's thread calls it.
 
     Attributes:
         seconds: the training since the last step.
@@ -54,18 +54,18 @@ class SkipTimer(Protocol):
     def is_accumulating(self) -> bool: ...  # noqa: D102
 
     def on_tick(self, tick_s: float, *, has_stepped: bool) -> None:
-        """Takes time that has passed outside an intended pause."""
+        """Counts time that has passed outside an intended pause."""
 
     def give_up(self) -> bool:
         """Returns whether only a restart can help. If so, it has warned."""
 
 
 class Activity:
-    """The signs of work that the training thread gives between two steps.
+    """Counts the signs that the training thread is working between two steps.
 
     Attributes:
         num_iterations: batches and recorded losses so far.
-        num_trained: those of them that came while gradients were on.
+        num_trained: how many of them came while gradients were enabled.
         loss: the newest such loss of the current step.
     """
 
@@ -74,7 +74,7 @@ class Activity:
         self.loss: float | torch.Tensor = 0.0
 
     def on_iteration(self, loss: float | torch.Tensor | None = None) -> None:
-        """Takes a batch or a recorded loss."""
+        """Counts a batch or a recorded loss."""
         self.num_iterations += 1
         if torch.is_grad_enabled():
             self.num_trained += 1
@@ -95,9 +95,9 @@ class Watchdog:
         warn: raises a warning in the run.
 
     Attributes:
-        activity: takes the loop's batches and losses.
-        skips: if it is set, training whose steps are skipped is no progress.
-        has_computed: finds work that the stack does not show. Only an idle thread is checked so.
+        activity: counts the loop's batches and losses.
+        skips: if it is set, training whose steps are skipped does not count as progress.
+        has_computed: detects work that the stack does not show. Called only for an idle thread.
         idle_s: seconds since the last progress; None before the watch begins.
         is_excused: whether the thread is in an intended pause, or has another reason not to step.
     """

@@ -2,7 +2,7 @@
 
 A loader with workers asks its sampler for several batches before the loop gets the first. PyTorch
 does not tell the sampler so, and the script may never show its loader to the learner. The loader's
-iterator is therefore found on the stack of the call that takes the samples. torchdata's
+iterator is therefore found on the stack of the call that draws the samples. torchdata's
 ``StatefulDataLoader`` has the same private members as PyTorch's.
 
 Waiting samples must not be reported as trained, or the leader would never lease them again.
@@ -20,7 +20,7 @@ from learner_client.private_names import Warn, private_name
 
 
 class Prefetch:
-    """Follows the batches that one pass of a loader has requested, until another caller takes any.
+    """Tracks the batches that one pass of a loader has requested, until another caller draws.
 
     Args:
         iterator: a result of `calling_iterator`. It is not kept alive, and neither are its workers.
@@ -38,7 +38,7 @@ class Prefetch:
         return getattr(iterator, "_task_info", None) is self._undelivered
 
     def is_abandoned_for(self, iterator: object) -> bool:
-        """Whether this pass is over, given that ``iterator`` of another pass now takes samples.
+        """Whether this pass is over, now that ``iterator`` of another pass is drawing samples.
 
         That is so if the same loader has started again, or this pass's iterator was freed.
         """
@@ -69,7 +69,7 @@ def check_support(warn: Warn) -> None:
 
 
 def calling_iterator() -> object | None:
-    """Returns the iterator of the loader for whose workers the caller takes samples, if any."""
+    """Returns the loader's iterator if the caller draws samples for its workers, or else None."""
     frame = inspect.currentframe()
     # In this method, PyTorch asks the sampler for the next batch of a worker.
     while frame is not None and frame.f_code.co_name != "_try_put_index":

@@ -28,22 +28,22 @@ from learner_client.data.leases.samples import Run, SourceSamples
 from learner_client.data.leases.values import Lease, SavedLeases
 
 MAX_KEPT_LEASES: Final = 1024
-"""Used-up leases to remember, which the sources share. A leader never holds more unmerged ones."""
+"""The most used-up leases kept for all sources together. A leader holds no more unmerged ones."""
 
 _MIN_KEPT_LEASES: Final = 8
 _MIN_LEASES_IN_RESERVE: Final = 8
-"""A lease is short enough that the reserve consists of at least so many."""
+"""Leases are kept short enough that a full reserve has at least this many."""
 _WITH_SPARE: Final = 2
 """One to use and one to spare, whether of leases, batches or round trips."""
 _MAX_LEASES_AHEAD: Final = 256
-"""Limit on the leases in reserve, which the sources share. Every round record lists them."""
+"""The most leases in reserve, for all sources together. Every round record lists them."""
 _LEASES_PER_SYNC: Final = 32
-"""A lease is long enough that one sync uses up about so many, in all sources together."""
+"""Leases are made long enough that one sync uses about this many, for all sources together."""
 _SHARE_MARGIN: Final = 4
-"""Faults make a learner overrate its share of an epoch. The small sources of a mixture end many
-epochs, so it reserves only this part of its share, and the others do not repeat data meanwhile."""
+"""Divides the part of an epoch that a learner reserves. After a fault, a learner overestimates its
+part, and the others would repeat a mixture's small sources while it still holds their samples."""
 _RESERVE_PER_SAMPLE: Final = 4
-"""The reserve grows with the samples used up, so that a short run reads the data in order."""
+"""The reserve is at most this multiple of the used-up samples, so a short run reads in order."""
 
 
 @dataclass(slots=True)
@@ -66,15 +66,15 @@ class LeaseQueue:
 
     Attributes:
         name: the source's name.
-        declared: the source as the script last gave it.
-        source: as far as the run has recorded it, and otherwise as the script declares it. Its
-            length is 0 if neither states one.
+        declared: the source as the script last declared it.
+        source: the run's record of the source, or the script's declaration until there is a record.
+            Its length is 0 if neither states one.
         is_recorded: whether the run has stated the length.
         run_seed: the seed that the run has recorded, or empty.
-        steps_past_epoch: the inner steps for which its reserve may reach into later epochs; None
-            for any number, once its first epoch is over.
+        steps_past_epoch: how many inner steps the reserve may cover if it extends into later
+            epochs. None means no limit once the first epoch is over.
         share: the fraction of a batch that comes from this source, by the latest weights.
-        per_batch, per_step: the samples that a batch and an inner step are expected to take.
+        per_batch, per_step: the samples that a batch and an inner step are expected to need.
         wanted_at: the inner step of the last batch in which it had a share.
         num_ahead: leased samples that are not handed out yet.
         num_handed: samples handed out since the process started, even if they were taken back.
@@ -97,7 +97,7 @@ class LeaseQueue:
         self._held: deque[_HeldLease] = deque()
         self._used_up: deque[Lease] = deque()
         self._num_used_up = 0
-        """The samples of those leases."""
+        """The total number of samples in `_used_up`."""
         self._cached_reserve: int | None = None  # None whenever the leases have changed
         self._handed_at_request = 0
         self._round_trip_samples = deque([0, 0], maxlen=2)
@@ -108,7 +108,7 @@ class LeaseQueue:
     # -- describing the source ---------------------------------------------------------------------
 
     def declare(self, declared: DataSource) -> None:
-        """Takes the script's description, which counts as far as the run has none."""
+        """Stores the script's description, which applies wherever the run has recorded nothing."""
         self.declared = declared
         is_known = self.is_recorded or self.source.length
         self._describe(self.source if is_known else declared)
@@ -134,7 +134,7 @@ class LeaseQueue:
             self._cached_reserve = None
 
     def make_wish(self) -> DataSource:
-        """Returns the source to state in a request: its record, with what the script adds."""
+        """Returns the source for a lease request: the run's record plus the script's additions."""
         source = self.source
         own = self.declared
         self._requested_length = own.length
@@ -150,17 +150,17 @@ class LeaseQueue:
 
     @property
     def awaits_growth(self) -> bool:
-        """Whether the script has appended samples, and the leader has yet to answer that."""
+        """Whether the script has appended samples, and still awaits the leader's answer."""
         own = self.declared
         return own.may_grow and self.source.length < own.length != self._refused_length
 
     @property
     def is_outgrown(self) -> bool:
-        """Whether the script has the data as it was before another learner appended to it."""
+        """Whether another learner has appended samples that this script's data lacks."""
         return bool(self.source.growth) and self.declared.length in self.source.lengths[:-1]
 
     def has_old_samples(self, num_samples: int) -> bool:
-        """Whether so many samples are left, and all leases precede the growth past the script's."""
+        """Whether ``num_samples`` are left, and no lease includes samples that the script lacks."""
         source = self.source
         grown_at, _ = source.growth[source.lengths.index(self.declared.length)]
         stops = (x.epoch * source.first_length + x.stop for x in self.claims)
@@ -184,7 +184,7 @@ class LeaseQueue:
         return runs
 
     def find_samples(self, *, is_shuffled: bool) -> SourceSamples:
-        """Returns the samples at its positions. Using them needs no lock."""
+        """Returns the map from this source's positions to samples. Using the map needs no lock."""
         source = self.source
         if source.seed and not is_shuffled:
             source = replace(source, seed="")
@@ -193,9 +193,9 @@ class LeaseQueue:
         return self._samples
 
     def take_back(self, num_samples: int) -> None:
-        """Lets the newest samples be handed out again, as far as they are untrained.
+        """Lets up to ``num_samples`` of the newest untrained samples be handed out again.
 
-        `num_handed` stays. It measures the script's pace of drawing, and must never fall.
+        `num_handed` is unchanged, because it measures how fast the script draws, and must not fall.
         """
         for held in reversed(self._held):
             count = min(held.handed_to - held.trained_to, num_samples)
@@ -286,9 +286,9 @@ class LeaseQueue:
         """Returns the number of samples to hold for an outage.
 
         A script may stop at the end of an epoch, and would never reach a dead learner's samples if
-        they were queued behind those of the next. The reserve is therefore at most this learner's
-        usual share of what remains to be leased of the epoch. For a single source, it depends only
-        on what a snapshot saves, so a restored fleet divides the data as before.
+        they were queued behind the next epoch's. The reserve is therefore at most this learner's
+        usual share of the epoch's unleased samples. For a single source, it depends only on what a
+        snapshot saves, so a restored fleet divides the data as before.
         """
         if self._cached_reserve is None:
             reserve = _RESERVE_PER_SAMPLE * self._num_used_up
@@ -296,9 +296,10 @@ class LeaseQueue:
         return self._cached_reserve
 
     def _estimate_share_of_rest(self) -> float:
-        """Returns how many samples would fall to this learner before the script may stop.
+        """Estimates how many more samples this learner would be leased before the script may stop.
 
-        Its fraction is that of its own claims among all positions from their first to their last.
+        It assumes that the learner keeps its fraction of the data so far: the size of its claims,
+        divided by the span from their first position to their last.
         """
         source = self.source
         steps = self.steps_past_epoch
@@ -320,9 +321,9 @@ class LeaseQueue:
     def choose_length(self, settings: RunSettings, num_sources: int) -> int:
         """Returns the number of samples to ask for in the next lease.
 
-        A lease lasts for a step, a fixed part of a sync, and two round trips. The leader's records
-        then stay small, and leases arrive faster than they are used. The shorter of the last round
-        trips counts, so that one stall of the leader changes nothing.
+        A lease is long enough for one step, for a fixed part of a sync, and for two round trips.
+        The leader's records then stay small, and leases arrive faster than they are used. The
+        shorter of the last two round trips counts, so that one stall of the leader changes nothing.
         """
         for_steps = self.per_step * max(settings.sync_interval / _LEASES_PER_SYNC, 1)
         for_setting = settings.data_lease_length * self.share
@@ -340,11 +341,11 @@ class LeaseQueue:
     def _choose_length_in_mixture(
         self, num_sources: int, per_sync: float, full_reserve: float
     ) -> float:
-        """Returns the length at which a mixture has as few leases as one source, and lasts as long.
+        """Returns a lease length that gives a mixture the lease count and reserve of one source.
 
         Args:
             num_sources: the sources of the mixture.
-            per_sync: the samples that this learner takes from this source in one sync.
+            per_sync: the samples that this learner draws from this source in one sync.
             full_reserve: the samples that would last as long as the reserve of a single source.
         """
         # The factor staggers the ends of the leases, so that not all are renewed at once.
@@ -355,8 +356,8 @@ class LeaseQueue:
         own_rest = self._estimate_share_of_rest()
         # The lease and its spare must fit into this learner's part of the rest of the epoch.
         length = min(wanted, own_rest / _WITH_SPARE)
-        # That part shrinks if other learners join or speed up. A lease therefore lasts longer than
-        # one sync only if it is small beside that part.
+        # That part shrinks if other learners join or speed up. A lease may therefore last longer
+        # than one sync only if it is small compared with that part.
         longest_safe = max(per_sync, own_rest / _MIN_LEASES_IN_RESERVE)
         return min(length, longest_safe)
 
@@ -365,7 +366,7 @@ class LeaseQueue:
         self._handed_at_request = self.num_handed
 
     def on_answered(self) -> None:
-        """Records how many samples were handed out since `on_requested`, and a refused growth."""
+        """Records the samples handed out since `on_requested`, and whether a growth was refused."""
         is_refused = self.source.length < self._requested_length
         self._refused_length = self._requested_length if is_refused else 0
         self._round_trip_samples.append(self.num_handed - self._handed_at_request)
@@ -393,7 +394,7 @@ class LeaseQueue:
         return self.num_ahead > 1
 
     def drop_reserve(self) -> list[Lease]:
-        """Removes and returns what is not handed out, and asks for no more until the next batch.
+        """Removes and returns the samples not yet handed out. Leasing pauses until the next batch.
 
         One sample stays, so that the claims at the next join include a lease that is still open.
         From that lease, the leader can tell which older claims are settled.

@@ -20,7 +20,7 @@ Run = tuple[int, range]
 """The epoch of a lease, and consecutive positions in that lease."""
 
 _FEW_SAMPLES: Final = 0.05
-"""The part of a source that may be left out for good after one epoch's evidence."""
+"""Up to this fraction of a source is skipped for good after being set aside in only one epoch."""
 
 
 class SourceSamples:
@@ -28,7 +28,7 @@ class SourceSamples:
 
     Args:
         source: the source.
-        earlier: those of the same source at an earlier time, whose computed order may still serve.
+        earlier: the same source's previous `SourceSamples`, whose order is reused if unchanged.
     """
 
     def __init__(self, source: DataSource, earlier: SourceSamples | None = None) -> None:
@@ -47,16 +47,17 @@ class SourceSamples:
             first = epoch * source.first_length
             positions = range(first + run.start, first + run.stop)
             found = self._order.find(positions)
-            # The first epoch cannot meet a bad record again, and finding them may be slow.
+            # No bad record recurs within the first epoch, so skip the slow search there.
             if source.suspects or (source.set_aside and found[-1][0]):
                 found = list(map(self._avoid_bad_record, positions, found))
             samples += found
         return [(epoch, offset + index) for epoch, index in samples] if offset else samples
 
     def _avoid_bad_record(self, position: int, sample: Index) -> Index:
-        """Returns the sample, or a good one nearby that differs by epoch, and that every site has.
+        """Returns the sample if it is good, and otherwise a nearby good one that varies by epoch.
 
-        A suspect stays at its own positions. These are its trials, which decide its fate.
+        The substitute comes from the source's first length, so every site has it. A suspect sample
+        is not replaced within the suspect ranges, where the leader is testing it again.
         """
         epoch, index = sample
         if index not in self._avoided:
@@ -74,8 +75,8 @@ class SourceSamples:
     def _set_aside(self) -> set[int]:
         """The samples to leave out for good.
 
-        A range that was set aside also holds good samples. If there are many, only those count that
-        were set aside in two epochs.
+        A range that was set aside also holds good samples. If the ranges hold many samples, only
+        the samples that were set aside in two epochs are left out.
         """
         once = self._find_indices(self.source.set_aside, least=1)
         are_few = len(once) <= max(_FEW_SAMPLES * self.source.first_length, 1)
@@ -83,12 +84,12 @@ class SourceSamples:
 
     @functools.cached_property
     def _avoided(self) -> set[int]:
-        """Those, and the samples on which scripts have failed in two epochs. Half always stay."""
+        """`_set_aside` plus the samples that failed in two epochs; empty if that is over half."""
         avoided = self._set_aside | self._find_indices(self.source.suspects, least=2)
         return avoided if 2 * len(avoided) <= self.source.first_length else set()
 
     def _find_indices(self, ranges: Iterable[tuple[int, int]], *, least: int) -> set[int]:
-        """Returns the samples that are at ``least`` so many positions of some ranges."""
+        """Returns the samples that occur at least ``least`` times in these ranges of positions."""
         counts = Counter(index for x in ranges for _, index in self._order.find(range(*x)))
         return {index for index, count in counts.items() if count >= least}
 
@@ -115,7 +116,7 @@ class _EpochOrder:
 
 
 class _GrownOrder:
-    """The order of a source that has grown, in terms of its order before it last did."""
+    """The order of a source that has grown, built on its order before the last growth."""
 
     def __init__(self, source: DataSource) -> None:
         self._growth = growth = LastGrowth(source)

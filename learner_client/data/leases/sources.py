@@ -54,9 +54,9 @@ class LeasedSources:
 
     Attributes:
         default: the queue of the default source, which exists before a script asks for it.
-        queues: by name, that queue and those that this process has asked for.
+        queues: by name, the default queue and every queue that this process has asked for.
         leader_has_sources: whether the leader records named sources and grants leases of a
-            requested length. An older leader leases only the default source.
+            requested length. A leader before release 0.7.0 leases only the default source.
     """
 
     def __init__(self, warn: Warn) -> None:
@@ -69,7 +69,7 @@ class LeasedSources:
         """The run's sources as the leader listed them when this learner last connected."""
         self._last_nameless: LeaseQueue | None = None
         self._last_asked: object = None
-        """The arguments that gave `_last_found`; None if the run's records have changed since."""
+        """The arguments that led to `_last_found`; None if the run's records have changed since."""
         self._last_found: list[LeaseQueue] = []
 
     @property
@@ -96,8 +96,8 @@ class LeasedSources:
         """Adopts the sources that the leader has listed in its answer to a join.
 
         Args:
-            recorded: the run's sources, or None from a leader of an earlier release.
-            data_length: that of the default source, or 0 while a script may still replace it.
+            recorded: the run's sources, or None from a leader before release 0.7.0.
+            data_length: the default source's length, or 0 while a script may still replace it.
         """
         self.leader_has_sources = recorded is not None
         listed = self._listed_at_join = {source.name: source for source in recorded or ()}
@@ -189,8 +189,8 @@ class LeasedSources:
     def find_by_length(self, length: int, shuffle_seed: int | None, shortest: float) -> LeaseQueue:
         """Returns the queue of data without a name. See `LeasedData.indices` for the errors.
 
-        The default source's leases end with its epochs. Data of fewer samples than the ``shortest``
-        lease that its batches need therefore becomes a source of its own.
+        The default source's leases end with its epochs. Data with fewer samples than ``shortest``,
+        the least lease length that its batches need, therefore becomes a separate source.
         """
         if (asked := (length, shuffle_seed, shortest)) != self._last_asked:
             self._last_asked = None
@@ -261,10 +261,10 @@ class LeasedSources:
         return queue
 
     def on_drawn_by_length(self, queue: LeaseQueue) -> None:
-        """Warns, before a batch without a name is handed out, if its length may mislead.
+        """Warns if telling unnamed datasets apart by their lengths may have gone wrong.
 
-        That is so if this process begins with a length that is new to the run, or if it returns to
-        one data set after another.
+        It warns if this process begins with a length that is new to the run, or if it returns to a
+        dataset after drawing from another. Call it before the batch is handed out.
         """
         last = self._last_nameless
         self._last_nameless = queue
@@ -292,7 +292,7 @@ class LeasedSources:
             )
 
     def warn_once(self, reason: Reason, case: str, message: str) -> None:
-        """Raises a warning, unless it has done so for this reason and case."""
+        """Issues a warning, once for each reason and case."""
         if (reason, case) not in self._warned:
             self._warned.add((reason, case))
             self._warn(reason, message)
@@ -301,8 +301,8 @@ class LeasedSources:
 def _choose_continued(declared: DataSource, nameless: Sequence[DataSource]) -> DataSource | None:
     """Returns the nameless source that a named one continues, or None if the run has none.
 
-    That is the one of the same length, or else the longest from which it may have grown. If none
-    fits, it returns another, whose length is then refused.
+    It prefers a source of the same length, and then the longest one that may have grown to that
+    length. If all are longer, it returns one anyway, and the length check then fails.
     """
     fitting = [x for x in nameless if x.first_length <= declared.length] or nameless
     return max(fitting, key=lambda x: (declared.length in x.lengths, x.length), default=None)

@@ -13,7 +13,7 @@ from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation
 
 _USED: Final = -1
-"""Stands in a stored row for the trained position of a used-up lease."""
+"""The trained position that a stored row has for a used-up lease."""
 _NUM_COLUMNS: Final = 5
 
 
@@ -56,11 +56,10 @@ class SavedLeases:
     """The leases of a learner at an inner-step boundary, in order.
 
     Attributes:
-        incarnation: identifies the learner's membership in the run, to which the leases were
-            granted.
+        incarnation: the incarnation to which the leases were granted.
         used: fully trained leases that may still have unmerged samples.
         held: the others, each with the position up to which it is trained.
-        named: the same for each named source. The two above are of the default one.
+        named: the leases of each named source. ``used`` and ``held`` are the default source's.
     """
 
     incarnation: Incarnation
@@ -87,7 +86,7 @@ class SavedLeases:
 
 
 def _list_order(source: DataSource) -> list[object]:
-    # Release 0.7.0 refuses further items, which is right only for an order that it does not know.
+    # Release 0.7.0 refuses extra items, so they are added only for an order that it cannot follow.
     if source.has_plain_order:
         return []
     return [source.block_size, source.open_blocks, source.growth]

@@ -1,4 +1,4 @@
-"""Puts back what an iteration has changed in a script's own sampler, stream or loader."""
+"""Undoes the changes that an iteration has made to a script's sampler, stream or loader."""
 
 from __future__ import annotations
 

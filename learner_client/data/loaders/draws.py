@@ -59,7 +59,7 @@ class Generators:
 
     @contextlib.contextmanager
     def preserve_global(self) -> Iterator[Callable[[], bool]]:
-        """Restores the global generators after the block. Yields a test of whether it has drawn."""
+        """Restores the global generators after the block. Yields a check for draws from them."""
         before = {name: x for name, x in self.states().items() if name in GLOBAL}
         try:
             yield lambda: not before.items() <= self.states().items()
@@ -75,7 +75,7 @@ class Draws:
         known: the `states` of an earlier process, from which the loader is to draw instead.
 
     Attributes:
-        states: the state of each of them before its first draw, in base64.
+        states: each used generator's state before its first draw, in base64.
     """
 
     def __init__(self, generators: Generators, known: Mapping[str, str]) -> None:

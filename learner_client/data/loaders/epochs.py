@@ -1,6 +1,6 @@
 """Iterates over a script's own loader, epoch after epoch, and returns to a recorded place in it.
 
-A *place* is an epoch, the samples given in it, and the batches given in all epochs. Whenever an
+A *place* is an epoch, the samples yielded in it, and the batches yielded in all epochs. Whenever an
 epoch begins, its random state (the *draws*) and checksums of its first batch are kept as an
 `EpochStart`. With that, a later process repeats the epoch's order and verifies the data.
 
@@ -8,9 +8,9 @@ An *indexed* loader is an ordinary ``DataLoader`` over a map-style data set. It 
 skipping its sampler's indices. Any other loader is a *stream*, and must load and drop batches,
 unless it has a ``state_dict``.
 
-Resuming takes two calls: `Epochs.compare`, and then either `advance` or `give_up`. A comparison
-that is given up must not change the batches that the script gets, so it first saves the random
-generators and the samplers' attributes.
+To resume, call `Epochs.compare`, and then either `advance` or `give_up`. A comparison first saves
+the random generators and the samplers' attributes, so that giving it up leaves the script's batches
+unchanged.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Epochs(Generic[T]):
     """The endless sequence of a loader's epochs. An iterator has only one.
 
     Args:
-        loader: any iterable. It keeps no change, apart from calls of ``set_epoch``.
+        loader: any iterable. Its attributes are swapped only briefly, but ``set_epoch`` is called.
         shuffle_seed: with the epoch, it replaces the generator of PyTorch's random samplers.
         warn: raises a warning in the run.
 
@@ -51,7 +51,7 @@ class Epochs(Generic[T]):
         length: samples per epoch, or 0 if the loader does not show that.
         share: the index of this rank's part of the data, and the number of such parts in the run.
         set_epoch: is called before each epoch.
-        is_approximate: whether it resumed with other random numbers than it had drawn before.
+        is_approximate: whether it resumed with random draws that could not be replayed.
     """
 
     def __init__(self, loader: Iterable[T], shuffle_seed: int | None, warn: Warn) -> None:
@@ -206,7 +206,7 @@ class Epochs(Generic[T]):
         return [x for x in parts if not isinstance(x, Iterator)]
 
     def load(self, state: object, place: Place, draws: Mapping[str, str]) -> None:
-        """Gives the loader a result of its ``state_dict``, which was taken at ``place``.
+        """Loads a result of the loader's ``state_dict``, which was saved at ``place``.
 
         Such a state may lack the global generators from which the epoch was shuffled. Their
         recorded states, in ``draws``, are therefore replayed when the loader starts.
@@ -228,7 +228,7 @@ class Epochs(Generic[T]):
                 next(self)
             self.is_approximate |= has_drawn()
         self.place = self.place._replace(num_batches=max(before.num_batches, place.num_batches))
-        # After `load`, the loader never gave the epoch's first batch, so the record stands in.
+        # After `load`, the loader skipped the epoch's first batch, so the recorded start is reused.
         if self.start is None and self.place.epoch == place.epoch:
             self.start = replace(start, seeds=self.seeds)
 
@@ -295,7 +295,7 @@ class Epochs(Generic[T]):
     def _load_probes(
         self, tap: _SamplerTap, start: EpochStart, place: Place
     ) -> tuple[list[T], list[list[int]], samples.SeenSamples]:
-        """Starts the loader for `_seek`, and takes the repeats of the first batch from it.
+        """Starts the loader for `_seek`, and reads the repeats of the first batch from it.
 
         Returns:
             Those batches, the checksums of each, and the checksums of their samples.
@@ -313,8 +313,8 @@ class Epochs(Generic[T]):
                 self._remaining_batches = tap.load(loader)
             batches = [x for x, _ in itertools.islice(self._remaining_batches, samples.NUM_PROBES)]
             checksums = list(map(inspection.checksums, batches))
-            # If only the first repeat is as recorded, and no global generator was used, the data
-            # set draws from a generator of its own, which has begun again.
+            # If only the first repeat matches the record, and no global generator was used, the
+            # dataset draws from its own generator, which the restart has reset.
             is_only_first_same = start.values == checksums[0] and checksums[0] != checksums[1]
             self.is_approximate |= is_only_first_same and not has_drawn()
         return batches, checksums, seen()
@@ -418,7 +418,7 @@ class Epochs(Generic[T]):
 
     @contextlib.contextmanager
     def _seed_samplers(self, seed: int | None, epoch: int) -> Iterator[None]:
-        """For the block, gives the random samplers generators that depend only on the arguments."""
+        """For the block, seeds the random samplers from ``seed`` and ``epoch`` alone."""
         with contextlib.ExitStack() as stack:
             for sampler in () if seed is None else inspection.random_samplers(self.loader):
                 generator = torch.Generator(torch.get_default_device())
@@ -438,7 +438,7 @@ class Epochs(Generic[T]):
         loader = self.loader
         if not isinstance(loader, DataLoader):
             return inspection.length_of(loader) * self.batch_size
-        # The length of a batch sampler may cost a pass, and that of a loader turns on warnings.
+        # ``len`` of a batch sampler may cost a pass, and ``len`` of a loader turns on warnings.
         if isinstance(loader.dataset, IterableDataset):
             return inspection.length_of(loader.dataset)
         if self.is_indexed or loader.batch_size:
@@ -453,10 +453,10 @@ class Epochs(Generic[T]):
 
 
 class _SamplerTap:
-    """Stands between a ``DataLoader`` and its sampler for one epoch, and counts the indices.
+    """Replaces a ``DataLoader``'s sampler for one epoch, and counts the indices that it passes on.
 
     Args:
-        sampler: gives the indices of each batch.
+        sampler: yields the indices of each batch.
         draws: records the random state from which the sampler shuffles.
         num_skipped: batches that the loader does not get.
 

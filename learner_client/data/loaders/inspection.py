@@ -26,13 +26,13 @@ from learner_client.data.record import LoaderKind
 from learner_client.private_names import Warn, private_name
 
 MAX_VALUES: Final = 8
-"""Only so many tensors, numbers or strings of a batch get a checksum."""
+"""At most this many tensors, numbers or strings of a batch get a checksum."""
 _MAX_ELEMENTS: Final = 4096
 _MAX_DEPTH: Final = 4
 
 
 def random_samplers(loader: object) -> list[Any]:
-    """Returns those of PyTorch's random samplers that a loader has."""
+    """Returns a loader's samplers that are one of PyTorch's random samplers."""
     kinds = RandomSampler, SubsetRandomSampler, WeightedRandomSampler
     return [x for x in loader_parts(loader) if type(x) in kinds]
 

@@ -1,4 +1,4 @@
-"""One loader that a script or a trainer reads, with the batches that each inner step has taken.
+"""Tracks one loader of a script or a trainer, and the batches that each inner step consumed.
 
 A reader remembers the loader's place before each recent batch, because a trainer may fetch batches
 before it trains on them. A step must record the position before these prefetched batches, or a
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MANY_STEPS: Final = 20
-"""The batches of so many steps cannot belong to one, even if a ``GradScaler`` skips some steps."""
+"""No step consumes this many steps' batches, even if a ``GradScaler`` skips some steps."""
 _MAX_AHEAD: Final = 256
 
 
@@ -49,9 +49,9 @@ class Reader(Cursor[T]):
         match: the place in this loader that corresponds to that position, or to the learner's
             number of steps if there was no record.
         num_skipped: the batches before the place at which it began in this process.
-        num_given: batches since the last inner step, and those that were ahead then.
+        num_given: batches yielded since the last inner step, plus that step's `num_ahead`.
         num_ahead: batches that a trainer has fetched, but does not train on in this step.
-        num_steps: inner steps that took batches from it.
+        num_steps: inner steps that consumed batches from it.
     """
 
     def __init__(
@@ -123,7 +123,7 @@ class Reader(Cursor[T]):
     def has_skipped_too(self) -> bool:
         """Whether the script seems to skip the trained batches, although this reader has resumed.
 
-        The sign is that it has taken far more samples than any recorded step did.
+        The sign is that the script has read far more samples than any recorded step consumed.
         """
         if self.resumed_from is None or self.is_read_by_trainer:
             return False
@@ -133,7 +133,7 @@ class Reader(Cursor[T]):
         return self.num_given * size > MANY_STEPS * most_samples_per_step
 
     def filter_advice(self, text: str) -> str:
-        """Returns advice to pass ``start``, or "" if the script does so or a trainer reads here."""
+        """Returns advice about ``start``, or "" if the script passes it already or is a trainer."""
         return text if self.start is None and not self.is_read_by_trainer else ""
 
     def take(self, *, within_epoch: bool) -> T:
@@ -162,8 +162,8 @@ class Reader(Cursor[T]):
             self._fewest_per_step = num_trained
         now = self.epochs.start, self.epochs.place
         start, place = self._places_before_batches[-num_ahead] if num_ahead else now
-        # A loader that gave batches in just one earlier step is taken for an evaluation's, which
-        # the script has left open.
+        # A loader that fed only one earlier step is assumed to be an evaluation loader that the
+        # script has left open.
         is_feeding = num_trained or self.num_steps > 1 or self.resumed_from is not None
         if not is_feeding or start is None:
             return None
@@ -210,9 +210,9 @@ class Reader(Cursor[T]):
         self.match = None
 
     def resume(self, position: LoaderPosition, num_later_steps: int) -> None:
-        """Moves to the matched position, and past the steps that were taken after its record.
+        """Moves to the matched position, and past the steps that were trained after its record.
 
-        Each of those steps is assumed to have taken the fewest batches that any step took.
+        Each of those steps is assumed to have consumed the fewest batches of any recorded step.
         """
         assert self.match is not None, "try_match has succeeded"
         epochs = self.epochs
@@ -231,7 +231,7 @@ class Reader(Cursor[T]):
         self._most_per_step = position.most_per_step
 
     def skip_to(self, num_batches: int) -> None:
-        """Loads and drops batches until the loader has given at least ``num_batches`` in all."""
+        """Loads and drops batches until the loader has yielded at least ``num_batches`` in all."""
         num_left = max(num_batches - self.epochs.place.num_batches, 0)
         deque(itertools.islice(self.epochs, num_left), maxlen=0)
         self.num_skipped = self.epochs.place.num_batches
@@ -244,7 +244,7 @@ class Reader(Cursor[T]):
 def _find_meter(loader: object) -> tuple[SourceMeter | None, int]:
     """Returns the meter of the source that a loader reads directly, and the samples per batch.
 
-    Only this library's samplers and streams have one. Other loaders give (None, 0).
+    Only this library's samplers and streams have one. For other loaders, it returns (None, 0).
     """
     parts = [loader]
     items_per_batch = 1

@@ -7,9 +7,9 @@ loader continue.
 
 A ``share`` is the index of a rank's part of the data, and the number of such parts in the run.
 
-An `EpochStart` is the recorded side of each comparison, and `Epochs` the live loader. The former's
-``loader`` and the latter's ``kind`` both hold classes and lengths. ``length`` is the samples per
-epoch, or 0 if that is unknown, and ``size`` is the samples in the first batch.
+Each comparison is between a recorded `EpochStart` and the live loader's `Epochs`. ``start.loader``
+and ``epochs.kind`` both hold classes and lengths. ``length`` is the samples per epoch, or 0 if that
+is unknown, and ``size`` is the samples in the first batch.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Similarity(Protocol):
     def match_unverified(
         self, epochs: Epochs[Any], candidate: Candidate, *, has_grown: bool
     ) -> Continuation | None:
-        """Returns where a loader continues that has grown or cannot be compared, or None."""
+        """Returns where to continue a loader that has grown or cannot be compared, or None."""
 
     def on_resumed(self, reader: Any, match: Continuation) -> None:  # noqa: ANN401 - a Reader
         """Runs after a reader has continued at a match with a ``doubt``."""
@@ -80,10 +80,10 @@ def may_deal_batches(epochs: Epochs[Any], start: EpochStart) -> bool:
 def recognize(
     epochs: Epochs[Any], candidate: Candidate, similarity: Similarity | None
 ) -> Continuation | None:
-    """Returns where a loader that has not begun continues, or None.
+    """Returns the place at which to continue a loader that has not begun, or None.
 
-    Unless it is None, ``epochs.advance`` or ``epochs.give_up`` must follow.
-    Without ``similarity``, only a loader that shows the recorded samples continues.
+    Unless the result is None, ``epochs.advance`` or ``epochs.give_up`` must follow. Without
+    ``similarity``, a loader continues only if its first samples match the record.
     """
     start, place, is_current, _ = candidate
     if not epochs.can_reach(place.epoch):
@@ -112,7 +112,7 @@ def recognize(
 
 
 def _may_be_same(epochs: Epochs[Any], start: EpochStart, place: Place) -> bool:
-    """Whether a loader with other classes, lengths or seeds is worth a look at its samples."""
+    """Whether to compare the samples of a loader whose classes, lengths or seeds have changed."""
     if any(isinstance(x, Iterator) for x in loader_parts(epochs.loader)[1:]):
         return False  # A comparison would use up samples of an iterator.
     if start.seeds != epochs.seeds and 0 < start.length < place.num_samples + start.size:

@@ -56,7 +56,7 @@ class RecordedLoaders:
     Attributes:
         similarity: matches loaders that cannot be verified.
         without_record: may position a reader after earlier steps that have left no record.
-        take: takes each batch from its reader.
+        take: fetches each batch from its reader.
     """
 
     def __init__(self, position: DataPosition, warn: Warn) -> None:
@@ -127,7 +127,7 @@ class RecordedLoaders:
                 self._position.give_back(reader.resumed_from)
 
     def end_step(self) -> None:
-        """Notes which loaders have fed the step. At the first step, it warns of doubtful ones."""
+        """Notes which loaders fed the step. At the first step, it warns if data may repeat."""
         for reader in self._open_readers if self._position.is_restarting else ():
             if not reader.is_self_positioned and (warning := self._compose_warning(reader)):
                 self._warn(Reason.DATA_NOT_RESUMED, warning)
@@ -213,7 +213,7 @@ class RecordedLoaders:
             reader.skip_to(max(x.num_skipped for x in in_step))
 
     def _claim_positions(self, readers: Sequence[Reader[Any]]) -> dict[Reader[Any], LoaderPosition]:
-        """Takes a matching position out of the unclaimed ones for each reader that has one.
+        """Assigns each reader an unclaimed position that matches it, if there is one.
 
         Loaders with the recorded classes, lengths and seeds choose first.
         """
@@ -227,8 +227,8 @@ class RecordedLoaders:
                     claims[reader] = position
                     self._position.claim(position)
                     break
-        # Loaders that gave equally many batches were read in step, as by zip(). If one of them
-        # begins anew, the others must do so too.
+        # Loaders that yielded equally many batches were read together, for example by zip(). If one
+        # of them begins anew, the others must do so too.
         is_any_new = any(x not in claims and not x.is_self_positioned for x in readers)
         unclaimed_counts = {x.place.num_batches for x in self._position.unclaimed if is_any_new}
         for reader, position in reversed(list(claims.items())):
@@ -261,8 +261,8 @@ class RecordedLoaders:
     def skip(self, reader: Reader[Any], num_batches: int) -> None:
         """Starts a reader after ``num_batches``, counted over all epochs.
 
-        If an unclaimed position lies in the epoch that this reaches, it is used up to repeat that
-        epoch's shuffle.
+        If an unclaimed position is in the epoch that this reaches, the reader claims it, and
+        repeats that epoch's recorded shuffle.
         """
         epochs = reader.epochs
         epoch, num_left = epochs.epoch_after(num_batches)
@@ -321,7 +321,7 @@ class RecordedLoaders:
         return ""
 
     def _may_miss_skip(self, reader: Reader[Any]) -> bool:
-        """Whether a reader that the script positions may be in data that ``--skip-data`` skips.
+        """Whether a reader that the script positions may read data that ``--skip-data`` skips.
 
         That flag sets the model back to a snapshot but keeps the newest record, so that the data in
         between is not trained again. A reader that began before that record defeats this.
@@ -374,7 +374,7 @@ class RecordedLoaders:
 
 
 def _is_repeating(epochs: Epochs[Any], recorded: LoaderPosition) -> bool:
-    """Whether a loader began with the same batch as one that had been trained far further."""
+    """Whether a loader has restarted at the first batch of data that was trained much further."""
     fed_every_step = bool(recorded.fewest_per_step)
     if epochs.start is None or not epochs.start.values or not fed_every_step:
         return False

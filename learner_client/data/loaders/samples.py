@@ -2,7 +2,7 @@
 
 A resuming loader loads its first batch several times, and each load is a *probe*. Values that
 differ between the probes come from random augmentation, so only the others are compared with the
-record. A comparison gives True for the same data, False for other data, and None if it cannot tell.
+record. A comparison returns True for the same data, False for other data, or None if it is unsure.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class SeenSamples(NamedTuple):
     """The samples of a loader's first batches.
 
     Attributes:
-        checksums: those of each batch.
+        checksums: the checksums of each batch's samples.
         is_lookup: whether the samples are mere numbers, collated without a random draw.
     """
 
@@ -113,7 +113,7 @@ class SeenSamples(NamedTuple):
 
 @contextlib.contextmanager
 def watch_samples(loader: Any, recorded: SampleChecksums) -> Iterator[Callable[[], SeenSamples]]:  # noqa: ANN401
-    """Taps the ``collate_fn`` of iterators that the block starts. Yields a getter of the result.
+    """Wraps the ``collate_fn`` of iterators that the block starts. Yields a getter of the result.
 
     It reads no sample itself, since a data set may count reads or open its files on the first one.
     The checksums are empty unless the loader `shows_samples`, and its workers are new.
@@ -127,7 +127,7 @@ def watch_samples(loader: Any, recorded: SampleChecksums) -> Iterator[Callable[[
 
 
 def shows_samples(loader: object) -> bool:
-    """Whether a loader takes its ``collate_fn`` when its iterator is made, as PyTorch's does."""
+    """Whether a loader reads its ``collate_fn`` when its iterator is made, as PyTorch's does."""
     return getattr(type(loader), "__iter__", None) is DataLoader.__iter__
 
 
