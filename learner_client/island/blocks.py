@@ -1,8 +1,8 @@
 """Computes which elements travel between which ranks. It sends nothing itself.
 
 A rank holds a box of each of its tensors, and owns a range of a vector in which the whole tensors
-lie end to end. The overlap of a box and a range consists of a few blocks. This covers uneven and
-empty shards, replicas, pipeline stages and meshes of any shape without special cases.
+are laid end to end. The overlap of a box and a range consists of a few blocks. This covers uneven
+and empty shards, replicas, pipeline stages and meshes of any shape without special cases.
 
 An owner reads each block from one of its *sources*, the holders that train it, and writes it back
 to all holders. On the way back, a block enters each machine only once. Its holders on that machine
@@ -36,14 +36,14 @@ from learner_client.model.boxes import (
 from learner_client.model.sharding import Holders, Shard, Sharding
 
 _MAX_IMBALANCE: Final = 9 / 8
-"""Ranges whose lengths differ by a larger factor keep their owners, who take turns at long ones."""
+"""Above this ratio of lengths, ranges keep their owners, so that the long ones keep rotating."""
 
 _MAX_COMPARISONS: Final = 1_000
-"""Bounds the search for owners. It gains little where many tensors lie on many ranks."""
+"""Bounds the search for owners, which gains little if many tensors are on many ranks."""
 
 
 class Run(NamedTuple):
-    """A box of a tensor that lies in a vector, flattened row by row.
+    """A box of a tensor, flattened row by row into a vector.
 
     ``placement`` says which ranks hold which boxes of that tensor.
     """
@@ -117,7 +117,7 @@ class Routing(NamedTuple):
         size: the elements of its own range.
         reads: the blocks of its tensors that it sends to owners. Of several replicas only one
             sends, and that is the owner itself if it is among them.
-        sources: the same for its range, by the holder that sends them.
+        sources: the blocks of its own range, by the holder that sends them.
         writes: all blocks of its tensors, by their owner.
         inbound: the blocks of ``writes`` as parcels, in the same order.
         outbound: all blocks of its range as parcels.
@@ -142,7 +142,7 @@ class Routing(NamedTuple):
 
 
 class Vector:
-    """Runs that lie end to end.
+    """A sequence of runs, laid end to end. It computes the routing of their elements.
 
     Args:
         runs: in order.

@@ -1,7 +1,7 @@
 """The persistent buffers of a model that is spread over ranks, such as BatchNorm's statistics.
 
 Each buffer is read from its *owner*, the lowest rank that has it, and written on every rank that
-has it. Rank 0 calls the base class's methods, and orders the other training threads to take part.
+has it. Rank 0 calls the base class's methods, and orders the other training threads to join in.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class IslandBuffers(ModuleBuffers):
     def __init__(self, ranks: Ranks, model: nn.Module) -> None:
         super().__init__(model)
         self._ranks = ranks
-        # An all-gather that lists equal values once, and gives each rank's index in that list.
+        # An all-gather that lists equal values once, with each rank's index in that list.
         distinct_sizes, index_by_rank = ranks.share_distinct(super()._sizes())
         sizes_by_first_rank = {
             index_by_rank.index(i): sizes for i, sizes in enumerate(distinct_sizes)

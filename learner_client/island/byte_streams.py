@@ -89,7 +89,7 @@ class ByteStream:
 
 
 def _runs_of(tensors: Sequence[SpreadTensor]) -> list[Run]:
-    """Gives each tensor another dimension for the bytes of an element."""
+    """Returns the tensors as runs of bytes, with an extra dimension for each element's bytes."""
 
     @functools.cache
     def in_bytes(sharding: Sharding, size: int) -> Sharding:

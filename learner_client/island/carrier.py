@@ -6,8 +6,8 @@ the handle is gone, so a method must keep the handle until their job has ended. 
 an object the handle of a new value, which a job then fills.
 
 Each rank sends and fetches its own parts. If a rank cannot, or the synchronizer accepts no parts,
-rank 0 *relays*: it joins the encoded parts of a push, and cuts each update. The ranks still do the
-arithmetic then, and the synchronizer receives the same values.
+rank 0 *relays*: it joins the encoded parts of a push, and splits each update. The ranks still do
+the arithmetic then, and the synchronizer receives the same values.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
             self._probing = asyncio.create_task(self._keep_probing())
 
     def _can_ranks_transfer(self, parts: Sequence[Part], max_parts: int) -> bool:
-        """Whether each rank may move its own parts, of which a shard takes ``max_parts``."""
+        """Whether each rank may transfer its own parts. A shard accepts at most ``max_parts``."""
         if not self.are_connected:
             return False
         if not max_parts:
@@ -265,7 +265,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         ]
         upload = partial(self._upload, parts, encodings, payloads)
         if not wanted.shards:
-            whole = range_encodings[0]  # The leader takes the fragment as one range.
+            whole = range_encodings[0]  # The leader receives the fragment as one range.
             body = Parts(ranges=(), num_bytes=whole.payload_bytes, upload=upload)
             return Encoded(whole, body, frozen=frozen)
         whole = combine_encodings(range_encodings)
@@ -443,7 +443,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
 
 
 def _order_like(parts: Sequence[Part], by_rank: Iterable[Sequence[T]]) -> list[T]:
-    """Takes each rank's items, one for each of its parts, and sorts them like ``parts``."""
+    """Returns the ranks' items, of which each rank has one per part, in the order of ``parts``."""
     remaining = [iter(items) for items in by_rank]
     return [next(remaining[part.rank]) for part in parts]
 

@@ -128,7 +128,7 @@ class Connections:
             header,
             request,
             [x.elements for x in parts],
-            # Extra connections pay only while few ranks, the siblings, talk to one shard.
+            # Extra connections help only while few ranks, the siblings, talk to one shard.
             may_stripe=all(x.siblings <= MAX_STRIPED_SIBLINGS for x in parts),
         )
         if (ranges := await self._while_reachable(member.caller, fetch)) is None:
@@ -225,7 +225,7 @@ class Connections:
 def part_payload(
     part: Part, encoding: types_pb2.Encoding, payload: bytes | memoryview, shards: Sequence[str]
 ) -> RangePayload:
-    """Returns an encoded part as `Routes.upload` takes it."""
+    """Returns an encoded part in the form that `Routes.upload` needs."""
     address = shards[part.elements.shard] if shards else ""
     may_stripe = part.siblings <= MAX_STRIPED_SIBLINGS
     return RangePayload(

@@ -1,4 +1,4 @@
-"""Leased data in an island. Rank 0 holds the data leases and gives each rank its share."""
+"""Leased data in an island. Rank 0 holds the data leases and sends each rank its share."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ class IslandData:
         self._on_end = on_end
         self._dealer = BlockDealer()
         self.ignores_epochs = False
-        # A rank reports its failure on a connection of its own, because rank 0 may be inside a
-        # collective then. Rank 0 looks there when it leaves the run.
+        # A rank reports its failure on a separate connection, because rank 0 may be inside a
+        # collective then. Rank 0 checks that connection when it leaves the run.
         self._failures = ranks.new_star()
         self._has_failed = False
 
@@ -54,7 +54,7 @@ class IslandData:
     ) -> list[Index] | None:
         """Returns this rank's next ``num_samples`` samples, or None on all ranks after the run.
 
-        Ranks may ask for different numbers. For the other arguments, those of rank 0 count; see
+        Ranks may ask for different numbers. Only rank 0's values of the other arguments count; see
         ``LeasedData.batch`` for them and for the errors.
         """
         check_not_in_worker()
@@ -63,7 +63,7 @@ class IslandData:
         if min(sizes) < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_samples by rank is {sizes}; at least 0")
         group_sizes = [max(sizes[rank] for rank in group) for group in self._batch_groups]
-        # Rank 0 takes the samples of all groups, and broadcasts them.
+        # Rank 0 draws the samples of all groups, and broadcasts them.
         samples = self._ranks.on_root(
             lambda: self._take(sum(group_sizes), length, shuffle_seed, mixture), may_wait=True
         )
@@ -96,10 +96,10 @@ class IslandData:
     def _take(
         self, num_samples: int, length: int, shuffle_seed: int | None, mixture: Mixture | None
     ) -> list[Index] | None:
-        """Takes samples from the learner's leases, on rank 0. Returns None after the run."""
+        """Draws samples from the learner's leases, on rank 0. Returns None after the run."""
         leased = self._leased()
         leased.ignores_epochs = self.ignores_epochs
-        # The only message that a rank ever sends there is that of `note_failure`.
+        # Only `note_failure` sends on that connection, so any message means a failure.
         leased.has_failed = lambda: self._has_failed or self._failures.has_unread()
         samples = leased.batch(
             num_samples, length=length, shuffle_seed=shuffle_seed, mixture=mixture

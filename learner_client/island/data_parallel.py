@@ -53,10 +53,10 @@ def find_batch_groups(
 ) -> BatchGroups:
     """Returns the batch groups, from each rank's ``given`` index and count, or from the model.
 
-    It is a collective. DDP, FSDP2 or a named mesh dimension gives a rank its data-parallel index.
-    Ranks that have the same index and hold the same elements are replicas which the script keeps
-    equal by itself, so each has its own batch. ``parts`` are this rank's modules, and ``blocks``
-    the elements of its parameters as far as the script has described them.
+    It is a collective. DDP, FSDP2 or a named mesh dimension determines a rank's data-parallel
+    index. Ranks that have the same index and hold the same elements are replicas which the script
+    keeps equal by itself, so each has its own batch. ``parts`` are this rank's modules, and
+    ``blocks`` the boxes of its parameters that the script has described with a placement.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` if the ranks' values do not fit together.
@@ -98,8 +98,8 @@ def find_batch_groups(
 def combine_steps(steps: Sequence[Step], groups: BatchGroups) -> Step:
     """Combines the ranks' steps into the island's step, in which each batch counts once.
 
-    A step is its tokens, its loss and its samples. A group counts with its largest numbers, and the
-    groups' losses are weighted by their tokens.
+    A step is its tokens, its loss and its samples. Each group contributes the largest counts among
+    its ranks, and the groups' losses are weighted by their tokens.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for a negative count, or if only some ranks count samples.

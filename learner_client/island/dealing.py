@@ -15,10 +15,10 @@ _GOLDEN_STEP: Final = (5**0.5 - 1) / 2
 class BlockDealer:
     """Sorts batches by block, before they are cut into one slice for each rank.
 
-    Without it, every node would read all the open blocks of a source. Those blocks take turns, so
-    counting the source's samples tells them apart. Turn k sorts by the fractional part of k times
-    the golden ratio. Any run of turns then spreads evenly over the slices, whose borders therefore
-    hardly move from one batch to the next.
+    Without it, every node would read all the open blocks of a source. A source's samples rotate
+    through its open blocks, so a running count identifies each sample's block. Block k sorts by the
+    fractional part of k times the golden ratio. Any run of blocks then spreads evenly over the
+    slices, whose borders therefore hardly move from one batch to the next.
     """
 
     def __init__(self) -> None:

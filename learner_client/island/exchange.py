@@ -67,7 +67,7 @@ class _Plan(NamedTuple):
     """The blocks that this rank trains, but that another rank sends to their owner."""
     replica_regions: Regions
     has_receivers: bool
-    """Whether any rank holds a block that is no source, and so may be rounded or out of date."""
+    """Whether any rank holds a block without training it, which may be rounded or out of date."""
 
 
 class _Copy(NamedTuple):
@@ -161,7 +161,7 @@ class FragmentExchange:
         )
 
     def _read_host(self, plan: _Plan, replicas: Blocks) -> _Copy:
-        """Copies blocks of a CPU model. Those that this rank owns go straight into its range."""
+        """Copies blocks of a CPU model. Blocks that this rank owns go straight into its range."""
         weights = self._own.weights
         flat = host_vector(transfers.size_of(plan.travelling.reads))
         replicas_flat = host_vector(transfers.size_of(replicas))
@@ -176,7 +176,7 @@ class FragmentExchange:
 
     @torch.no_grad()
     def write(self, fragment: int, number: int, keeps_steps: bool) -> None:
-        """Writes the blocks that `spread` has brought, with or without the steps since the push."""
+        """Writes the blocks that `spread` has delivered, and may keep the steps since the push."""
         regions = self._plans[fragment].writes
         with self._calls.in_order():
             if isinstance(module := self._own.module, PlacedModel):
@@ -190,7 +190,7 @@ class FragmentExchange:
                 with self._own.overwriting(fragment, regions) as blocks:
                     self._device_io.write(blocks, staged)
                 return
-            # If the model has moved to a device since, later copies take the faster path.
+            # If the model has moved to a device since, later copies use the faster path.
             self._device_io.follow(regions.parameters)
             with self._own.overwriting(fragment, regions) as blocks:
                 self._write_on_host(fragment, staged, blocks)
@@ -214,7 +214,7 @@ class FragmentExchange:
         return transfers.gather(call, self._rank, copy.routing, copy.flat, copy.vector)
 
     def spread(self, call: Call, fragment: int, published: int, number: int) -> None:
-        """Brings each rank the blocks of a published copy that it is going to `write`."""
+        """Sends each rank the blocks of a published copy that it is going to `write`."""
         plan = self._plans[fragment]
         vector = self._shares[published]
         if self._device_io.has_devices:
@@ -240,7 +240,7 @@ class FragmentExchange:
             return
         copy: _Copy = self._shares[pushed]
         flat = copy.flat
-        # The copy serves as it is only if this rank writes exactly the blocks that it has sent.
+        # The copy can be used unchanged only if this rank writes exactly the blocks that it sent.
         if plan.has_receivers or copy.routing.reads != plan.routing.writes:
             blocks = self._collect_pushed_blocks(call, plan, pushed)
             flat = host_vector(len(staged.vector))
@@ -250,7 +250,7 @@ class FragmentExchange:
     def _collect_pushed_blocks(
         self, call: Call, plan: _Plan, number: int
     ) -> dict[BlockKey, Tensor]:
-        """Returns the pushed step's blocks. Those that this rank trains are its own copies."""
+        """Returns the blocks as they were pushed. Blocks that this rank trains are its own copy."""
         copy: _Copy = self._shares[number]
         blocks = {}
         if plan.has_receivers:

@@ -1,8 +1,8 @@
 """Describes an island's frozen parameters when it joins a run. The ranks share the hashing.
 
 The synchronizer compares the digests of all learners' frozen weights, so a digest must not depend
-on the sharding. A tensor that some ranks hold *whole* is hashed by one of them, in turns. A tensor
-that is *spread* over ranks is first gathered on one.
+on the sharding. If some ranks hold a tensor *whole*, one of them hashes it, and that rank changes
+from tensor to tensor. A tensor that is *spread* over ranks is first gathered on one rank.
 """
 
 from __future__ import annotations

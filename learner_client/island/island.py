@@ -105,12 +105,12 @@ class Island(Participant):
     Args:
         model: this rank's model under DDP, FSDP2, tensor or expert parallelism, or its pipeline
             stage, or a list of its stages. Parameters have the names of the whole model. A
-            DeepSpeed engine brings its own ``placement`` and ``inner_state``.
+            DeepSpeed engine provides its own ``placement`` and ``inner_state``.
         optimizer: as for ``Learner``.
         learner_id: stable id of the whole island. Defaults to ``DILOCO_LEARNER_ID``.
         tokens_per_step: as for ``Learner``, counting only the tokens of this rank's batch.
-        data_parallel: this rank's data-parallel rank, and their number. Ranks with the same one
-            train on the same batch. By default it follows from the model's wrappers and meshes.
+        data_parallel: this rank's data-parallel rank, and the number of such ranks. Ranks with the
+            same value share a batch. The default follows from the model's wrappers and meshes.
         tied_weights: groups of names that mean one parameter on different pipeline stages, the
             same on all ranks. The first name of a group is the first in the whole model.
         placement: describes the parameters that are neither DTensors nor replicas, such as the
@@ -133,7 +133,7 @@ class Island(Participant):
     Attributes:
         rank: this process's rank. Only rank 0 joins and reports.
         world_size: number of ranks.
-        data_parallel: this rank's data-parallel rank, and their number.
+        data_parallel: this rank's data-parallel rank, and the number of such ranks.
         data: this rank's samples, in a run with ``data_mode = leases``.
 
     Raises:
@@ -430,7 +430,7 @@ class Island(Participant):
         }
 
     def _adopt_state(self, state: Mapping[str, Any] | None) -> bool:
-        """Takes the result of `_encode_state`, and returns whether the job got SIGTERM."""
+        """Stores the result of `_encode_state`, and returns whether the job got SIGTERM."""
         if state is None:
             return False
         view = state["view"]

@@ -28,7 +28,7 @@ from learner_client.monitoring.progress import log_line
 def link_launchers(ranks: Ranks) -> None:
     """Connects the launcher of rank 0 with every other one, if there are any. A collective."""
     name, _, token = os.environ.get(LAUNCHER_VARIABLE, "").partition(":")
-    # A torchrun that restarts its ranks means to outlive the loss of another machine.
+    # A torchrun that restarts its ranks is meant to survive the loss of another machine.
     restarts = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
     launcher = _connect(name, token) if name and not restarts else None
     # An all-gather. An empty name means that a rank has no launcher to link.
@@ -63,7 +63,7 @@ def announce_size(ranks: Ranks) -> dict[str, str]:
 
 
 def _connect(name: str, token: str) -> socket.socket | None:
-    """Returns a connection to the launcher; None if this rank runs out of its reach."""
+    """Returns a connection to the launcher, or None if this rank cannot reach it."""
     launcher = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with contextlib.suppress(OSError):
         # The leading zero byte selects Linux's abstract namespace, which needs no file.

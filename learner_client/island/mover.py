@@ -69,13 +69,13 @@ class FragmentMover:
         """Has all ranks copy a fragment from the model, as the value of a handle."""
         index = self.plan(fragment)
         may_be_kept = isinstance(copy, Capture) and copy.may_be_kept
-        # The order also frees the values whose handles are gone, before the new copy takes memory.
+        # The order also frees the values whose handles are gone, before the new copy needs memory.
         released = self._held.take_released()
         self._ranks.run(self._exchange.copy, index, self._held.number(copy), released, may_be_kept)
 
     @contextlib.contextmanager
     def staging(self, fragment: Fragment, published: PublishedHandle) -> Iterator[Handle | None]:
-        """Yields the handle into which a job is to spread a published copy; None without room.
+        """Yields a handle for a job to spread a published copy into; None if too many are staged.
 
         `write` uses that value only if the block ends without an error.
         """
@@ -86,7 +86,7 @@ class FragmentMover:
             self._staged[fragment.index] = _Spread(published, blocks)
 
     def stage_pushed(self, fragment: Fragment, published: PublishedHandle, pushed: Capture) -> None:
-        """Puts a pushed copy beside a published one, if `staging` had room for that."""
+        """Adds a pushed copy to the staged published copy, if that one was staged."""
         staged = self._staged.get(fragment.index)
         if staged is not None and staged.published is published:
             self._add_pushed(fragment.index, pushed, staged.blocks)

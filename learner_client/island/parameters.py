@@ -34,8 +34,8 @@ from learner_client.sync.carrier import DividedModel
 class IslandParameters(DividedModel):
     """Presents the ranks' shards to rank 0's learner as one whole model.
 
-    Creating it is a collective. Names and shapes are those of the unwrapped model, so islands of
-    any kind and size can share a run with single-process learners. It implements ``KnowsModel``.
+    Creating it is a collective. It uses the unwrapped model's names and shapes, so islands of any
+    kind and size can share a run with single-process learners. It implements ``KnowsModel``.
 
     Args:
         ranks: the island's ranks.
@@ -53,8 +53,8 @@ class IslandParameters(DividedModel):
         own: this rank's parameters.
         exchange: moves this rank's blocks.
         carrier: encodes and updates the fragments on all ranks.
-        saved_copies: takes the published copies into checkpoints and back.
-        observers: those of ``own``. Only rank 0 shows them its steps.
+        saved_copies: saves the published copies in checkpoints, and loads them.
+        observers: the observers of ``own``. Only rank 0 notifies them of steps.
         export_names: how exports name the tensors of all ranks.
 
     Raises:

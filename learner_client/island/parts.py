@@ -37,8 +37,8 @@ class Part(NamedTuple):
 def relieve_root(fragment: int, owned: tuple[Range, ...]) -> tuple[Range, ...]:
     """Returns the ranks' ranges with less work for rank 0, which also directs the others.
 
-    Rank 0 gives up a few slabs, and at most a third of its range, to the others in turn. The
-    ``shard`` of a range in ``owned`` is its rank.
+    Up to a third of rank 0's slabs, and only a few, move to the other ranks in turn. The ``shard``
+    of a range in ``owned`` is its rank.
     """
     num_slabs = {x.shard: -(-x.num_elements // SLAB) for x in owned}
     if not (others := [rank for rank in num_slabs if rank != ROOT_RANK]):

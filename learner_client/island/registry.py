@@ -1,19 +1,16 @@
 """Saves, restores and transfers the training state of all ranks of an island.
 
-Rank 0's learner calls the public methods. Each sends an *order*, which makes all training threads
-run the same private method, so those may use collectives. Whatever can fail on one rank runs in
-`_on_each`, so that all ranks raise together and none is left waiting. ``ranks.run`` calls a method
-on all ranks, and ``ranks.order`` only on the others, while rank 0 runs the ``with`` block.
-``share`` is an all-gather. ``share_distinct`` lists equal values only once, and ``share_table``
-gathers values by tensor name.
+Rank 0's learner calls the public methods. Each sends an order, which makes all training threads run
+the same private method, so the private methods may use collectives. Whatever can fail on one rank
+runs in `_on_each`, so that all ranks raise together and none is left waiting. The `rpc` package
+explains the methods of ``ranks``.
 
 Each rank copies and writes only its own state. Rank 0's file has an index of which rank saved which
-*box*, or slice, of each tensor, so an island of another size can load it. A peer gets whole tensors
-instead, as one stream of bytes. Such a stream lies in ``calls.held`` under a ``number``, and
-``released`` lists the values there that may be freed.
+box of each tensor, so an island of another size can load it. A peer gets whole tensors instead, as
+one stream of bytes. ``calls.held`` keeps such a stream under a ``number``, and ``released`` lists
+the values there that may be freed.
 
-The *inner* state is the optimizer's, and its *notes* are JSON metadata. *Merged* parameters are
-those that the run synchronizes, and *published* copies are the run's shared values of them.
+A state's *notes* are its JSON metadata. *Merged* parameters are the ones that the run synchronizes.
 """
 
 from __future__ import annotations
@@ -151,7 +148,7 @@ class IslandRegistry(Registry):
     def restore(self, main: TrainingState, path: Location, extent: Extent) -> None:
         """Has all ranks load their shards of the checkpoint whose main file rank 0 has read.
 
-        ``extent`` says how much is loaded. With "published", the model stays as it is.
+        ``extent`` says how much is loaded. With "published", the model is left unchanged.
         """
         index = index_of(main)
         with self._ranks.order(self._follow_load, str(path), extent):
@@ -196,7 +193,7 @@ class IslandRegistry(Registry):
         self._ranks.run(self._repair)
 
     def _frozen_among(self, merged: Collection[str]) -> list[str]:
-        """Returns the frozen parameters among those that the run merges.
+        """Returns the frozen parameters among the ones that the run merges.
 
         All ranks know the others already, so an order need not list them.
         """
@@ -234,8 +231,8 @@ class IslandRegistry(Registry):
         """Copies this rank's state, and returns it with the index of all ranks' files.
 
         A rank that equals an earlier one on its machine leaves out its weights and optimizer state.
-        All ranks but rank 0 write their files in a thread, and spare those of the checkpoint
-        ``keep``.
+        All ranks but rank 0 write their files in a thread, and delete their older files, except the
+        files of the checkpoint ``keep``.
         """
         self._free(released)
         object_weights, extra = self.objects.capture()
@@ -268,7 +265,7 @@ class IslandRegistry(Registry):
                 remove_leftovers(main, keep=keep, rank=self._rank)
                 write_checkpoint(rank_file(main, checkpoint_id, self._rank), state)
 
-        # Rank 0 takes part without writing, so that its future ends when all other files exist.
+        # Rank 0 joins the collective but writes nothing, so its future waits for the other files.
         written = self._pool.submit(self._background_ranks.on_each, write)
         return replace(state, extra=state.extra | {INDEX: json_tensor(index)}, other_ranks=written)
 
@@ -388,7 +385,7 @@ class IslandRegistry(Registry):
         kinds = {key: (tuple(shape), dtype) for key, shape, dtype in specs}
 
         def select() -> dict[str, tuple[str, Box]]:
-            """Returns the peer's key and the box to take from it, for each of this rank's keys."""
+            """Returns the peer's key and the box to load from it, for each of this rank's keys."""
             # State that differs by rank fits only an island that is sharded like the donor.
             is_sharded_alike = notes.get("layout") and notes["layout"] == self._sharding_digest
             matching_donor_rank = self._rank if is_sharded_alike else None
@@ -405,7 +402,7 @@ class IslandRegistry(Registry):
                 self._own_shards if self._optimizer is None else self._optimizer.local_names()
             )
             shards = {name: x for name, x in self._own_shards.items() if name in optimized_names}
-            # The state of the model's other parameters is no error, because other ranks take it.
+            # State for the model's other parameters is no error, because other ranks load it.
             return resharding.select(
                 shapes, shards, elsewhere=self._whole_model.specs, rank=matching_donor_rank
             )
@@ -423,13 +420,13 @@ class IslandRegistry(Registry):
         with self._calls.in_order():
             taken = self._on_each(select)
             takers = self._share_takers(taken)
-            # A tensor that no rank takes still has its bytes in the stream.
+            # A tensor that no rank loads still has its bytes in the stream.
             nobody = Holders(Sharding([]), [])
             wholes = {key: Whole(*x, takers.get(key, nobody)) for key, x in kinds.items()}
             self._hold_as_stream(number, wholes, self._on_each(allocate))
 
     def _share_takers(self, taken: Mapping[str, tuple[str, Box]]) -> dict[str, Holders]:
-        """Returns which ranks take which boxes of each of the peer's tensors. A collective.
+        """Returns which ranks load which boxes of each of the peer's tensors. A collective.
 
         ``taken`` has the peer's key and the box for each of this rank's keys.
         """
@@ -509,7 +506,7 @@ class IslandRegistry(Registry):
         """Runs ``work`` on every rank. If it fails on one, all raise. A collective.
 
         An unexpected error becomes ``CHECKPOINT_FAILED``. So does ``UNAVAILABLE``, as from storage,
-        because the ranks would take that for the loss of one of them.
+        because the ranks would mistake that error for the loss of a rank.
         """
 
         def guarded() -> T:
@@ -526,7 +523,7 @@ class IslandRegistry(Registry):
 
 
 def _pick_one_per_box(wholes: Mapping[str, Whole]) -> dict[str, Whole]:
-    """Picks one of each box's replicas. They take turns from tensor to tensor."""
+    """Picks one replica of each box to send it. The choice varies from tensor to tensor."""
 
     @functools.cache
     def turns_of(sharding: Sharding) -> list[Sharding]:

@@ -5,10 +5,9 @@ overwrites some of them again. If they are really shards, as with tensor paralle
 tensors, that destroys the model without any error.
 
 Every rank therefore samples a few elements around a step, and rank 0 compares them in *pairs* of
-supposed replicas. Shards give themselves away in one of two ways. They *drift* apart, because their
-gradients differ. Or they began unequal, and their ranks communicate within one forward pass but
-exchange no gradients. All of this runs on the training threads, except for a hook in the backward
-pass.
+supposed replicas. Shards show up in one of two ways. They *drift* apart, because their gradients
+differ. Or they began unequal, and their ranks communicate within one forward pass but exchange no
+gradients. All of this runs on the training threads, except for a hook in the backward pass.
 """
 
 from __future__ import annotations
@@ -41,13 +40,13 @@ from learner_client.private_names import Warn, private_name
 _STRICT_STEPS: Final = 4
 """A drift in these first steps is an error. A warm-up may begin with a rate of zero."""
 _MAX_DRIFT: Final = 0.25
-"""As a share of a step. Kernels that are not deterministic stay far below it."""
+"""The drift allowed, as a share of a step. Nondeterministic kernels stay far below it."""
 _MIN_STEP: Final = 0.05
-"""As a share of the longest step of any tensor. A shorter one may be nothing but rounding."""
+"""A step counts as at least this share of the longest one, since less may be mere rounding."""
 _MAX_LOCAL_STEPS: Final = 64
 """The longest period with which a script may average all its replicas, as in local SGD."""
 _MIN_SAMPLES: Final = 32
-"""Fewer elements may take equal steps by chance."""
+"""With fewer sampled elements, two replicas' steps may be equal by chance."""
 
 _REMEDY: Final = (
     "If they are shards, describe them with placement=... (docs/islands.md) and begin a new run. "
@@ -72,9 +71,9 @@ class _RankSamples(NamedTuple):
 
     Attributes:
         before: after the island's last call.
-        used: in the backward pass, if the step follows suspects; otherwise as ``before``.
+        used: in the backward pass, if there are suspects; otherwise the same as ``before``.
         after: after the optimizer's step.
-        first_step: None in all later steps.
+        first_step: the communication in the first step; None in all later steps.
     """
 
     before: Samples
@@ -87,14 +86,14 @@ class ReplicaCheck:
     """Compares samples of the replicas in the first steps, and then ever more rarely.
 
     Replicas that a step has moved apart are *suspects*. The script may average them after the
-    island's step, so they are followed into the next backward pass before they count as shards.
+    island's step, so they count as shards only if they still differ in the next backward pass.
 
     Creating it is a collective. It leaves out what DTensor or DDP keeps equal.
 
     Args:
         parameters: the island's parameters.
         parts: this rank's modules, with their wrappers.
-        warn: takes the warning that PyTorch lacks a private name.
+        warn: called with a warning if PyTorch lacks a private name that the check needs.
     """
 
     def __init__(
@@ -145,7 +144,7 @@ class ReplicaCheck:
         self._hooks = contextlib.ExitStack()
 
     def look_ahead(self) -> None:
-        """Takes the first samples and installs the hooks, if the next step is to be compared.
+        """Samples the weights and installs the hooks, if the next step is to be compared.
 
         Every rank calls it after every call of the island, which may have written updates.
         """
@@ -240,7 +239,7 @@ class ReplicaCheck:
         raise error
 
     def _keeps_some_equal(self, rows: Sequence[_RankSamples]) -> bool:
-        """Whether some replicas have taken one step together, as the layers around experts do."""
+        """Whether some replicas moved identically in this step, as layers around experts do."""
         longest = 0.0
         longest_together = 0.0
         for pair in self._pairs:
@@ -306,7 +305,7 @@ class ReplicaCheck:
 
 
 class _FirstStep:
-    """Records with which ranks this one communicates, from its first input with gradients on."""
+    """Records the ranks that this one communicates with, starting at its first training input."""
 
     def __init__(self, warn: Warn) -> None:
         self._warn = warn
@@ -359,7 +358,7 @@ def _pair_replicas(parameters: IslandParameters, names: Sequence[str]) -> list[P
     ``names`` are the parameters that this rank wants to have compared.
     """
     model = parameters.model
-    # An all-gather that lists equal values once, and gives each rank's index in that list.
+    # An all-gather that lists equal values once, with each rank's index in that list.
     distinct_lists, index_by_rank = parameters.ranks.share_distinct(
         list(filter(model.has_replicas, names))
     )
@@ -419,8 +418,8 @@ def _ddp_wrappers(parts: Sequence[nn.Module]) -> list[DistributedDataParallel]:
 def _count_collectives(warn: Warn) -> dict[tuple[int, ...], float] | None:
     """Returns the collectives that this process has started in the script's groups, by their ranks.
 
-    A backend that does not count gives NaN, so its group always seems to have been used. The result
-    is None if PyTorch lacks the means.
+    A backend that does not count yields NaN, so its group always seems to have been used. The
+    result is None if this version of PyTorch has no such counter.
     """
     without = "shards that get equal gradients pass for replicas"
     groups = private_name(

@@ -117,5 +117,5 @@ class IslandCopies(SavedCopies):
 
 
 def _overlap(vector: Tensor, vector_start: int, start: int, stop: int) -> Tensor:
-    """Returns a fragment's elements ``start`` to ``stop``, as far as ``vector`` has them."""
+    """Returns the view of ``vector`` that holds fragment elements ``start`` to ``stop``, if any."""
     return vector[max(start - vector_start, 0) : max(stop - vector_start, 0)]

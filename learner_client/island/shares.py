@@ -111,7 +111,7 @@ class Shares:
         self._shares[published] = self._exchange.gather(call, copy)
 
     def digest(self, _: Call, published: int) -> bytes:
-        """Returns the digest of each slab of 2**18 elements in this rank's range, end to end."""
+        """Returns the digests of the slabs in this rank's range, joined."""
         return b"".join(slab_digests(bytes_of(self._shares[published])))
 
     def read_range(self, _: Call, published: int, rank: int) -> Payload:

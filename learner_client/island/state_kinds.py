@@ -27,7 +27,7 @@ class StateKinds:
     """Hashes each tensor that may have a replica, on the tensor's own device.
 
     The ranks that hold the same boxes form a *group*. They compare one digest of all that they have
-    in common, and only a group that disagrees describes each tensor by its own digest.
+    in common. Only if those digests disagree does the group describe each tensor by its own digest.
 
     Args:
         ranks: the island's ranks.
@@ -75,7 +75,7 @@ class StateKinds:
     def _summarize(self, group: frozenset[int], keys: Iterable[str]) -> str | None:
         """Returns one digest of all tensors that this rank has in common with a group.
 
-        It returns None if this rank's own copies differ, as those of tied weights may.
+        It returns None if this rank's own copies differ, which can happen with tied weights.
         """
         found: dict[tuple[str, Box], str] = {}
         for key in keys:
@@ -86,7 +86,7 @@ class StateKinds:
 
 
 def whole_key(model: WholeModel, key: str) -> str:
-    """Returns a rank's key of the state with its parameter's name in the whole model."""
+    """Translates a rank's state key to use its parameter's name in the whole model."""
     return renamed(key, model.name_of(parameter_of(key)))
 
 

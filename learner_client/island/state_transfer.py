@@ -42,7 +42,7 @@ from learner_client.sync.lane import WINDOW_BYTES, LaneReceiver, LaneSender, win
 from learner_client.transport.runtime import Runtime
 
 Expect = Callable[[Sequence[Spec], NotedTensors], None]
-"""Has the ranks allocate a state. The second argument has its notes, and becomes its handle."""
+"""Makes the ranks allocate a state. The second argument has its notes, and becomes its handle."""
 
 
 class _WindowJobs:
@@ -65,7 +65,7 @@ class _WindowJobs:
     def write(self, call: Call, state: int, windows: Windows, number: int | None = None) -> None:
         """Writes this rank's window, which is the value ``number`` or else the call's data."""
         payloads = call.data if number is None else [self._shares.pop(number)]
-        # A rank without a window still takes part, to receive its shards from the others.
+        # A rank without a window must still receive its shards from the others.
         data = torch.from_numpy(np.frombuffer(payloads[0] if payloads else bytearray(), np.uint8))
         self._shares[state].write(call, windows, data)
 

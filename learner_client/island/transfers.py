@@ -80,13 +80,13 @@ def gather(
 ) -> Tensor:
     """Sends the flat vector of ``routing.reads`` to the owners, and returns this rank's range.
 
-    If ``vector`` is given, that is the range, with the blocks that ``routing`` leaves out.
+    If ``vector`` is given, it is filled and returned. It has the blocks that ``routing`` omits.
     """
     sends = _split_by_rank(flat, routing.reads)
     sources = routing.sources
     own_flat = sends.pop(rank, None)
     if own_flat is not None and sources.keys() == {rank} and _are_contiguous(sources[rank]):
-        # This rank holds its whole range, in order, so the flat vector serves without a copy.
+        # This rank holds its whole range, in order, so the flat vector is the range.
         call.exchange(sends.items(), ())
         return own_flat
     if vector is None:
@@ -123,7 +123,7 @@ def spread(call: Call, rank: int, routing: Routing, vector: Tensor) -> Tensor:
     sends = _pack_parcels([x for x in routing.outbound if x.receiver != rank], vector)
     own = routing.writes.get(rank, ())
     if routing.writes.keys() == {rank} and _are_contiguous(own):
-        # This rank holds only blocks of its own range, in order, so a view serves without a copy.
+        # This rank holds only blocks of its own range, in order, so a view needs no copy.
         call.exchange(sends, ())
         return _view_contiguous(vector, own)
     flat = host_vector(size_of(routing.writes), vector.dtype)
@@ -183,7 +183,7 @@ def _split_into_blocks(flat: Tensor, blocks: Sequence[Block]) -> list[Tensor]:
 
 
 def _are_contiguous(blocks: Sequence[Block]) -> bool:
-    """Whether blocks lie in their range as in a flat vector, so that they need no copy."""
+    """Whether blocks are consecutive and dense in their range, so that they need no copy."""
     offset = blocks[0].offset
     for block in blocks:
         last_element_offset = sum(

@@ -51,7 +51,7 @@ class _Combined(NamedTuple):
     """The descriptions of all ranks for one parameter.
 
     Attributes:
-        description: has the role and the aliases of all.
+        description: the first rank's description, with the role and the aliases from all ranks.
         sharding: who holds what.
         suspects: pairs of equal boxes that may belong to different parameters.
     """
@@ -182,7 +182,7 @@ class _Stages:
         }
 
     def are_replicas(self, rank: int, other: int) -> bool:
-        """Whether two ranks are known to mean the same weights by one name and box."""
+        """Whether a name and a box are known to mean the same weights on two ranks."""
         # Ranks that share a batch split the model, so their equal names may mean different shards.
         # The two defaults differ, so that this is False without batch groups.
         is_one_batch = self._batch_of.get(rank, -1) == self._batch_of.get(other)
@@ -191,7 +191,7 @@ class _Stages:
         return self._has_placements or (is_one_stage and not is_one_batch)
 
     def check_sizes(self) -> None:
-        """Refuses ranks that differ by mistake. A pipeline's stages have equally many ranks."""
+        """Raises unless all stages have equally many ranks, as a pipeline's stages do."""
         stages = Counter(self.first_ranks).most_common()
         majority_rank, most_ranks = stages[0]
         minority_rank, fewest_ranks = stages[-1]

@@ -34,7 +34,7 @@ def index_within(box: AnyBox, outer: AnyBox) -> tuple[slice, ...]:
 
 
 def disjoint(boxes: Iterable[Box]) -> list[Box]:
-    """Returns the boxes without those that overlap an earlier one of the result."""
+    """Returns the boxes in order, skipping each one that overlaps a box already kept."""
     distinct = list(dict.fromkeys(boxes))
     if not _overlap(distinct):
         return distinct
@@ -46,7 +46,7 @@ def disjoint(boxes: Iterable[Box]) -> list[Box]:
 
 
 def _overlap(boxes: Iterable[Box]) -> bool:
-    """Whether any two overlap. It compares only those that meet in the first dimension."""
+    """Whether any two overlap. It compares only boxes that meet in the first dimension."""
     near: list[Box] = []
     for box in sorted(boxes):
         near = [x for x in near if x[0][1] > box[0][0]]

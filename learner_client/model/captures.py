@@ -24,7 +24,7 @@ class Capture:
         num_readers: pushes that are reading it, and one more while it waits for its update. Its
             memory is reused only when this is 0.
         is_current: False once a newer copy has replaced it.
-        vetoes: a push asks them first, and declines the pull if one of them objects.
+        vetoes: checks that a push runs first. If one returns True, the pull is declined.
     """
 
     stamp: Stamp

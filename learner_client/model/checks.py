@@ -16,7 +16,7 @@ from learner_client.model.views import whole_name
 CHECK_EVERY: Final = 32
 """Inner steps between two walks over the model, which take time in proportion to its modules."""
 TENSORS_PER_STEP: Final = 128
-"""The most tensors that these walks visit per step, on average. More make them rarer."""
+"""The most tensors that these walks visit per step, on average. A larger model walks less often."""
 SHAPES_PER_STEP: Final = 1024
 """The same for the check of shapes, which is cheap enough for each step of an ordinary model."""
 

@@ -17,7 +17,7 @@ from learner_client.model.devices import copy_each, cut_like, shortcut
 _ANY_BYTES: Final = ctypes.c_uint8 * (1 << 48)
 """Longer than any tensor. ctypes would otherwise create a type for each length."""
 _MIN_STREAMED: Final = 1 << 18
-"""Elements from which a copy gains by bypassing the cache."""
+"""A copy of at least this many elements is faster if it bypasses the cache."""
 _MAX_JOINED: Final = 1 << 18
 """Elements up to which a temporary vector on the host costs less than a view for each tensor."""
 
@@ -87,9 +87,9 @@ def carry_over(
     pushed: Sequence[torch.Tensor],
     published: Sequence[torch.Tensor],
 ) -> None:
-    """Gives tensors of any dtype their `carried_over` values, in place where that is exact.
+    """Sets tensors of any dtype to their `carried_over` values, in place where that is exact.
 
-    ``pushed`` and ``published`` have their shapes, in fp32 on the host.
+    ``pushed`` and ``published`` have the same shapes, in fp32 on the host.
     """
     # Parameters that are tied through their memory would get the update twice.
     are_separate = not _share_memory(tensors)
@@ -112,7 +112,7 @@ def carry_over(
 
 
 def _suit_one_call(tensors: Sequence[torch.Tensor]) -> bool:
-    """Whether tensors are plain, and so alike that `copy_all` would sort them in vain."""
+    """Whether tensors are plain, small and alike, so that `copy_all` need not group them."""
     return (
         _PLAIN_CLASSES.issuperset(map(type, tensors))
         and len(set(map(_KIND, tensors))) == 1
@@ -121,7 +121,7 @@ def _suit_one_call(tensors: Sequence[torch.Tensor]) -> bool:
 
 
 def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
-    """Copies (target, source) pairs, those of like dtypes in one call, which CUDA can fuse."""
+    """Copies (target, source) pairs, with one call per pair of dtypes, which CUDA can fuse."""
     alike: dict[object, tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
     streamed = []
     for target, source in pairs:

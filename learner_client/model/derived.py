@@ -1,4 +1,4 @@
-"""Drops what a model has derived from its weights and kept, when the weights are replaced."""
+"""Drops the values that a model has cached from its weights, when the weights are replaced."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from typing import Any
 from learner_client.private_names import private_name
 
 Handler = Callable[[Any, tuple[Any, ...], dict[str, Any]], object]
-"""Takes an operation with its positional and keyword arguments, and returns its result."""
+"""Called with an operation and its positional and keyword arguments. Returns its result."""
 
 
 def intercepting(

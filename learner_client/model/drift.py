@@ -29,7 +29,7 @@ class _Trend:
 
 
 class DriftCheck:
-    """Compares samples of this learner's buffers with those of a peer from the same full sync.
+    """Compares samples of this learner's buffers with a peer's from the same full sync.
 
     Statistics of like data differ between learners about as much as they change between two full
     syncs. A buffer has drifted if the difference is well above that, and large for its scale, in
@@ -47,7 +47,7 @@ class DriftCheck:
         return bool(self._trends)
 
     def observe(self, full_sync: int, tensors: Mapping[str, Tensor]) -> None:
-        """Takes this learner's unmerged buffers, on the CPU, at the start of a full sync."""
+        """Samples this learner's unmerged buffers, on the CPU, at the start of a full sync."""
         samples = {name: _sample(x) for name, x in tensors.items() if _is_judged(name, x)}
         last = max(self._own, default=full_sync)
         before = self._own.get(last, {})
@@ -56,11 +56,11 @@ class DriftCheck:
             if change or name in self._trends:
                 trend = self._trends.setdefault(name, _Trend(change))
                 trend.change += _SMOOTHING * (change - trend.change)
-        # A peer's set may still be arriving, and then the run serves that of the sync before.
+        # A peer's set may still be arriving, and then the run serves the previous sync's set.
         self._own = {last: before, full_sync: samples}
 
     def compare(self, full_sync: int, tensors: Mapping[str, Tensor]) -> list[str]:
-        """Takes the run's buffers of a full sync, and returns the names of those that drifted."""
+        """Compares the run's buffers of a full sync, and returns the names that have drifted."""
         own = self._own.get(full_sync, {}) if full_sync != self._compared else {}
         self._compared = full_sync
         for name in self._trends.keys() & own.keys() & tensors.keys():
@@ -94,6 +94,6 @@ def _squared_distance(values: Tensor, other: Tensor | None) -> float:
 
 
 def _squared_scale(name: str, samples: Mapping[str, Tensor]) -> float:
-    """A running mean may be near zero, and counts in standard deviations."""
+    """Returns a buffer's squared scale: its mean square, or for a running mean, the variance."""
     variance = samples.get(name.removesuffix("_mean") + "_var") if name.endswith("_mean") else None
     return _mean_square(samples[name]) if variance is None else float(variance.mean())

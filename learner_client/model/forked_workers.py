@@ -1,8 +1,8 @@
 """Frees the learner's buffers in the forked workers of a ``DataLoader``.
 
 A fork keeps every page that its parent overwrites later, which soon amounts to a stale copy of the
-model. ``MADV_DONTFORK`` would take the buffers from every fork, also from one that saves
-``learner.state_dict()``. So only a loader's worker gives them up, and only those that the script
+model. ``MADV_DONTFORK`` would remove the buffers from every fork, even one that saves
+``learner.state_dict()``. So only a loader's worker frees them, and only the buffers that the script
 cannot refer to.
 """
 
@@ -19,7 +19,7 @@ _WORKER_MODULES: Final = ("torch.utils.data._utils.worker", "torchdata.stateful_
 
 
 class _Process:
-    """Whether this process's workers may discard its buffers, and how often it has itself."""
+    """Whether this process's workers may discard its buffers, and its own count of discards."""
 
     may_discard = True
     num_discards = 0

@@ -1,7 +1,7 @@
 """The values that an optimizer learns beside its parameters' state, such as Prodigy's step size.
 
-They lie in ``param_groups``, among the script's hyperparameters, or in ``state`` under a string.
-The rest of the state is of no use without them, so they travel in its notes, as JSON.
+They are kept in ``param_groups``, among the script's hyperparameters, or in ``state`` under a
+string key. The rest of the state is useless without them, so they travel in its notes, as JSON.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _COUNTERS: Final = ("step", "k")
 _MAX_ELEMENTS: Final = 16
 """A larger tensor in a group is no scalar statistic, but rather a buffer for communication."""
 _WATCHED_STEPS: Final = 16
-"""An optimizer shows what it learns within so many steps, of which a scaler may skip the first."""
+"""The steps to watch for learned values after a restore. A scaler may skip the first few."""
 
 Names = Callable[[], Mapping[torch.Tensor, Sequence[str]]]
 """Returns the names of the parameters that each stepped tensor holds."""
@@ -70,7 +70,7 @@ class _Group(NamedTuple):
 
 
 class GroupValues:
-    """Tells learned values from hyperparameters: they differ from what the script has given.
+    """Saves and restores the learned values, meaning any that differ from what the script set.
 
     The learning rate and the constant options are thus left out, so each script keeps its own.
     """
@@ -241,7 +241,7 @@ def _has_trained(optimizer: Optimizer) -> bool:
 
 
 def _arguments_of(optimizer: Optimizer) -> set[str]:
-    """Returns the names of the options that an optimizer's class and its bases take."""
+    """Returns the names of the constructor arguments of an optimizer's class and its bases."""
     constructors = (vars(x).get("__init__") for x in type(optimizer).__mro__)
     functions = filter(inspect.isfunction, constructors)
     return {name for function in functions for name in inspect.signature(function).parameters}

@@ -33,7 +33,7 @@ from learner_client.model.weight_copies import KNOWN_KEYS, WeightCopiesAdapter, 
 
 PREFIX: Final = "optimizer."
 ALLOWS_INFINITY: Final = "allows infinity"
-"""The key of the notes by which a state says that only NaN spoils it."""
+"""The key of a note that lets a state hold infinities. NaN still makes it invalid."""
 _CHECKED_AT_ONCE: Final = 1 << 20
 """Elements per check for finiteness, whose temporaries are twice as large as its input."""
 _HISTORY: Final = ("old_dirs", "old_stps", "ro")
@@ -71,7 +71,7 @@ class OptimizerState:
     The captured dictionary also carries the values that training has changed in ``param_groups``,
     such as Prodigy's step size. The learning rate and the constant options stay the script's.
 
-    A restore gives the state back as it was, and never steps the optimizer.
+    A restore reproduces the state exactly, and never steps the optimizer.
 
     Args:
         model: provides the parameter names. Tied parameters use their first name. It may be a list
@@ -80,7 +80,7 @@ class OptimizerState:
             the wrapped optimizer is used.
         weight_copies: as for ``Learner``. Needed if the optimizer steps copies of the parameters
             instead of the parameters themselves.
-        placement: as for ``Island``, which takes it from here. Needed if the optimizer steps flat
+        placement: as for ``Island``, which reads it from here. Needed if the optimizer steps flat
             partitions.
 
     Attributes:
@@ -111,7 +111,7 @@ class OptimizerState:
         self.groups = GroupValues(self.optimizers, self._names_by_tensor)
 
     def use_model(self, model: torch.nn.Module) -> None:
-        """Takes the names and views of an island's ``PlacedModel`` from now on."""
+        """Uses the names and views of an island's ``PlacedModel`` from now on."""
         self._model = model
 
     def check(self) -> None:
@@ -176,7 +176,7 @@ class OptimizerState:
 
     @torch.no_grad()
     def prepare_restore(self, state: Mapping[str, torch.Tensor]) -> Callable[[], None]:
-        """Raises as `restore` and changes nothing. It returns the function that restores."""
+        """Checks a state, and returns the function that restores it. Raises as `restore`."""
         # A restarted script may not have added a parameter group yet; its state starts fresh.
         known = {plain_name(name) for name, _ in self._model.named_parameters()}
         local = self._local_parameters()
@@ -233,7 +233,7 @@ class OptimizerState:
         return any(is_partitioned(x) for each in self.optimizers for x in layers_of(each))
 
     def is_stateless(self) -> bool:
-        """Whether the state is known to stay empty in training, as that of plain SGD."""
+        """Whether the state is known to stay empty in training, as with plain SGD."""
         return all(_known_keys(x) == set() for x in self._local_parameters().values())
 
     def is_stateful(self) -> bool:
@@ -259,7 +259,7 @@ class OptimizerState:
                     broken["step"] = torch.ones((), device="cpu")
                 for key, value in broken.items():
                     write_values(tensors[key], value)
-                # Python numbers were copied into the tensors, so they must be taken back.
+                # Python numbers were copied into tensors, so they must be converted back.
                 optimizer.state[parameter], _ = slots.unflatten(
                     tensors, forms, stepped, may_keep=False
                 )
@@ -387,7 +387,7 @@ def parameter_of(key: str) -> str:
 
 
 def _flat(stepped: Stepped) -> tuple[dict[str, torch.Tensor], Forms]:
-    """Of L-BFGS, it keeps the newest history that fits into a recovery. Any length is valid."""
+    """Flattens a parameter's state. L-BFGS keeps the newest history that fits into a recovery."""
     own = stepped.optimizer.state.get(stepped.parameter, {})
     if isinstance(stepped.optimizer, LBFGS) and own.get("old_dirs"):
         vector = own["old_dirs"][0]
@@ -435,8 +435,8 @@ def _check_fits(
 ) -> None:
     """Refuses the state of another optimizer, on which the next step would fail.
 
-    Only what is known counts: the keys of Adam and SGD, the class that saved the state, or else
-    the keys that this optimizer already has.
+    It checks against whatever is known: the keys of Adam and SGD, the class that saved the state,
+    or else the keys that this optimizer already has.
     """
     kind = type(stepped.optimizer).__name__
     known = _known_keys(stepped)

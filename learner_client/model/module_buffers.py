@@ -99,13 +99,13 @@ class ModuleBuffers:
         return is_late
 
     def read(self, *, was_started: bool = False) -> tuple[dict[str, torch.Tensor], list[str]]:
-        """Returns copies on the CPU by name, and the names of those that cannot be shared.
+        """Returns CPU copies by name, and the names of the buffers that cannot be shared.
 
-        Those are the sharded, sparse or uninitialized ones, dtypes that safetensors lacks, and the
-        largest ones where all together exceed ``MAX_PAYLOAD_BYTES``.
+        It cannot share sharded, sparse or uninitialized buffers, dtypes that safetensors lacks, or
+        the largest buffers if all together exceed ``MAX_PAYLOAD_BYTES``.
 
         Args:
-            was_started: whether to take the copy of `read_ahead`, unless a write has outdated it.
+            was_started: whether to use the copy of `read_ahead`, unless a write has outdated it.
         """
         sizes = self._sizes()
         if not was_started or self._started is None:

@@ -1,4 +1,4 @@
-"""The interface through which code outside the session follows the weights and holds them back."""
+"""The interface through which code outside the session watches the weights and vetoes pushes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class WeightObserver:
         """
 
     def pending_veto(self) -> Veto | None:
-        """Returns a veto on the copies of this step, if its verdict is still on a device."""
+        """Returns a veto for this step's captures, if a check is still running on a device."""
         return None
 
     def distrusts_weights(self) -> bool:

@@ -30,7 +30,7 @@ def wrapped_by(optimizer: Optimizer) -> list[Optimizer]:
     """Returns the optimizers that a wrapper delegates to; none for a plain optimizer."""
     if (found := _known_inner(optimizer)) or hasattr(optimizer, "state"):
         return found
-    # Its state must lie in optimizers that it holds, as in torchao's CPUOffloadOptimizer.
+    # Its state must be in optimizers that it holds, as in torchao's CPUOffloadOptimizer.
     attributes = getattr(optimizer, "__dict__", {}).values()
     values = (list(x.values()) if isinstance(x, Mapping) else x for x in attributes)
     return list(dict.fromkeys(x for value in values for x in _others_in(value, optimizer)))

@@ -131,8 +131,8 @@ class ModuleParameters:
     Tied parameters count once, under their first name. By default, the embeddings are the weights
     of ``nn.Embedding`` and ``nn.EmbeddingBag`` and anything tied to them.
 
-    A subclass's `write_fragment` gets every update. If the run keeps delayed steps, the host then
-    adds those, and waits for the device to do so.
+    A subclass's `write_fragment` gets every update. If the run keeps delayed steps, they are then
+    added on the host, which has to wait for the device.
 
     Args:
         model: the model. Its parameter objects must not be replaced afterwards.
@@ -152,7 +152,7 @@ class ModuleParameters:
         frozen_weights: as given.
         check_updates: as given.
         copies: finds the copies of the weights.
-        observers: they see each write, and a learner shows them each step.
+        observers: are notified of each write, and by a learner of each step.
         transfers: moves the weights between their devices and the host.
 
     Raises:
@@ -288,7 +288,7 @@ class ModuleParameters:
                     _shift(other, before, weights)
 
     def align_copies(self, *, is_final: bool) -> None:
-        """Applies `WeightCopies.align` to this rank's parameters, once they are the published."""
+        """Applies `WeightCopies.align` to this rank's parameters, which hold published values."""
         for parameter in self.named.values():
             self.copies.align(parameter, is_final=is_final)
 
@@ -316,7 +316,7 @@ class ModuleParameters:
     def keep_steps_on_devices(
         self, fragment: Fragment, published: torch.Tensor, pushed: torch.Tensor
     ) -> None:
-        """Gives the result of `write_keeping_steps` where the weights lie, without waiting."""
+        """Does the work of `write_keeping_steps` on the weights' own devices, without waiting."""
         self._write(fragment, self.transfers.take_staged(fragment.index, published, pushed))
 
     def _write(self, fragment: Fragment, staged: Staged) -> None:

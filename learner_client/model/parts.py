@@ -32,7 +32,7 @@ def module_of(model: Model) -> nn.Module:
 
 
 def own_names(module: nn.Module, given: Collection[str] | None) -> list[str] | None:
-    """Returns the module's names for those of a script, which may have a wrapper's prefix."""
+    """Translates a script's names, which may have a wrapper's prefix, to the module's names."""
     if given is None:
         return None
     names = list(map(plain_name, given))

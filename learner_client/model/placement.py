@@ -1,4 +1,4 @@
-"""``Placement``: where a rank's parameter lies in the whole model, and in the rank's memory."""
+"""``Placement``: where a rank's parameter is in the whole model, and in the rank's memory."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ class Placement:
     """Describes one parameter of a rank. All placements with one name form one tensor.
 
     Outer gradients are read from the master weights, if there are any. Updates are written into
-    them, and into the weights of every rank. The optimizer's state of the parameter is that of the
-    tensor that has its master weights, or else its weights, and is cut in the same way.
+    them, and into the weights of every rank. The optimizer's state for the parameter belongs to the
+    tensor with its master weights, or else its weights, and is cut in the same way.
 
     Attributes:
         name: the tensor's name in the whole model.
@@ -46,8 +46,8 @@ class Placement:
             for every dimension. Several are concatenated along the dimension in which they differ.
             The default is the whole tensor.
         weights: the memory of the weights, if that is not the parameter itself.
-        master: the memory of this rank's master weights. A range lies within that of ``weights``,
-            and is empty if other ranks have all master weights of this parameter.
+        master: the memory of this rank's master weights. A range must be within the range of
+            ``weights``, and is empty if other ranks have all master weights of this parameter.
         aliases: the tensor's other names in the whole model, if no rank has it under those.
     """
 

@@ -1,4 +1,4 @@
-"""The parts of a rank's parameters that lie in one fragment."""
+"""The parts of a rank's parameters that belong to one fragment."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ Region = tuple[str, tuple[slice, ...]]
 
 
 class Regions:
-    """Regions in the order of a vector, with all that a step need not work out again.
+    """A fragment's regions in order, with the look-ups that each step would otherwise repeat.
 
-    A fragment of a model with experts has hundreds, and making a view of one takes longer than
-    queueing its copy. Whole tensors therefore stand for themselves. No view is kept, because the
+    A fragment of a model with experts has hundreds of regions, and making a view takes longer than
+    queueing its copy. A whole tensor is therefore used without a view. No view is kept, because the
     memory of a parameter may move.
 
     Attributes:

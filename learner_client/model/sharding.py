@@ -15,7 +15,7 @@ from learner_client.model.boxes import Box, intersection, volume
 class Holder(NamedTuple):
     """A rank, and its name for a tensor. Tied weights have different names on different stages.
 
-    One that is no *source* only receives, as a rank does whose master weights are elsewhere.
+    A holder that is not a *source* only receives updates, because its master weights are elsewhere.
     """
 
     rank: int
@@ -71,9 +71,9 @@ class Sharding:
         return Sharding(x for x in self.shards if x.is_source).by_box
 
     def source_for(self, box: Box, reader: int, num_ranks: int) -> Shard | None:
-        """Returns the reading rank's own source of a box.
+        """Returns the shard from which rank ``reader`` reads a box: its own, if it is a source.
 
-        Otherwise consecutive readers share a source. Under HSDP, that is in their own replica.
+        Otherwise consecutive readers share a source, which under HSDP is in their own replica.
         """
         for shard in self.by_rank.get(reader, ()):
             if shard.is_source and shard.box == box:

@@ -4,12 +4,12 @@ Only the training stream touches parameters. It copies them to or from a flat ve
 The side streams transfer only that vector, so they cannot race an optimizer step. A fragment that
 is too large for one vector travels in *portions*, which take turns in the same memory.
 
-The flat vectors are allocated at one size, that of the longest. PyTorch keeps a freed block for
-reuse, and cannot grow it, so each greater size would reserve further memory on the device.
+All flat vectors are allocated at the size of the longest. PyTorch keeps a freed block for reuse,
+and cannot grow it, so each greater size would reserve further memory on the device.
 
-On the host, the vector lies in pinned buffers. PyTorch rounds each pinned allocation up to a power
-of two and never frees it, so a whole fragment could pin twice its size. Buffers are a power of two
-themselves and serve fragments of any size.
+On the host, the vector is split across pinned buffers. PyTorch rounds each pinned allocation up to
+a power of two and never frees it, so a whole fragment could pin twice its size. The buffers' size
+is a power of two already, and they serve fragments of any size.
 
 A step boundary writes its updates before it makes its copies. Both directions therefore share their
 memory: the copies take over the flat vectors and the buffers of the updates.
@@ -53,8 +53,8 @@ class HostCopy(NamedTuple):
 class _Loan(NamedTuple):
     """A flat vector that the stream ``owner`` has allocated, and another uses until ``end``.
 
-    ``record_stream`` would keep such memory until the device has got there, so a host that runs
-    ahead would allocate ever more. Once the owner waits for the end, it can reuse it at once.
+    ``record_stream`` would keep such memory until the device has reached that point, so a host that
+    runs ahead would allocate ever more. Here the owner waits for ``end``, and reuses the memory.
     """
 
     flat: Tensor
@@ -131,7 +131,7 @@ class SideStream:
     ) -> None:
         """Overwrites tensors with the result of `pin`, in the order of the current stream.
 
-        With ``pushed``, another such result, they keep what has changed since they held that.
+        With ``pushed``, another result of `pin`, they become ``(now - pushed) + published``.
         Buffers stay pinned until they are uploaded, so in a long series the host waits for room.
         The caller must not use them again.
         """
@@ -159,7 +159,7 @@ class SideStream:
     def _upload(self, portion: Sequence[Tensor], sources: list[deque[Tensor]]) -> StreamEvent:
         """Writes a portion, and returns the transfer's end.
 
-        ``sources`` holds the rest of the update, and then that of the pushed copy if there is one.
+        ``sources`` holds the rest of the update, and then the rest of the pushed copy, if any.
         """
         keeps_steps = len(sources) > 1
         is_first = not self._loans
@@ -184,9 +184,9 @@ class SideStream:
         return upload
 
     def _allocate(self, count: int, portion: Sequence[Tensor]) -> list[Tensor]:
-        """Returns flat vectors for use on the inward stream, in the room of the oldest loans.
+        """Returns flat vectors for the inward stream, reusing the memory of the oldest loans.
 
-        PyTorch reuses device memory only on the stream that allocated it, so that is always one.
+        One stream allocates them all, because PyTorch reuses memory only on the same stream.
         """
         _end_loans(self._loans, keep=MAX_ON_DEVICE - count)
         size = sum(map(Tensor.numel, portion))
@@ -204,7 +204,7 @@ class SideStream:
         return torch.accelerator.current_stream(self.device)
 
     def _take_buffers(self, size: int, reusable: list[Tensor]) -> list[Tensor]:
-        """Returns buffers for a vector. It takes those that are long enough out of ``reusable``."""
+        """Returns buffers for a vector. It first removes any that fit from ``reusable``."""
         reusable.sort(key=len)
         buffers = []
         for start in range(0, size, PINNED_BUFFER_ELEMENTS):

@@ -1,8 +1,8 @@
 """Converts one parameter's optimizer state to plain tensors and back, without a step.
 
-A saved tensor returns on its parameter's device, and as a DTensor if the parameter is one. An
-int64, float64 or bool scalar returns as a Python number. Item i of a list or dict is saved as
-``KEY:i``. A *form* is recorded for each value that these rules would not give back as it was.
+A saved tensor is restored on its parameter's device, and as a DTensor if the parameter is one. An
+int64, float64 or bool scalar is restored as a Python number. Item i of a list or dict is saved as
+``KEY:i``. A *form* is recorded for each value that these rules would not restore exactly.
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ class _Run(NamedTuple):
 
 
 class _Arrival:
-    """Completes a vector from its pinned buffers, once it is read or the buffers are wanted."""
+    """Copies a vector out of its pinned buffers, when it is read or the buffers are needed."""
 
     def __init__(self, copies: list[tuple[HostCopy, list[Tensor]]]) -> None:
         self._copies = copies
@@ -63,7 +63,7 @@ class _Arrival:
 class Transfers:
     """Gives each accelerator of a model a `SideStream`. Other tensors are copied at once.
 
-    Only `pin`, `stage` and `stage_pushed` may be called beside the training thread.
+    Other threads than the training thread may call only `pin`, `stage` and `stage_pushed`.
 
     Args:
         parameters: see `follow`.
@@ -75,7 +75,7 @@ class Transfers:
         self._staged: dict[int, Staged] = {}
         self._arrivals: weakref.WeakSet[_Arrival] = weakref.WeakSet()
         self._pinning: SideStream | None = None
-        """The stream that took all of the last update, and will probably take the next."""
+        """The stream that received all of the last update, and will probably receive the next."""
         self.follow(parameters)
 
     @property
@@ -84,7 +84,7 @@ class Transfers:
         return bool(self._sides)
 
     def follow(self, tensors: Iterable[Tensor]) -> None:
-        """Takes up the devices of tensors, which may have moved."""
+        """Creates a side stream for each new device of these tensors, which may have moved."""
         for device in {x.device for x in tensors if not x.is_cpu}:
             self._side_of(device)
 
@@ -92,7 +92,7 @@ class Transfers:
         """Waits for the previous step, which keeps the host at most one step ahead of a device.
 
         The device has this step's work queued, so it does not idle. A host further ahead would
-        report steps that are not taken yet, and pin the copies of them all.
+        report steps that have not run yet, and pin the copies of them all.
         """
         for side in self._sides.values():
             side.begin_boundary()
@@ -137,8 +137,8 @@ class Transfers:
         side = self._pinning
         if side is None:
             return Staged(vector)
-        # Pinned memory is never freed, so the last update and the copies that no round has pulled
-        # give theirs up first.
+        # Pinned memory is never freed, so first release the buffers of the last update, and of the
+        # copies that no round has pulled.
         side.wait_for_upload()
         with self._lock:
             arrivals = list(self._arrivals)
@@ -147,7 +147,7 @@ class Transfers:
         return Staged(vector, side.pin([vector]))
 
     def stage(self, fragment: int, vector: Tensor) -> None:
-        """Pins an update for `take_staged`, if there is room. For one thread."""
+        """Pins an update for `take_staged`, if there is room. Only one thread may call it."""
         self._expect(vector)
         with self._lock:
             self._staged.pop(fragment, None)
@@ -202,7 +202,7 @@ class Transfers:
             _write_runs(self._divide(targets, vector))
 
     def _expect(self, vector: Tensor) -> None:
-        """Tells a model's only device of an update. A join receives all before it writes one."""
+        """Announces an update's size to a model's only device, before the join's first write."""
         if len(sides := list(self._sides.values())) == 1:
             sides[0].expect(len(vector))
 
@@ -213,7 +213,7 @@ class Transfers:
     def _divide(
         self, tensors: Sequence[Tensor], vector: Tensor
     ) -> dict[SideStream | None, list[_Run]]:
-        """Returns the runs by their stream. Those without one are ready to be used."""
+        """Groups the runs by their stream. Runs under None may be read and written at once."""
         if self._are_on_host(tensors):
             return {None: [_Run(tensors, vector)]}
         divided: dict[SideStream | None, list[_Run]] = {}

@@ -25,9 +25,9 @@ from learner_client.model.views import View
 
 _Copies = Tensor | Sequence[Tensor | None] | None
 WeightCopiesAdapter = Mapping[Tensor, _Copies] | Callable[[Tensor], _Copies]
-"""Gives the tensors that hold a parameter's weights, its master weights first; None for none."""
+"""Maps a parameter to the tensors that hold its weights, master weights first, or to None."""
 
-# The state keys of ASGD and the variants of Lookahead, which give the weights for an evaluation.
+# The state keys under which ASGD and the variants of Lookahead keep evaluation weights.
 _EVALUATION_KEYS: Final = frozenset(
     {"ax", "slow_param", "slow_params", "slow_buffer", "lookahead_slow_buff", "cached_params"}
 )
@@ -48,10 +48,10 @@ class CopyFinder(Protocol):
     """Finds copies in the optimizers' state that are neither declared nor known by their keys."""
 
     def search(self, *, has_grown: bool) -> None:
-        """Takes a turn to look at the state; ``has_grown`` says whether some of it is new."""
+        """Searches the state once. ``has_grown`` says whether some of the state is new."""
 
     def refresh(self) -> None:
-        """Takes up the results of a search that have arrived from a device."""
+        """Reads the results of a search that have arrived from a device."""
 
     def has_found(self) -> bool:
         """Whether `copies_of` may yield anything."""
@@ -225,8 +225,8 @@ def _gives_evaluation_weights(optimizer_class: str, key: str) -> bool:
 def is_origin(optimizer: Optimizer, key: str) -> bool:
     """Whether state holds the first weights, from which Prodigy measures the distance covered.
 
-    It must stay in place. Shifted, it would also count the steps that updates have taken back, and
-    the step size would grow until the model diverges.
+    That state must not be shifted. Otherwise the distance would include steps that updates have
+    undone, and the step size would grow until the model diverges.
     """
     return key == "p0" and any("Prodigy" in x.__name__ for x in type(optimizer).__mro__)
 

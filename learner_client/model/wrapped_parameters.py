@@ -12,7 +12,7 @@ from learner_client.model.parameters import ModuleParameters
 
 
 def module_parameters_in(parameters: object) -> list[ModuleParameters]:
-    """Returns the object itself if it is one, or else those that it wraps.
+    """Returns the object itself if it is a `ModuleParameters`, or else the ones that it wraps.
 
     A wrapper holds them, or further wrappers, as attributes or in a list, tuple or dictionary.
     """
@@ -32,7 +32,7 @@ def module_parameters_in(parameters: object) -> list[ModuleParameters]:
 
 
 def checked_parameters(parameters: object, *, is_asked: bool) -> ModuleParameters | None:
-    """Returns the one whose weights the checks of updates are to observe, if any.
+    """Returns the `ModuleParameters` whose weights the update checks should observe, if any.
 
     A wrapper may train other weights than the module's. It is therefore checked only if it passes
     on ``check_step``, or if the script asks for checks, here or in the wrapped object.

@@ -66,10 +66,10 @@ class Call(NamedTuple):
 
 
 Job = Callable[Concatenate[Call, P], R]
-"""Takes a `Call` and the arguments. It may raise ``DilocoError`` only after its last exchange."""
+"""Called with a `Call` and the arguments. It may raise ``DilocoError`` only after all exchanges."""
 
 Transfer = Callable[P, Coroutine[Any, Any, R]]
-"""Takes the arguments. Unlike a job's, its result may not contain a `Payload`."""
+"""Called with the arguments. Unlike a job's result, its result may not contain a `Payload`."""
 
 
 class _Envelope(NamedTuple):
@@ -113,7 +113,7 @@ class Calls:
     def __init__(self, ranks: Ranks) -> None:
         self.rank = ranks.rank
         self.world_size = ranks.world_size
-        # Numbers the distinct machines, and gives each rank the number of its own.
+        # Numbers the distinct machines, and lists each rank's machine by that number.
         _, self.machines = ranks.share_distinct(machine.identity())
         self.jobs = Commands(num_local=1)  # The first argument, the `Call`, does not travel.
         self.transfers = Commands()
@@ -121,7 +121,7 @@ class Calls:
         self.held = HandleTable()
         self.on_close: Callable[[], Coroutine[Any, Any, None]] | None = None
         self.failure: DilocoError | None = None
-        with _not_preempting():  # gloo's threads inherit it.
+        with _not_preempting():  # gloo's threads inherit the scheduling policy.
             self._messenger = Messenger(ranks.new_group())
         self._star = ranks.new_star()
         self._replies = Replies(ranks.world_size - 1)
@@ -203,7 +203,7 @@ class Calls:
             try:
                 own_result = job(self._make_call(number, data.get(ROOT_RANK, ())), *args, **kwargs)
             except DilocoError as error:
-                own_error = encode_error(error, self.rank)  # The replies must still be taken.
+                own_error = encode_error(error, self.rank)  # The replies must still be read.
             replies = [_Reply(*x) for x in answers.result(self._timeout_s)]
             payloads = [
                 messenger.receive(rank, tag, x.sizes) for rank, x in enumerate(replies, start=1)
@@ -413,7 +413,7 @@ class Calls:
 
 @contextlib.contextmanager
 def _not_preempting() -> Iterator[None]:
-    """Keeps this thread, and those that it starts, from taking a busy core when they wake.
+    """Keeps this thread, and any that it starts, from preempting another thread when they wake.
 
     Their share of the CPU stays the same. A thread that is preempted while it sends holds a lock,
     on which gloo's own thread spins.
@@ -431,7 +431,7 @@ def _not_preempting() -> Iterator[None]:
 
 
 def _data_tag(number: int) -> int:
-    """Returns the tag of a call's bytes. The next one is that of its exchanges."""
+    """Returns the gloo tag of a call's bytes. The call's exchanges use the next tag."""
     return 2 * number
 
 

@@ -70,7 +70,7 @@ class Commands:
         self.by_name: dict[str, Command] = {}
 
     def add(self, *handlers: Callable[..., object]) -> None:
-        """Registers methods. One replaces the same method of an earlier object.
+        """Registers methods. Each replaces the same method of an earlier object.
 
         Raises:
             TypeError: an argument or the reply has a type that cannot travel.

@@ -14,9 +14,9 @@ T = TypeVar("T")
 class HandleTable:
     """This rank's share of each value, by number.
 
-    On rank 0, a `Handle`, or an object that describes the value, stands for it. The ranks keep
-    their shares for as long as that handle exists, so the learner's own references decide what is
-    kept, as in one process.
+    On rank 0, a `Handle`, or an object that describes the value, stands for the value. The ranks
+    keep their shares for as long as that handle exists, so the learner's own references decide what
+    is kept, as in one process.
 
     Attributes:
         shares: this rank's shares.
@@ -46,7 +46,7 @@ class HandleTable:
 
     def take_released(self) -> list[int]:
         """Returns the values whose handles are gone. The caller must have all ranks `drop` them."""
-        # Several threads may take at once, so a test for emptiness could be outdated.
+        # Several threads may pop at once, so a test for emptiness could be outdated.
         numbers = []
         try:
             while True:

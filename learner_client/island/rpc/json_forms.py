@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from decoupled_diloco.codecs import Payload
 
 Convert = Callable[[Any, list[Payload]], Any]
-"""Takes a value, and the payloads that travel beside the JSON."""
+"""Converts a value, given the list of payloads that travel beside the JSON."""
 
 
 class JsonForm(NamedTuple):

@@ -30,7 +30,7 @@ class Sending(NamedTuple):
     keep: object
 
     def wait(self) -> None:
-        """Blocks until the other rank has taken them."""
+        """Blocks until the other rank has received them."""
         for work in self.works:
             work.wait()
 

@@ -1,12 +1,12 @@
 """Coordinates the training threads of an island's ranks.
 
-All ranks enter `Ranks.on_root` together. Rank 0 does the work there, because it alone hears from
-the synchronizer and knows what a step needs. It sends an order whenever the other ranks must take
-part, and they execute its orders until it sends the result or the error.
+All ranks enter `Ranks.on_root` together. Rank 0 does the work there, because only it talks to the
+synchronizer and knows what a step needs. It sends an order whenever it needs the other ranks, and
+they execute its orders until it sends the result or the error.
 
 All ranks must call a method that is marked as a *collective*, in the same order. Values travel as
-*frames*, which are JSON after its length. Orders use ``_star``, the TCP connections between rank 0
-and each other rank.
+*frames*: a length, and then JSON. Orders use ``_star``, the TCP connections between rank 0 and each
+other rank.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _RAISE: Final = "raise"
 """These two end the orders of one `Ranks.on_root`. No handler can have their names."""
 
 _HEAD_BYTES: Final = 512
-"""Sharing frames up to this size takes one collective. Longer ones take two."""
+"""Sharing frames up to this size needs one collective. Longer frames need two."""
 
 
 class Ranks:
@@ -77,7 +77,7 @@ class Ranks:
         self.rank = dist.get_rank()
         self.world_size = dist.get_world_size()
         self.timeout_s = timeout_s
-        open_files.raise_limit()  # Each other rank takes up to five sockets.
+        open_files.raise_limit()  # Each other rank needs up to five sockets.
         self.group = self.new_group()
         self._star = self.new_star()
         self.orders = Commands(has_reply=False)
@@ -108,7 +108,7 @@ class Ranks:
             return Star(self.rank, self.share, self.timeout_s)
 
     def for_another_thread(self) -> Ranks:
-        """Returns ranks whose `share` and `on_each` may run beside these. A collective."""
+        """Returns a copy whose `share` and `on_each` may run on another thread. A collective."""
         other = copy.copy(self)
         other.group = self.new_group()
         return other
@@ -149,7 +149,7 @@ class Ranks:
     def share_table(self, own: Mapping[str, V]) -> RankTable[V]:
         """Returns a table of every rank's values by tensor name, given this rank's. A collective.
 
-        Names and values are shared apart, because ranks mostly differ only in their values.
+        Names and values are shared separately, because ranks mostly differ only in their values.
         """
         name_pattern, values = split_row(own)
         distinct_values, index_by_rank = self.share_distinct(values)
@@ -225,7 +225,7 @@ class Ranks:
             ):
                 self._are_listening = False
             raise
-        # The flag falls under the lock, so that no other thread's order can follow the result.
+        # Clear the flag under the lock, so that no other thread's order can follow the result.
         with self._sending(Request(_RETURN, {"result": result})):
             self._are_listening = False
         return result

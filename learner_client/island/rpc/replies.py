@@ -24,7 +24,7 @@ class Replies:
         self._failure: OSError | None = None
 
     def expect(self, number: int, keep: object) -> Future[list[Any]]:
-        """Returns a call's replies in the order of the ranks, and refers to ``keep`` until then.
+        """Returns a future of a call's replies by rank, and keeps ``keep`` alive until they come.
 
         Raises:
             OSError: a rank is lost. If that happens later, the future has the error.
@@ -42,7 +42,7 @@ class Replies:
         return future
 
     def collect(self, arrivals: Iterable[tuple[int, Any]]) -> None:
-        """Takes each rank's pairs of a call's number and a reply, until a connection ends."""
+        """Files each arriving reply under its call's number, until a connection ends."""
         try:
             for rank, (number, reply) in arrivals:
                 by_rank = self._pending[number].by_rank

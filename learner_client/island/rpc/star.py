@@ -1,6 +1,6 @@
 """TCP connections from rank 0 to every other rank, which carry JSON values.
 
-gloo takes three packets and two threads for the smallest message, and rank 0 handles a dozen
+gloo needs three packets and two threads for the smallest message, and rank 0 handles a dozen
 messages per rank and round. Tensors still travel over gloo.
 """
 
