@@ -49,7 +49,8 @@ class Source:
         open_blocks: the number of blocks whose samples are mixed at a time.
         was_unnamed: continues the data that the run has leased without a name, if it has any.
         may_grow: declares that samples are only ever appended. If the data is longer than the run
-            has recorded, the source then continues, and no sample repeats before the new ones.
+            has recorded, the source then continues. The new samples precede all repeats, unless a
+            learner already holds or has trained a lease in the next epoch.
         fingerprint: any text that tells this data from other data, such as its files' names in
             order. With leases, a site whose text differs gets a warning. Without it, sites compare
             a few samples of arrays, lists and Hugging Face datasets.

@@ -12,6 +12,7 @@ import dis
 import functools
 import inspect
 import itertools
+import math
 import re
 import weakref
 from collections.abc import Callable, Mapping
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.data_sources import DataSource
 from learner_client.data.mixture import Mixture
+from learner_client.monitoring.progress import log_line
 
 if TYPE_CHECKING:
     from learner_client import Island, Learner
@@ -30,8 +32,8 @@ Weights = Callable[[float], Mapping[str, float]]
 _NUM_PROBES: Final = 200
 _MIN_SIMILARITY: Final = 0.85
 """One letter more or less in a name of four is similar; an added suffix, as in "_hq", is not."""
-_WRITING_OPERATIONS: Final = {"STORE_GLOBAL", "STORE_ATTR", "STORE_SUBSCR"}
-_CONSUMING_NAMES: Final = {"next", "pop", "popleft"}
+_CHANGING_OPERATIONS: Final = {"STORE_ATTR", "STORE_SUBSCR", "DELETE_SUBSCR"}
+_CHANGING_NAMES: Final = {"next", "pop", "popleft", "update", "setdefault", "append", "clear"}
 
 _declared: Final[weakref.WeakKeyDictionary[object, dict[str, DataSource]]] = (
     weakref.WeakKeyDictionary()
@@ -85,6 +87,11 @@ class Stages:
                 return
             # No probe is at 1, because no batch is trained there.
             self._probes = [self._probe((i + 0.5) / _NUM_PROBES) for i in range(_NUM_PROBES)]
+        elif learner.trainer_record.is_root:
+            log_line(
+                "the function of weights may remember its calls, so its later stages are neither "
+                "checked nor forecast; for both, let it return a new dictionary and assign nothing"
+            )
         if failed := next((x for x in self._probes if x.fault and x.progress > now), None):
             self._refuse_misspelling(failed)
             learner.trainer_record.warn(
@@ -173,6 +180,11 @@ def check_sources(learner: Learner | Island, mixture: Mixture) -> None:
                 "run or in an earlier sampler, so this sampler will fail; give every learner the "
                 "same data, and other data another name",
             )
+        elif own.length > first.length:
+            log_line(
+                f"source {own.name!r} grows from {first.length:,} to {own.length:,} samples; the "
+                "new samples follow the furthest position that any learner has leased"
+            )
 
 
 def _is_misspelling(name: str, meant: str) -> bool:
@@ -188,8 +200,26 @@ def _may_keep_state(weights: Weights) -> bool:
     code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
     if code is None:
         return False
-    return not _CONSUMING_NAMES.isdisjoint(code.co_names) or any(
-        x.opname in _WRITING_OPERATIONS
-        or (x.opname == "STORE_DEREF" and x.argval in code.co_freevars)
-        for x in dis.get_instructions(code)
+    instructions = list(dis.get_instructions(code))
+    if any(
+        x.opname == "STORE_GLOBAL" or (x.opname == "STORE_DEREF" and x.argval in code.co_freevars)
+        for x in instructions
+    ):
+        return True
+    changes_object = not _CHANGING_NAMES.isdisjoint(code.co_names) or any(
+        x.opname in _CHANGING_OPERATIONS for x in instructions
     )
+    return changes_object and not _uses_only_constants(weights)
+
+
+def _uses_only_constants(weights: Weights) -> bool:
+    """Whether a function can reach no lasting object, so that it changes only what it builds."""
+    if not inspect.isfunction(weights):
+        return False
+    try:
+        outside = inspect.getclosurevars(weights)
+    except ValueError:  # The script has yet to assign a variable that the function reads.
+        return False
+    defaults = (*(weights.__defaults__ or ()), *(weights.__kwdefaults__ or {}).values())
+    values = (*outside.nonlocals.values(), *outside.globals.values(), *defaults)
+    return all(x is None or x is math or isinstance(x, int | float | str) for x in values)

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import logging
+import math
 import re
 from itertools import islice
 from unittest import mock
@@ -113,12 +114,42 @@ def drop_stages(stages, progress):
     return stages[0]
 
 
-def test_a_function_that_remembers_its_calls_is_not_called_in_advance():
+def make_updater():
+    shared = {"web": 1}
+
+    def weights(progress):
+        if progress > 0.8:
+            shared.update(web=0, books=1)
+        return shared
+
+    return weights
+
+
+def assign_to_default(progress, shared={"web": 1}):  # noqa: B006
+    shared["books"] = shared.get("books") or 9 * (progress > 0.8)
+    return shared
+
+
+def test_a_function_that_remembers_its_calls_is_not_called_in_advance(caplog):
+    caplog.set_level(logging.INFO, "learner_client")
     dropping = functools.partial(drop_stages, [{"web": 1}, {"books": 1}])
+    remembering = Latch(), Latch().__call__, make_closure(), make_updater(), assign_to_default
     with make_learner() as learner:
-        for weights in (Latch(), Latch().__call__, make_closure(), dropping):
+        for weights in (*remembering, dropping):
             batch = next(iter(FleetBatchSampler(learner, SOURCES, 8, weights=weights)))
             assert max(batch) < SOURCES["web"]
+    assert caplog.text.count("later stages are neither checked nor forecast") == 6
+
+
+def test_a_function_that_fills_its_own_dictionary_is_checked(caplog):
+    def weights(progress):
+        shares = {"web": 0.7, "code": 0.3}
+        shares["books" if progress < 0.6 else "boks"] = math.sqrt(progress)
+        return shares
+
+    with make_learner() as learner:
+        FleetBatchSampler(learner, SOURCES, 4, weights=weights)
+    assert re.search(r"STAGES_NOT_FITTED.* at progress 60\..*'boks' has a weight", caplog.text)
 
 
 @pytest.mark.parametrize(
