@@ -213,7 +213,10 @@ class SourceLeases:
 
     def _locate(self, bad: DataRange) -> NamedSetAside:
         """Counts a named source's range from the start of its epoch, as the script does."""
-        epoch, start = divmod(bad.start, self.source.first_length)
+        epoch, end = self.source.find_epoch(bad.start + 1)
+        # That end counts the epoch at the length that the source had at this position.
+        later = (length for position, length in self.source.growth if position > bad.start)
+        start = bad.start - end + next(later, self.source.length)
         return NamedSetAside(epoch, start, start + bad.num_samples, self.source.name)
 
     def skip(self, ranges: Iterable[DataRange]) -> None:

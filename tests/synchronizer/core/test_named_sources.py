@@ -10,6 +10,7 @@ from decoupled_diloco.values.packed_places import PackedPlaces
 from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataLease, DataRange, NamedSetAside, SourceClaims
+from synchronizer_server.core.data.source import SourceLeases
 from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.leader.source_totals import describe_sources
 from tests.support.core.leases_kit import ONE, TWO
@@ -92,6 +93,16 @@ def test_a_join_makes_up_for_a_return_that_no_record_has(leases):
     assert leases.why_lost("a", ONE, ONE, (), may_claim=True, sources=claims) is None
     leases.joined("a", TWO, ONE, (), sources=claims)
     assert count(leases) == (0, 23, 7)
+
+
+@pytest.mark.parametrize(
+    ("position", "epoch", "start"), [(40, 0, 40), (150, 0, 150), (200, 1, 0), (450, 2, 50)]
+)
+def test_a_bad_record_in_a_grown_source_is_named_by_the_longer_epochs(position, epoch, start):
+    grown = SourceLeases.begin(DataSource("web", 200, growth=((50, 100),)))
+    assert grown._locate(DataRange(0, position, position + 1)) == NamedSetAside(
+        epoch, start, start + 1, "web"
+    )
 
 
 def test_a_bad_record_is_named_by_its_epoch_and_position(leases):
