@@ -111,7 +111,7 @@ x-learner: &learner
     DILOCO_INTEGRATION: ${LEARNER_INTEGRATION:-}
     # Not flags, which a LEARNER_IMAGE of release 0.7.0 would refuse.
     HEALTH_NEEDS_STEP: "true"
-    DILOCO_LEARNER_ID_POOL: /var/lib/diloco/run/ids
+    DILOCO_LEARNER_ID_POOL: /var/lib/diloco/run/learner-ids
     DILOCO_CHECKPOINTS: ${DILOCO_CHECKPOINTS:-/var/lib/diloco/run/checkpoints}
     DILOCO_CHECKPOINT_EVERY_S: ${DILOCO_CHECKPOINT_EVERY_S:-60}
     DILOCO_STEP_TIMEOUT_S: ${DILOCO_STEP_TIMEOUT_S:-3600}

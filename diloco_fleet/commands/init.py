@@ -106,7 +106,7 @@ def _commands(words: tuple[str, ...], num_ranks: int | None) -> dict[str, str]:
         "compose_command": _for_compose(line),
         # The chart gives torchrun its number of processes.
         "pod_command": toml_value((program, *words)),
-        "processes": str(num_ranks or 1),
+        "processes": str(num_ranks or 0),
     }
 
 

@@ -9,6 +9,6 @@ FROM decoupled-diloco/learner:dev
 # RUN pip --python /opt/diloco/bin/python install transformers datasets
 # USER 10001
 
-# A container cannot write here, so the script saves its files in DILOCO_RUN_DIR.
+# A container cannot write here. Save files in os.environ.get("DILOCO_RUN_DIR", ".").
 WORKDIR /app
 COPY --chown=10001:10001 . .

@@ -19,7 +19,7 @@ run:
 
 learner:
   automatic: declared
-  # Per pod. Several processes or pods need torchrun in the command.
+  # Per pod; 0 processes means one per GPU. Several processes or pods need torchrun in the command.
   processes: $processes
   gpus: 0
 
