@@ -1,8 +1,8 @@
-/* Gradient and AdamW step of the shipped dense transformer, for windows of 16 tokens.
+/* Gradient, AdamW and Muon for the shipped dense transformer, on windows of 16 tokens.
  *
- * The compiler's command line defines WIDTH, INNER, LAYERS, HEADS, VOCAB and EPSILON. A vector is
- * one feature of a window's tokens, and an activation is [n, features] of them for n windows. Each
- * layer takes a group of windows at once, so that its weights stay in the cache. */
+ * The compiler's command line defines WIDTH, INNER, LAYERS, HEADS, VOCAB, EPSILON and TIED. A
+ * vector is one feature of a window's tokens, and an activation is [n, features] of them for n
+ * windows. Each layer takes a group of windows at once, so that its weights stay in the cache. */
 
 #include <math.h>
 #include <stdint.h>
@@ -41,6 +41,12 @@ typedef struct {
     float embedding[VOCAB * WIDTH];
     Block blocks[LAYERS];
     float norm[WIDTH];
+#if TIED
+#define READOUT embedding
+#else
+#define READOUT lm_head
+    float lm_head[VOCAB * WIDTH];
+#endif
 } Model;
 
 /* The activations that the backward pass needs, without those that are cheap to compute again. */
@@ -295,7 +301,7 @@ static float add_group(const Model *w, Model *dw, const Vec *rotary, const int64
         turn(rows, work->stream + j * WIDTH + i);
     }
     EACH(i, LAYERS) forward(&w->blocks[i], &work->saved[i], rotary, work, n);
-    project(w->norm, w->embedding, &work->last, work->logits, VOCAB, work, n);
+    project(w->norm, w->READOUT, &work->last, work->logits, VOCAB, work, n);
     EACH(j, count) {
         Vec *logits = work->logits + j * VOCAB;
         softmax(logits, VOCAB, share);
@@ -303,8 +309,8 @@ static float add_group(const Model *w, Model *dw, const Vec *rotary, const int64
         EACH(t, T) logits[labels[j * T + t]][t] -= share;
     }
     memset(work->stream, 0, sizeof work->stream);
-    project_back(w->norm, dw->norm, w->embedding, dw->embedding, &work->last, work->logits, VOCAB,
-                 work, n);
+    project_back(w->norm, dw->norm, w->READOUT, dw->READOUT, &work->last, work->logits, VOCAB, work,
+                 n);
     for (int i = LAYERS; i--;)
         backward(&w->blocks[i], &dw->blocks[i], &work->saved[i], rotary, work, n);
     EACH(j, count) for (int i = 0; i < WIDTH; i += T) {
@@ -338,5 +344,62 @@ void adamw(float *restrict w, const float *dw, float *restrict first, float *res
         first[i] = beta1 * first[i] + (1 - beta1) * g;
         second[i] = beta2 * second[i] + (1 - beta2) * g * g;
         w[i] -= rate * decay[i] * w[i] + length * first[i] / (sqrtf(second[i]) + 1e-8f * root);
+    }
+}
+
+/* Muon keeps a matrix like an activation, as [strips, rows] vectors of T columns each. This gives
+ * its rows from `first` on. */
+INLINE Matrix in_strips(const Vec *x, int first, int rows, int strips) {
+    return (Matrix){FLOATS(x + first), rows - first, T, T, 1, strips, rows * T};
+}
+
+/* y = x x^T. The blocks above the diagonal are copied from those below it. */
+static void gram_of(const Vec *x, Vec *y, int rows, int strips) {
+    _Alignas(64) Vec turned[2][strips * T];
+    for (int i = 0; i < rows; i += 2 * T) {
+        EACH(j, strips) EACH(c, 2) turn(x + j * rows + i + c * T, turned[c] + j * T);
+        product(in_strips(x, i, rows, strips), 2, turned[0], strips * T, y + i / T * rows + i, 1,
+                rows, 0);
+    }
+    EACH(j, rows / T) EACH(i, j) turn(y + i * rows + j * T, y + j * rows + i * T);
+}
+
+/* One Newton-Schulz iteration from x to y, with Muon's coefficients. PyTorch runs it in bf16. */
+static void iterate(const Vec *x, Vec *y, int rows, int strips) {
+    _Alignas(64) Vec gram[rows / T * rows], factor[rows / T * rows];
+    gram_of(x, gram, rows, strips);
+    gram_of(gram, factor, rows, rows / T);
+    EACH(i, rows / T * rows) factor[i] = 2.0315f * factor[i] - 4.775f * gram[i];
+    EACH(i, rows) factor[i / T * rows + i][i % T] += 3.4445f;
+    for (int j = 0; j < strips; j += 2)
+        product(in_strips(factor, 0, rows, rows / T), 2, x + j * rows, rows, y + j * rows, 1, rows,
+                0);
+}
+
+/* Where Muon keeps element (r, c) of a matrix. It transposes a tall one. */
+INLINE int place(unsigned r, unsigned c, int outputs, int inputs) {
+    return outputs > inputs ? (r / T * inputs + c) * T + r % T : (c / T * outputs + r) * T + c % T;
+}
+
+/* Takes Muon's step along `clip * dw`, on the matrix [outputs, inputs] that begins at `start`. */
+void muon(float *restrict w, const float *dw, float *restrict momentum, int start, int outputs,
+          int inputs, float clip, float rate, float mu, float decay) {
+    int size = outputs * inputs / T, rows = outputs < inputs ? outputs : inputs;
+    _Alignas(64) Vec x[2][size], squares = {0};
+    EACH(i, size) {
+        Vec fresh = (1 - mu) * clip * ((Vec *)(dw + start))[i], *kept = (Vec *)(momentum + start);
+        kept[i] = fresh + mu * kept[i];
+        x[1][i] = fresh + mu * kept[i];
+        squares += x[1][i] * x[1][i];
+    }
+    float sum = 0;
+    EACH(t, T) sum += squares[t];
+    float scale = 1 / fmaxf(sqrtf(sum), 1e-7f), length = 0.2f * rate * sqrtf(size / rows * T);
+    EACH(r, outputs) EACH(c, inputs)
+        FLOATS(x[0])[place(r, c, outputs, inputs)] = scale * FLOATS(x[1])[r * inputs + c];
+    EACH(i, 5) iterate(x[i % 2], x[1 - i % 2], rows, size / rows);
+    EACH(r, outputs) EACH(c, inputs) {
+        float *at = w + start + r * inputs + c;
+        *at -= rate * decay * *at + length * FLOATS(x[1])[place(r, c, outputs, inputs)];
     }
 }

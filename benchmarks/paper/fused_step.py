@@ -12,10 +12,9 @@ import functools
 import math
 import subprocess
 import tempfile
-from collections import defaultdict
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -44,6 +43,7 @@ def _compiled(config: ModelConfig) -> ctypes.CDLL:
         "HEADS": config.num_heads,
         "VOCAB": config.vocab_size,
         "EPSILON": config.norm_epsilon,
+        "TIED": int(config.tie_embeddings),
     }
     flags = ["-O3", "-march=native", "-mtune=generic", "-fno-math-errno", "-shared", "-fPIC"]
     flags += ["-Wno-psabi"]  # Only inlined functions take vectors wider than a register.
@@ -56,20 +56,12 @@ def _compiled(config: ModelConfig) -> ctypes.CDLL:
     library.gradient.argtypes = [ctypes.c_void_p] * 5 + [ctypes.c_int]
     library.gradient.restype = ctypes.c_float
     library.adamw.argtypes = [ctypes.c_void_p] * 5 + [ctypes.c_int] * 3 + [ctypes.c_float] * 4
+    library.muon.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int] * 3 + [ctypes.c_float] * 4
     return library
 
 
-def _orthogonalized(matrices: Array) -> Array:
-    """Muon's iteration on fp32 [count, k, n], where k is at most n. PyTorch runs it in bf16."""
-    x: Array = matrices / np.maximum(np.linalg.norm(matrices, axis=(1, 2), keepdims=True), 1e-7)
-    for _ in range(5):
-        gram = x @ x.transpose(0, 2, 1).copy()
-        x = 3.4445 * x + (2.0315 * gram @ gram - 4.775 * gram) @ x
-    return x
-
-
 class FusedTrainee:
-    """A `Trainee` for synthetic tapes with full batches, and its `Parameters` and `InnerState`."""
+    """A `Trainee` for synthetic tapes, and its `Parameters` and `InnerState`."""
 
     def __init__(self, setup: Setup) -> None:
         assert isinstance(setup.config, ModelConfig)
@@ -79,7 +71,10 @@ class FusedTrainee:
         run = setup.run
         self.tensors = ModuleParameters(model).tensors
         self._clock = ScheduleClock(run.num_fragments / run.sync_interval, float(run.num_fragments))
+        self._shard = 0
         self._batches = setup.batches(0, 0)
+        self._share = 1.0
+        self._owed = 0.0
         self._count = 0
         text = np.asarray(setup.corpus.train)
         self._windows = np.lib.stride_tricks.sliding_window_view(text, _LENGTH + 1)[::_LENGTH]
@@ -102,7 +97,8 @@ class FusedTrainee:
     def _assign_optimizers(self) -> None:
         self._views: dict[str, Array] = {}
         self._adamw_ranges: list[list[int]] = []
-        places = defaultdict(list)
+        self._muon_matrices: list[tuple[int, ...]] = []
+        """The start and the shape of each."""
         settings = self._setup.trainer
         stop = 0
         for spec in self.tensors:
@@ -111,13 +107,11 @@ class FusedTrainee:
             self._views[spec.name] = self._state[0, start:stop].reshape(spec.shape)
             self._state[4, start:stop] = settings.weight_decay * (len(spec.shape) > 1)
             if settings.inner_optimizer == "muon" and spec.name.endswith("_proj.weight"):
-                own = np.arange(start, stop).reshape(spec.shape)
-                places[own.size].append(own.T if own.shape[0] > own.shape[1] else own)
+                self._muon_matrices.append((start, *spec.shape))
             elif self._adamw_ranges and self._adamw_ranges[-1][1] == start:
                 self._adamw_ranges[-1][1] = stop
             else:
                 self._adamw_ranges.append([start, stop])
-        self._muon_places = [np.stack(x).copy() for x in places.values()]
 
     @property
     def parameters(self) -> FusedTrainee:
@@ -136,13 +130,21 @@ class FusedTrainee:
 
     def follow(self, entry: TraceEntry) -> None:
         """See `Trainee`."""
-        assert entry.batch_share in {0.0, 1.0}, "batches are full"
         if entry.HasField("shard"):
-            self._batches = self._setup.batches(entry.shard.shard, entry.shard.position)
+            self._seek(entry.shard.shard, entry.shard.position)
+        elif entry.HasField("batch_share"):
+            self._share = entry.batch_share
+
+    def _seek(self, shard: int, position: int) -> None:
+        self._shard = shard
+        self._batches = self._setup.batches(shard, position)
 
     def step(self, global_step: int) -> int:
-        """See `Trainee`."""
-        tokens = self.next_batch()
+        """See `Trainee`. A partial batch is rounded as in `ShippedTrainee`."""
+        full = self.next_batch()
+        wanted = self._share * len(full) + self._owed
+        tokens = full[: max(round(wanted), 1)]
+        self._owed = max(wanted - len(tokens), -0.5)
         self.backward(tokens[:, :-1], tokens[:, 1:])
         self.descend(global_step)
         return len(tokens) * _LENGTH
@@ -163,7 +165,7 @@ class FusedTrainee:
     def descend(self, global_step: int) -> None:
         """Takes the optimizer's step."""
         settings = self._setup.trainer
-        weights, gradient, first = self._state[:3]
+        gradient = self._state[1]
         norm = math.sqrt(gradient @ gradient) + 1e-6
         clip = min((settings.gradient_clip or math.inf) / norm, 1.0)
         rate = learning_rate_at(self._clock.read(global_step), settings)
@@ -171,12 +173,9 @@ class FusedTrainee:
         numbers = self._count, clip, rate, settings.beta1, settings.beta2
         for bounds in self._adamw_ranges:
             self._library.adamw(*self._pointers, *bounds, *numbers)
-        for places in self._muon_places:
-            mu = settings.muon_momentum
-            fresh = (1 - mu) * clip * gradient[places]
-            first[places] = momentum = fresh + mu * first[places]
-            update = 0.2 * math.sqrt(places.shape[2]) * _orthogonalized(fresh + mu * momentum)
-            weights[places] = (1 - rate * settings.weight_decay) * weights[places] - rate * update
+        muon_numbers = clip, rate, settings.muon_momentum, settings.weight_decay
+        for matrix in self._muon_matrices:
+            self._library.muon(*self._pointers[:3], *matrix, *muon_numbers)
 
     def _parts(self, fragment: Fragment) -> list[Array]:
         return [
@@ -205,3 +204,23 @@ class FusedTrainee:
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """See `InnerState`."""
         self._state[2:4], self._count = state["moments"].numpy(), int(state["count"])
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns all that decides its further steps. The weights are not copied."""
+        return {
+            "weights": self.weights,
+            "inner": self.capture(),
+            "clock": self._clock.state(),
+            "place": (self._shard, self._batches.position),
+            "share": self._share,
+            "owed": self._owed,
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continues from the result of `state_dict`."""
+        self.weights.copy_(state["weights"])
+        self.restore(state["inner"])
+        self._clock.restore(state["clock"])
+        self._seek(*state["place"])
+        self._share = state["share"]
+        self._owed = state["owed"]
