@@ -6,6 +6,8 @@ import math
 import shutil
 import tempfile
 import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -26,10 +28,9 @@ from benchmarks.paper.variants import (
 )
 from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.v1.tape_pb2 import TapeRound
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.planning.model import FleetModel
-from diloco_fleet.planning.simulate import make_timelines, simulate
+from diloco_fleet.planning.simulate import ScaleOutcome, make_timelines, simulate
 from diloco_fleet.planning.timeline import Timeline
 from diloco_fleet.replay.host import Trainer, vector_of
 from diloco_fleet.replay.run import replay
@@ -51,12 +52,17 @@ MODELS: Final = ("mlp", "transformer")
 WIDE = "tiny-wide"
 ONE_LAYER = "one-layer"
 MILLION = "million"
+UNTIED_SMALL = "untied-small"
+UNTIED_MILLION = "untied-million"
+_UNTIED: Final = {"num_heads": 4, "tie_embeddings": False}
 SHAPES: Final[dict[str, dict[str, Any]]] = {
     WIDE: {"intermediate_size": 288},
     ONE_LAYER: {"num_layers": 1, "hidden_size": 128, "num_heads": 4, "intermediate_size": 256},
     MILLION: {"num_layers": 4, "hidden_size": 160, "num_heads": 5, "intermediate_size": 320},
+    UNTIED_SMALL: {"num_layers": 2, "hidden_size": 64, "intermediate_size": 128, **_UNTIED},
+    UNTIED_MILLION: {"num_layers": 5, "hidden_size": 128, "intermediate_size": 320, **_UNTIED},
 }
-"""Changes to the preset ``tiny``, which give it 505k, 197k and 1.07M parameters."""
+"""Changes to the preset ``tiny``, which give it 505k, 197k, 1.07M, 115k and 1.01M parameters."""
 SEQUENCE_LENGTH: Final = 16
 _PACKAGES: Final = ("decoupled_diloco", "synchronizer_server", "learner_client", "diloco_fleet")
 _FLEET: Final = FleetModel(chips=1.2e6, params=2e9, mtbi=math.inf)
@@ -125,6 +131,7 @@ class Trained:
         mean_age: merges of its fragment that the base of a merged push had missed.
         initial_loss: the held-out loss before the first step.
         forgetting: the mean squared change of the outputs for inputs that were not trained on.
+        curve: the tokens so far and the loss on a part of the held-out text, during a long run.
     """
 
     loss: float
@@ -140,6 +147,7 @@ class Trained:
     mean_age: float | None = None
     initial_loss: float | None = None
     forgetting: float | None = None
+    curve: Sequence[Sequence[float]] = ()
 
 
 class Scores(TypedDict):
@@ -169,7 +177,7 @@ class _Shipped:
     start: Weights | None
 
     def trainer(self, trial: Trial, num_global_steps: int) -> Trainer:
-        setup = _setup(trial, self.corpus, num_global_steps, self.start)
+        setup = setup_for(trial, self.corpus, num_global_steps, self.start)
         if trial.model == "mlp":
             return partial(SmallTrainee, setup.corpus, setup.trainer)
         if trial.is_fused and shutil.which(COMPILER):
@@ -177,7 +185,7 @@ class _Shipped:
         return ShippedTrainer(setup)
 
     def model_of(self, trial: Trial, layout: Layout, vectors: list[Tensor]) -> SmallModel | Model:
-        setup = _setup(trial.with_run(num_learners=1), self.corpus, trial.steps, self.start)
+        setup = setup_for(trial.with_run(num_learners=1), self.corpus, trial.steps, self.start)
         model = SmallModel(trial.seed) if trial.model == "mlp" else setup.build_model()
         parameters = ModuleParameters(model)
         for fragment, vector in zip(layout.fragments, vectors, strict=True):
@@ -206,47 +214,57 @@ def train_workload(trial: Trial, workload: Workload) -> Trained:
         scores = workload.measure(trial, layout, vectors)
         cpu_s = time.process_time() - began
         return Trained(**scores, num_tokens=num_tokens, cpu_s=cpu_s)
-    recorder = RelayedTape(trial.sites) if trial.sites else SyntheticTape()
     probe = workload.trainer(trial, trial.steps)()
     layout = layout_in(trial.run, probe.parameters.tensors)
     trial = trial.with_run(num_fragments=layout.num_fragments)  # `layer` gives fewer
-    with late_updates(trial.lag_s):
-        outcome = simulate(_fleet_for_budget(trial), trial.run, tape=recorder)
-    trainer = workload.trainer(trial, outcome.merging.num_rounds)
-    decay = partial(with_outer_decay, trial.run, outcome.merging.num_rounds)
-    ages: list[int] = []
-
-    def count_ages(merged: TapeRound) -> None:
-        step = merged.global_step
-        count = layout.num_fragments
-        ages.extend(merges_between(x.base_step, step, count) for x in merged.contributions)
-
     with (
-        tempfile.TemporaryDirectory() as folder,
+        simulated(trial) as (tape, outcome),
         decayed_residual(trial.residual_decay),
         narrower_bands(trial.band),
     ):
-        recorder.write(path := Path(folder) / "trial.tape")
+        trainer = workload.trainer(trial, outcome.merging.num_rounds)
+        decay = partial(with_outer_decay, trial.run, outcome.merging.num_rounds)
         result = replay(
-            Tape(path),
+            tape,
             trainer,
             settings=decay if trial.outer_decay else None,
-            on_round=count_ages,
             host=MomentumResettingHost(trainer, layout) if trial.momentum_reset else None,
         )
+        figures = fleet_figures(tape, outcome)
     scores = workload.measure(trial, result.layout, result.published)
-    return Trained(
-        **scores,
-        num_tokens=result.num_tokens,
-        cpu_s=time.process_time() - began,
-        goodput=outcome.availability.goodput,
-        participation=outcome.merging.participation,
-        measured_h=outcome.merging.measured_h,
-        merges=result.global_step / layout.num_fragments,
-        num_recoveries=len(outcome.recoveries),
-        num_failovers=outcome.num_failovers,
-        mean_age=sum(ages) / max(len(ages), 1),
-    )
+    cpu_s = time.process_time() - began
+    return Trained(**scores, **figures, num_tokens=result.num_tokens, cpu_s=cpu_s)
+
+
+@contextmanager
+def simulated(trial: Trial) -> Iterator[tuple[Tape, ScaleOutcome]]:
+    """Simulates the trial's fleet for its token budget. The tape exists until the block ends."""
+    recorder = RelayedTape(trial.sites) if trial.sites else SyntheticTape()
+    with late_updates(trial.lag_s):
+        outcome = simulate(_fleet_for_budget(trial), trial.run, tape=recorder)
+    with tempfile.TemporaryDirectory() as folder:
+        recorder.write(path := Path(folder) / "trial.tape")
+        yield Tape(path), outcome
+
+
+def fleet_figures(tape: Tape, outcome: ScaleOutcome) -> dict[str, Any]:
+    """Returns the fields of `Trained` that the simulation decides."""
+    count = tape.settings.num_fragments
+    rounds = [x.round for x in tape if x.HasField("round")]
+    ages = [
+        merges_between(push.base_step, merged.global_step, count)
+        for merged in rounds
+        for push in merged.contributions
+    ]
+    return {
+        "goodput": outcome.availability.goodput,
+        "participation": outcome.merging.participation,
+        "measured_h": outcome.merging.measured_h,
+        "merges": rounds[-1].global_step / count,
+        "num_recoveries": len(outcome.recoveries),
+        "num_failovers": outcome.num_failovers,
+        "mean_age": sum(ages) / max(len(ages), 1),
+    }
 
 
 def train_data_parallel(
@@ -316,9 +334,10 @@ class _TrialSetup(Setup):
         return model
 
 
-def _setup(
+def setup_for(
     trial: Trial, corpus: Corpus, num_global_steps: int, start: Weights | None = None
 ) -> Setup:
+    """Returns the model, the data and the `settings_for` a trial's learners."""
     settings = settings_for(trial, num_global_steps)
     config = replace(config_for(settings, corpus.info), **SHAPES.get(trial.model, {}))
     run = replace(trial.run, num_learners=settings.num_shards)

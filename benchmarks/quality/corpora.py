@@ -16,6 +16,7 @@ from benchmarks.quality.runs import (
     DISTILGPT2,
     EXPERTS,
     FINE_TUNED,
+    LONG_MODELS,
     LORA,
     MLP,
     MOE,
@@ -32,6 +33,9 @@ MIN_TEXT_BYTES: Final = 10_000_000
 _LEFT_OUT: Final = ("test", "site-packages", "dist-packages", "config-", "_sysconfigdata")
 """Standard library files that are malformed on purpose or differ between installations."""
 _TORCH_PACKAGES: Final = ("autograd", "distributed", "fx", "nn", "optim", "utils")
+_MORE_TORCH_PACKAGES: Final = ("_dynamo", "_functorch", "_inductor", "ao", "onnx")
+_MIN_LONG_BYTES: Final = 26_000_000
+"""For 20M tokens. A shrunken island skips part of each batch, and some learners fail less."""
 
 
 def _standard_library() -> list[str]:
@@ -58,10 +62,12 @@ def write_text(sources: Sequence[str], folder: Path, held_out: float) -> Corpus:
     return open_corpus(folder)
 
 
-def _long_text(sources: Sequence[str], folder: Path) -> Corpus:
+def _long_text(sources: Sequence[str], folder: Path, min_bytes: int = MIN_TEXT_BYTES) -> Corpus:
     text = write_text(sources, folder, 0.01)
-    if (size := text.info.num_tokens) < MIN_TEXT_BYTES:
-        raise ValueError(f"the text has {size:,} bytes; give 10 MB or more with --data")
+    if (size := text.info.num_tokens) < min_bytes:
+        raise ValueError(
+            f"the text has {size:,} bytes; give {min_bytes / 1e6:g} MB or more with --data"
+        )
     return text
 
 
@@ -87,3 +93,9 @@ def write_pinned_corpora(folder: Path, sources: Sequence[str]) -> dict[str, Corp
         **dict.fromkeys((FINE_TUNED, LORA, DISTILGPT2), other),
         CONVNET: open_corpus(folder / CONVNET),
     }
+
+
+def write_long_corpora(folder: Path, sources: Sequence[str]) -> dict[str, Corpus]:
+    """The same for the runs that never repeat their data, from 31 MB of torch's sources."""
+    sources = sources or torch_files("*.py", *_TORCH_PACKAGES, *_MORE_TORCH_PACKAGES)
+    return dict.fromkeys(LONG_MODELS, _long_text(sources, folder / "text", _MIN_LONG_BYTES))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
+import math
 import os
 import random
 import tempfile
@@ -12,10 +14,14 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.harness.churned_fleet import run_fleet
+from benchmarks.harness.released import ROOT
+from benchmarks.paper.long_training import train_long
 from benchmarks.paper.training import (
     MILLION,
     ONE_LAYER,
     SEQUENCE_LENGTH,
+    UNTIED_MILLION,
+    UNTIED_SMALL,
     WIDE,
     Trained,
     Trial,
@@ -26,6 +32,7 @@ from benchmarks.paper.training import (
     train_workload,
 )
 from benchmarks.quality import narrow_tasks, scripts
+from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.storage.files import write_file
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import SYNCHRONIZER, RunFiles
@@ -61,6 +68,19 @@ KILL_EVERY: Final = 25 * H
 """Global steps between two kills, in the mean."""
 DOWN_FOR: Final = 6 * H
 """Steps that a simulated crash costs a learner. Real kills cost four learners as much, 6 %."""
+FAILURES: Final = {
+    "chips": 1.2e6,
+    "mtbi": TIME["y"],
+    "slice_chips": 9375,
+    "crash_every": 2 * TIME["h"],
+}
+"""The worst cell of the paper's Table 2, made a little worse.
+
+Each of eight islands has 16 slices instead of 37, so it shrinks further. Whole learners crash too.
+"""
+LONG_MODELS: Final = (UNTIED_MILLION, UNTIED_SMALL)
+"""Their runs go through `train_long`."""
+CHECKPOINTS = ROOT / "artifacts/quality-checkpoints"
 
 _STEP_S: Final = {
     DENSE: (4e-3, 10e-6),
@@ -83,8 +103,12 @@ _FUSED_STEP_S: Final = {
     ONE_LAYER: (4e-4, 12e-6),
     FINE_TUNED: (4e-4, 12e-6),
     MILLION: (2e-3, 70e-6),
+    UNTIED_SMALL: (3e-4, 8e-6),
+    UNTIED_MILLION: (2e-3, 66e-6),
 }
 """The same for `FusedTrainee`."""
+_MUON_S: Final = {UNTIED_SMALL: 1.5e-3, UNTIED_MILLION: 36e-3}
+"""What Muon adds to an inner step, where that matters."""
 _REPLAYED_ROUND_S, _REAL_ROUND_S, _START_S = 0.7e-3, 7e-3, 4.0
 """The same per learner and round, and for the start of a process."""
 
@@ -97,6 +121,7 @@ class Run:
         learners: M; 0 is data-parallel.
         churn: real processes of which learners are killed, in place of a replayed tape.
         crashes: learners of the simulated fleet die as often, and recover from their peers.
+        failures: the simulated fleet has `FAILURES`.
         stale: updates reach learner i later by i times H steps, so its pushes have the age i.
         halves_residual: the synchronizer adds only half of an update's rounding error to the next.
         changes: settings of the run by name, sorted.
@@ -110,6 +135,7 @@ class Run:
     learners: int = 0
     churn: bool = False
     crashes: bool = False
+    failures: bool = False
     stale: bool = False
     outer_decay: bool = False
     momentum_reset: bool = False
@@ -144,12 +170,24 @@ class Run:
         if self.crashes:
             every, down = (x * trial.fleet.step for x in (self.learners * KILL_EVERY, DOWN_FOR))
             trial = trial.with_fleet(crash_every=every, restart=down)
+        if self.failures:
+            trial = trial.with_fleet(**FAILURES)
         return replace(trial, lag_s=self.stale * H * trial.fleet.step)
 
     @property
     def is_fused(self) -> bool:
         """Whether `FusedTrainee` can take its inner steps."""
         return self.model in _FUSED_STEP_S and not (self.churn or self.momentum_reset)
+
+    @property
+    def can_pause(self) -> bool:
+        """Whether it keeps a checkpoint, from which a later call continues."""
+        return self.model in LONG_MODELS
+
+    def checkpoint(self, corpus: Corpus) -> Path:
+        """Returns the file of its checkpoint on this text."""
+        name = hashlib.sha256(f"{self} {corpus.info.hash}".encode()).hexdigest()[:16]
+        return CHECKPOINTS / f"{name}.safetensors"
 
     @property
     def targets_per_step(self) -> int:
@@ -165,6 +203,8 @@ class Run:
     def step_s(self) -> float:
         """Estimated processor time of one step of all learners."""
         fixed, per_token = (_FUSED_STEP_S if self.is_fused else _STEP_S)[self.model]
+        if ("inner_optimizer", "muon") in self.inner:
+            fixed += _MUON_S.get(self.model, 0.0)
         merging = self.learners * (_REAL_ROUND_S if self.churn else _REPLAYED_ROUND_S)
         return max(self.learners, 1) * fixed + self.batch * per_token + merging
 
@@ -202,14 +242,17 @@ def _script(model: str, data: Path) -> scripts.Script:
     return scripts.text_mlp(data) if model == MLP else scripts.distilgpt2(data)
 
 
-def perform(run: Run, data: Path, slowness: float = 1.0) -> Trained:
+def perform(run: Run, data: Path, slowness: float = 1.0, deadline: float = math.inf) -> Trained:
     """Trains a run on the corpus in the folder ``data``; churn is paced by `slowness_here`.
 
     `FINE_TUNED` and `LORA` are pre-trained on the corpus beside theirs that is named `ONE_LAYER`.
+    A run that `can_pause` does so after the ``deadline``; see `train_long`.
     """
     if run.model in {SGD, LORA, MLP, CONVNET, DISTILGPT2, *NARROW_TASKS}:
         return train_workload(run.trial(), _script(run.model, data))
     corpus = open_corpus(data)
+    if run.can_pause:
+        return train_long(run.trial(), corpus, run.checkpoint(corpus), deadline)
     if run.model == FINE_TUNED:
         return train(run.trial(), corpus, _pre_trained(data.with_name(ONE_LAYER)))
     if not run.churn:

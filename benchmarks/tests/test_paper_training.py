@@ -9,18 +9,22 @@ import numpy as np
 import pytest
 import torch
 
+from benchmarks.paper import long_training
 from benchmarks.paper.fused_step import FusedTrainee
+from benchmarks.paper.long_training import PausedError, train_long
 from benchmarks.paper.small_model import VOCAB_SIZE, SmallModel, SmallTrainee, windows_at
 from benchmarks.paper.training import (
     MILLION,
+    UNTIED_SMALL,
     WIDE,
     Trial,
-    _setup,
+    setup_for,
     train,
     train_data_parallel,
 )
 from decoupled_diloco.layout import layout_in
-from decoupled_diloco.v1.trace_pb2 import TraceEntry
+from decoupled_diloco.recipes import FAST, RECIPES
+from decoupled_diloco.v1.trace_pb2 import ShardPlace, TraceEntry
 from diloco_fleet.replay.host import vector_of
 from diloco_fleet.replay.trainer import ShippedTrainer
 from learner_client.train.corpus import open_corpus, write_corpus
@@ -60,14 +64,20 @@ def test_the_step_in_numpy_is_that_of_autograd_and_the_shipped_optimizer(corpus)
 
 @pytest.mark.parametrize(
     ("model", "optimizer"),
-    [("micro", "adamw"), (WIDE, "adamw"), (MILLION, "adamw"), ("micro", "muon")],
+    [
+        ("micro", "adamw"),
+        (WIDE, "adamw"),
+        (MILLION, "adamw"),
+        ("micro", "muon"),
+        (UNTIED_SMALL, "muon"),
+    ],
 )
 def test_the_fused_step_is_that_of_the_shipped_trainer(corpus, model, optimizer, monkeypatch):
     monkeypatch.setattr(torch.Tensor, "bfloat16", torch.Tensor.clone)  # PyTorch's Muon in fp32
     inner = (("beta1", 0.8), ("inner_optimizer", optimizer), ("muon_momentum", 0.6))
     # 19 windows for each learner make a full group of the kernel, and an odd rest.
     trial = replace(SHORT, model=model, inner=inner, batch=608, learning_rate=0.003)
-    setup, entry, moves = _setup(trial.with_run(num_fragments=24), corpus, 40), TraceEntry(), []
+    setup, entry, moves = setup_for(trial.with_run(num_fragments=24), corpus, 40), TraceEntry(), []
     entry.shard.shard, entry.shard.position = 1, 3
     for trainee in (ShippedTrainer(setup)(), FusedTrainee(setup)):
         layout = layout_in(setup.run, trainee.parameters.tensors)
@@ -85,6 +95,50 @@ def test_fused_learners_merge_and_recover_like_the_shipped_ones(corpus):
     shipped, fused = (train(replace(trial, is_fused=x), corpus) for x in (False, True))
     assert fused.num_recoveries == shipped.num_recoveries > 0
     assert fused.loss == pytest.approx(shipped.loss, rel=1e-3)
+
+
+def test_a_shrunken_island_takes_the_same_part_of_a_batch_as_a_shipped_learner(corpus):
+    setup = setup_for(replace(SHORT, model="micro", batch=128), corpus, 40)
+    for trainee in (ShippedTrainer(setup)(), FusedTrainee(setup)):
+        trainee.follow(TraceEntry(shard=ShardPlace(shard=1)))
+        trainee.follow(TraceEntry(batch_share=0.7))
+        assert [trainee.step(step) // 16 for step in range(5)] == [3, 3, 2, 3, 3]
+
+
+@pytest.mark.parametrize("is_one_job", [True, False])
+def test_a_long_run_that_pauses_ends_like_one_that_does_not(
+    corpus, tmp_path, monkeypatch, is_one_job
+):
+    monkeypatch.setattr(long_training, "NUM_LEGS", 6)
+    trial = Trial(
+        model=UNTIED_SMALL,
+        steps=48,
+        batch=128,
+        learning_rate=0.003,
+        is_fused=True,
+        data_parallel=is_one_job,
+        lag_s=10.0,
+    )
+    trial = trial.with_run(recipe=FAST, **RECIPES[FAST] | {"sync_interval": 4, "num_fragments": 4})
+    trial = trial.with_run(num_learners=2).with_fleet(
+        params=1e6, crash_every=60.0, restart=4.0, mtbi=4e7, slice_chips=150_000
+    )
+    whole = train(trial, corpus)
+    assert is_one_job or (whole.num_recoveries and whole.mean_age)
+    for _ in range(5):
+        with pytest.raises(PausedError):
+            train_long(trial, corpus, tmp_path / "checkpoint", deadline=0)
+    resumed = train_long(trial, corpus, tmp_path / "checkpoint", deadline=0)
+    assert replace(resumed, cpu_s=0, curve=()) == replace(whole, cpu_s=0, accuracy=None)
+    tokens, losses = zip(*resumed.curve, strict=True)
+    assert (len(tokens), tokens[-1]) == (6, whole.num_tokens)
+    assert losses[0] > losses[-1] == pytest.approx(whole.loss, abs=1e-4)
+
+
+def test_a_long_run_refuses_to_repeat_its_data(corpus, tmp_path):
+    trial = replace(SHORT, model=UNTIED_SMALL, steps=len(corpus.train) // SHORT.batch + 9)
+    with pytest.raises(ValueError, match="would repeat a text"):
+        train_long(trial, corpus, tmp_path / "checkpoint")
 
 
 @pytest.mark.parametrize("model", ["mlp", "transformer"])

@@ -9,11 +9,14 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.paper.training import Trained, settings_for
+from benchmarks.paper.long_training import PausedError
+from benchmarks.paper.training import UNTIED_MILLION, Trained, settings_for
 from benchmarks.quality.__main__ import main, work
 from benchmarks.quality.cells import FORMS, cells_of, runs_left, survey
 from benchmarks.quality.optimizer_report import optimizer_markdown
 from benchmarks.quality.optimizers import OPTIMIZERS, SEEDS
+from benchmarks.quality.paper_report import paper_markdown
+from benchmarks.quality.paper_table import PAPER
 from benchmarks.quality.report import markdown, trend
 from benchmarks.quality.runs import DENSE, MOE, VISION, Ledger, Run, perform
 from benchmarks.quality.search import value_of
@@ -133,6 +136,57 @@ def test_the_gain_that_is_kept_counts_from_nesterov_with_as_many_learners():
     text = optimizer_markdown(form, survey(form, results)[0])
     assert text.count("bands | Newton-Schulz on whole matrices | 75 | 75, 75, 75 |") == 2
     assert text.count("tiles | Newton-Schulz on whole matrices | 10 |") == 2
+
+
+def paper_results(goodput=0.85):
+    """The best rate is 0.0141, and Muon's fleets do better at H = 8. Runs are in their order."""
+    results = {}
+    while wanted := survey(PAPER, results)[1]:
+        run = wanted[0]
+        loss = 1 + math.log(run.learning_rate / 0.0141) ** 2
+        if run.learners and value_of(run, "inner_optimizer") == "muon":
+            loss *= 1 + 0.02 * abs(value_of(run, "sync_interval") - 8) / 4
+        loss *= 1 + 0.003 * run.failures
+        results[run] = Trained(loss=loss, num_tokens=1, cpu_s=1.0, goodput=goodput)
+    return results
+
+
+def test_the_papers_table_measures_the_required_bar_first_and_confirms_a_search_after_a_miss():
+    results = paper_results()
+    assert {x.seed for x in results} == {0, 5, 6}
+    large = [x for x in results if x.model == UNTIED_MILLION]
+    assert not any(x.learners for x in large if x.seed == 0)
+    reported = [x for x in large if x.seed]
+    assert [(x.learners, x.failures) for x in reported[:8:2]] == [(8, False), (8, True)] * 2
+    assert {x.learning_rate for x in reported} == {0.0141}
+    confirmed = [x for x in reported if x.learners and x.trial().run.num_fragments != 12]
+    assert [value_of(x, "inner_optimizer") for x in confirmed] == ["muon"] * 2
+    text = paper_markdown(survey(PAPER, results)[0])
+    assert "failures | Muon | 0.5 | 0.30 | 0.30, 0.30 | met |" in text
+    assert "data-parallel | Muon | 1 | 2.00 | 2.00, 2.00 | **missed** |" in text
+    assert "searched settings | Muon | 1 | 0.00 | 0.00, 0.00 | met |" in text
+    assert "searched settings | AdamW" not in text
+    assert "| M = 8, no grace window |" in text
+    assert "| M = 16 |" in text
+
+
+def test_the_cost_of_failures_is_judged_only_with_enough_failures():
+    text = paper_markdown(survey(PAPER, paper_results(goodput=0.89))[0])
+    assert text.count("not judged, because a goodput is above 88%") == 2
+    assert paper_markdown({}).count("not measured yet") == 4
+
+
+def test_a_run_that_pauses_is_not_a_result():
+    started = []
+
+    def pause(run):
+        started.append(run)
+        future = Future()
+        future.set_exception(PausedError("paused"))
+        return future
+
+    assert not list(work(PAPER, {}, pause, jobs=2, is_wanted=lambda _: len(started) < 2))
+    assert len(set(started)) == 2
 
 
 def test_a_power_law_is_extrapolated_and_nothing_else():
