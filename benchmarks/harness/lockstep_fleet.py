@@ -23,6 +23,7 @@ from decoupled_diloco.values.versions import Incarnation, Version
 from diloco_fleet.replay.host import vector_of
 from learner_client.model.parameters import ModuleParameters, write_keeping_steps
 from learner_client.train.evaluate import evaluate
+from learner_client.train.model import Model
 from learner_client.train.setup import Setup
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
@@ -186,14 +187,19 @@ class LockstepFleet:
             for member in self.members.values():
                 self._update(member, fragment)
 
-    def held_out_loss(self, max_tokens: int) -> float:
-        """Measures the published model, in nats per token."""
+    def published_model(self) -> Model:
+        """Returns the published copy, in a model that the next call overwrites."""
         for fragment, state in zip(self._layout.fragments, self.states, strict=True):
             self._parameters.write_fragment(fragment, torch.from_numpy(state.published))
+        return self._model
+
+    def held_out_loss(self, max_tokens: int) -> float:
+        """Measures the published model, in nats per token."""
+        model = self.published_model()
         tokens = self.setup.corpus.held_out
         length = self.setup.trainer.sequence_length
         return evaluate(
-            self._model, tokens, sequence_length=length, max_tokens=max_tokens, batch_size=128
+            model, tokens, sequence_length=length, max_tokens=max_tokens, batch_size=128
         ).loss
 
     def _handle(self, event: ev.Event) -> None:

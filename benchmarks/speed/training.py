@@ -1,6 +1,7 @@
 """The time to a held-out loss on two sites, beside torchft, elastic DDP and one site alone.
 
-It continues from the runs in results/training.jsonl. Delete that file to tune and measure anew.
+It tunes every system with AdamW and with Muon, and then measures the situations that have a bar
+first. It continues from the runs in results/training.jsonl. Delete that file to begin anew.
 """
 
 from __future__ import annotations
@@ -8,9 +9,11 @@ from __future__ import annotations
 import functools
 import itertools
 import math
+import multiprocessing
 import sys
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -32,28 +35,33 @@ from benchmarks.training.plan import SITUATIONS, SYSTEMS, Row
 from benchmarks.training.ratio import enclose
 from benchmarks.training.report import Report
 from benchmarks.training.testbed import Testbed
-from benchmarks.training.tuning import tune
+from benchmarks.training.tuning import Values, starts_of, tune, tune_from
 from learner_client.train.corpus import open_corpus
 
 _DATA: Final = ROOT / "artifacts/training" / ONE_LAYER
 _ATTEMPTS: Final = 3
 _ORDER: Final = sorted(SYSTEMS, key=plan.OURS.__contains__)
 """Our budgets depend on the rivals' losses."""
+_BARS_FIRST: Final = sorted(SITUATIONS, key=lambda x: x not in plan.BARS)
 _TARGETS: Final[dict[str, list[Sequence[str]]]] = {
     plan.DEFAULTS: [plan.ALTERNATIVES, (plan.TORCHFT,)],
-    plan.PLANNED: [plan.ALTERNATIVES],
-    plan.CLASSIC: [plan.ALTERNATIVES],
+    **{x: [plan.ALTERNATIVES] for x in (plan.PLANNED, plan.TUNED, plan.CLASSIC)},
 }
 """Our budgets enclose the loss of the best rival in each of these groups."""
 
 
 class _Runner:
-    """Adds the runs that the ledger lacks, and ends the program instead once its time is up."""
+    """Adds the runs that the ledger lacks, and ends the program instead once its time is up.
 
-    def __init__(self, ledger: Ledger, start: Callable[[], Testbed], minutes: float) -> None:
+    Attributes:
+        testbed: returns the testbed for timed runs. Trials need none.
+    """
+
+    testbed: Callable[[], Testbed]
+
+    def __init__(self, ledger: Ledger, deadline: float) -> None:
         self._ledger = ledger
-        self._testbed = functools.cache(start)
-        self._deadline = time.monotonic() + 60 * minutes
+        self._deadline = deadline
         self._provenance = provenance()
 
     def loss_of(self, row: Row) -> float:
@@ -64,6 +72,11 @@ class _Runner:
                 break
             self._run(row)
         raise click.ClickException("the machine cannot keep the pace; idle it, or raise --slower")
+
+    def search(self, system: str, start: Values, situations: Sequence[str]) -> None:
+        """Runs the trials of one search. Several processes may do so at once."""
+        for situation in situations:
+            self.loss_of(tune_from(start, system, situation, self.loss_of))
 
     def measure(self, row: Row) -> None:
         """Runs a rival's budget, or as many of ours as it takes to meet its `_TARGETS`."""
@@ -77,7 +90,7 @@ class _Runner:
         if time.monotonic() + row.budget * row.step_s >= self._deadline:
             raise click.ClickException("--minutes have passed; repeat the command to continue")
         if row.step_s:
-            result = self._testbed().run(row)
+            result = self.testbed().run(row)
         else:
             result = {"loss": held_out_loss(row, _DATA, counted.train(row, _DATA))}
         self._ledger.add(row, result | {"provenance": self._provenance})
@@ -86,10 +99,17 @@ class _Runner:
 
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--system", type=click.Choice(_ORDER), multiple=True, default=_ORDER)
+@click.option("--situation", type=click.Choice(_BARS_FIRST), multiple=True, default=_BARS_FIRST)
 @click.option(
-    "--situation", type=click.Choice(list(SITUATIONS)), multiple=True, default=list(SITUATIONS)
+    "--seed",
+    type=click.IntRange(1),
+    multiple=True,
+    help="0 tunes.  [default: 1 to 8 for the rows behind a bar, and 1 to 3 for the others]",
 )
-@click.option("--seed", type=click.IntRange(1), multiple=True, default=(1, 2, 3), help="0 tunes.")
+@click.option(
+    "--only-tune", is_flag=True, help="Publish nothing. This needs no torchft and no idle machine."
+)
+@click.option("--jobs", type=click.IntRange(1), default=2, help="Searches at once.")
 @click.option("--slower", type=click.FloatRange(1), default=1.0, help="Factor on a step's time.")
 @click.option("--minutes", type=click.FloatRange(0), default=math.inf, help="End runs by then.")
 @environments_option
@@ -98,28 +118,55 @@ def main(
     system: Sequence[str],
     situation: Sequence[str],
     seed: Sequence[int],
+    only_tune: bool,
+    jobs: int,
     slower: float,
     minutes: float,
     environments: Path,
 ) -> None:
     """Tunes, measures and publishes."""
-    if not is_possible("training", environments, ["torchft"]):
+    if not only_tune and not is_possible("training", environments, ["torchft"]):
         return
     if not _DATA.exists():
         write_pinned_corpora(_DATA.parent, ())
     ledger = Ledger(FOLDERS["bench"] / "training.jsonl", open_corpus(_DATA).info.hash)
+    runner = _Runner(ledger, time.monotonic() + 60 * minutes)
+    # All seeds of the rivals come before ours, which aim at the rival with the best mean.
+    cells = [(name, case) for case in situation for name in system if plan.is_measured(name, case)]
+    if only_tune:
+        _search_all(runner, cells, jobs)
+        print(Report(ledger.lines()).best_trials())
+        return
     with ExitStack() as stack:
         stack.callback(lambda: Report(ledger.lines()).publish())  # Also if time runs out.
-        runner = _Runner(ledger, lambda: Testbed(stack, _DATA, environments / "torchft"), minutes)
-        for number, case, name in itertools.product(seed, situation, system):
-            if plan.is_measured(name, case):
-                runner.measure(_row(name, plan.stand_in(name, case), number, slower, runner))
+        _search_all(runner, cells, jobs)
+        runner.testbed = functools.cache(lambda: Testbed(stack, _DATA, environments / "torchft"))
+        for name, case in cells:
+            row = _row(name, plan.stand_in(name, case), slower, runner)
+            for number in seed or plan.seeds_of(name, case):
+                runner.measure(replace(row, seed=number))
 
 
-def _row(system: str, situation: str, seed: int, slower: float, runner: _Runner) -> Row:
+def _search_all(runner: _Runner, cells: Sequence[tuple[str, str]], jobs: int) -> None:
+    """Runs the trials of these systems in these situations, before any timed run could notice."""
+    systems = sorted(dict(cells), key=lambda x: (x != plan.TUNED, x not in plan.STREAMING))
+    searches = [  # The longest come first.
+        (system, start, [case for name, case in cells if name == system])
+        for system in systems
+        for start in starts_of(system)
+    ]
+    if jobs == 1:
+        for search in searches:
+            runner.search(*search)
+        return
+    with ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool:
+        list(pool.map(runner.search, *zip(*searches, strict=True)))
+
+
+def _row(system: str, situation: str, slower: float, runner: _Runner) -> Row:
     step_s = 0.0 if plan.is_counted(system, situation) else slower * plan.STEP_S[situation]
     values = tune(system, situation, runner.loss_of)
-    return Row(system, values, situation, seed, plan.BUDGETS[situation], step_s)
+    return Row(system, values, situation, budget=plan.BUDGETS[situation], step_s=step_s)
 
 
 if __name__ == "__main__":

@@ -4,25 +4,33 @@ from __future__ import annotations
 
 import json
 import math
+from dataclasses import replace
+from types import SimpleNamespace
 
 import click
 import pytest
 import torch
 from click.testing import CliRunner
 
-from benchmarks.training import faults, plan
+from benchmarks.harness.output import FOLDERS
+from benchmarks.quality.corpora import write_text
+from benchmarks.speed import training as command
+from benchmarks.training import counted, faults, plan
 from benchmarks.training.hubs import STANDBY, synchronizer_flags
 from benchmarks.training.ledger import Ledger
+from benchmarks.training.model import held_out_loss
 from benchmarks.training.outer import flattened
 from benchmarks.training.plan import Row
-from benchmarks.training.ratio import enclose, ratio_at
+from benchmarks.training.ratio import Ratio, enclose, interval_of, ratio_at
 from benchmarks.training.report import Report
 from benchmarks.training.testbed import step_figures
-from benchmarks.training.tuning import tune
+from benchmarks.training.tuning import starts_of, tune
 from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.cli import diloco
 from synchronizer_server.cli import cli
+
+MUON = {"inner_optimizer": "muon", "muon_momentum": 0.8}
 
 
 @pytest.mark.parametrize(
@@ -85,6 +93,124 @@ def test_the_search_moves_both_ways_and_leaves_our_beta_alone():
 
     assert tune(plan.DDP, plan.EQUAL, loss_of) == {"beta1": 0.0, "learning_rate": 0.02}
     assert tune(plan.DEFAULTS, plan.CRASHING, loss_of) == {"beta1": 0.9, "learning_rate": 0.02}
+
+
+@pytest.mark.parametrize("system", plan.SYSTEMS)
+def test_every_system_gets_the_same_crashes_with_either_optimizer(system):
+    ours = faults.outages(Row(plan.DEFAULTS, {}, plan.CRASHING, seed=4))
+    row = Row(system, MUON, plan.CRASHING, seed=4, step_s=0.2)
+    assert faults.outages(row) == [x for x in ours if x.learner in row.learners] != []
+
+
+@pytest.mark.parametrize(
+    ("system", "situation", "charges"),
+    [
+        *((x, plan.EQUAL, [0.01, 0.01]) for x in plan.SYSTEMS),
+        (plan.TUNED, plan.CRASHING, [0.04, 0.04]),
+        (plan.DDP, plan.CRASHING, [0.04, 0.04]),
+        (plan.DEFAULTS, plan.SLOW, [0.01, 0.02]),
+        (plan.TORCHFT, plan.SLOW, [0.02, 0.02]),
+    ],
+)
+def test_every_system_pays_for_muon_once_per_optimizer_step(system, situation, charges):
+    adamw = Row(system, {"sync_every": 6, "delay": 1}, situation)
+    muon = replace(adamw, values=adamw.values | MUON)
+    assert [muon.pace(x) - adamw.pace(x) for x in (0, 1)] == pytest.approx(charges)
+
+
+@pytest.mark.parametrize("system", plan.SYSTEMS)
+def test_every_system_takes_its_better_inner_optimizer(system):
+    def chosen(losses):
+        values = tune(system, plan.CRASHING, lambda row: losses[row.inner_optimizer])
+        return values.get("inner_optimizer", "adamw")
+
+    assert chosen({"adamw": 2, "muon": 1}) == chosen({"adamw": math.nan, "muon": 1}) == "muon"
+    assert chosen({"adamw": 1, "muon": 2}) == chosen({"adamw": 1, "muon": math.nan}) == "adamw"
+
+
+def test_the_outer_settings_that_suit_muon_reach_the_synchronizer(tmp_path):
+    best = MUON | {"outer_optimizer": "nesterov", "sync_interval": 8, "outer_rate": 0.7}
+
+    def loss_of(row):
+        return sum(row.values.get(name) != value for name, value in best.items())
+
+    row = Row(plan.TUNED, tune(plan.TUNED, plan.CRASHING, loss_of), plan.CRASHING, step_s=0.1)
+    flags = synchronizer_flags(row, tmp_path)
+    assert cli.commands["serve"].make_context("serve", list(flags))
+    wanted = "recipe=fast outer-optimizer=nesterov outer-learning-rate=0.7 num-fragments=8"
+    assert {f"--{x}" for x in wanted.split()} <= set(flags)
+    assert row.values["relay"]
+
+
+def test_a_bound_opens_one_end_of_the_interval():
+    ratios = [Ratio(0.7), Ratio(0.9)] * 4
+    assert interval_of(ratios) == pytest.approx((0.711, 0.889), abs=0.001)
+    assert interval_of([*ratios, Ratio(2, ">")])[1] == math.inf
+    assert interval_of([*ratios, Ratio(0.25, "<")])[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("shares", "cells"),
+    [
+        ([0.6, 0.7] * 4, "0.65 | 0.61 to 0.69 | 0.8: met | 0.5: **missed**"),
+        ([0.6, 0.9] * 4, "0.75 | 0.62 to 0.88 | 0.8: undecided"),
+        ([1.1, 1.2] * 4, "1.15 | 1.11 to 1.19 | 0.8: **missed**"),
+        ([0.6] * 7, "0.60 | too few seeds"),
+    ],
+)
+def test_a_bar_is_met_only_by_the_whole_interval_and_a_miss_is_published(tmp_path, shares, cells):
+    ledger = Ledger(tmp_path / "runs.jsonl", "text")
+    for seed, share in enumerate(shares, start=1):
+        ledger.add(Row(plan.TORCHFT, MUON, plan.CRASHING, seed, 600), {"loss": -math.log(share)})
+        for budget in (300, 1200):
+            row = Row(plan.TUNED, {}, plan.CRASHING, seed, budget)
+            ledger.add(row, {"loss": -math.log(budget / 600)})
+    assert f"DiLoCo (muon) | {len(shares)} | {cells}" in Report(ledger.lines()).bars()
+
+
+@pytest.fixture
+def text(tmp_path):
+    return write_text([__file__], tmp_path / "text", 0.05).folder
+
+
+@pytest.mark.release
+def test_the_command_tunes_then_measures_the_bars_and_repeats_no_run(tmp_path, text, monkeypatch):
+    rows = []
+
+    def loss_of(row, *_):
+        rows.append(row)
+        return 3 - row.budget / 1000 - 0.1 * (row.inner_optimizer == "muon")
+
+    def invoke(*arguments):
+        arguments = "--jobs=1", "--system=torchft", "--system=tuned", *arguments
+        return CliRunner().invoke(command.main, arguments, catch_exceptions=False).output
+
+    testbed = SimpleNamespace(run=lambda row: {"loss": loss_of(row)})
+    monkeypatch.setitem(FOLDERS, "bench", tmp_path)
+    monkeypatch.setattr(counted, "train", lambda *_: None)
+    monkeypatch.setattr(command, "_DATA", text)
+    monkeypatch.setattr(command, "held_out_loss", loss_of)
+    monkeypatch.setattr(command, "is_possible", lambda *_: True)
+    monkeypatch.setattr(command, "Testbed", lambda *_: testbed)
+    assert "| 8 | muon |" in invoke("--only-tune")
+    assert {x.seed for x in rows} == {0}
+    assert not (tmp_path / "training.md").exists()
+    rows.clear()
+    assert "| 8 | 1.00 | 1.00 to 1.00 | 0.8: **missed** |" in invoke()
+    assert {(x.inner_optimizer, x.seed > 0) for x in rows} == {("muon", True)}
+    assert list(dict.fromkeys(x.situation for x in rows))[:2] == list(plan.BARS)
+    rows.clear()
+    invoke()
+    assert not rows
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("system", [plan.TUNED, plan.CLASSIC, plan.TORCHFT, plan.ALONE])
+def test_a_trial_learns_with_either_optimizer(text, system):
+    rows = (Row(system, x, budget=30) for x in starts_of(system))
+    losses = [held_out_loss(row, text, counted.train(row, text)) for row in rows]
+    assert len(set(losses)) == len(losses)
+    assert max(losses) < 0.95 * math.log(plan.MODEL.vocab_size)
 
 
 def test_goodput_counts_only_steps_within_the_budget(tmp_path):

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from benchmarks.harness.lockstep_fleet import LockstepFleet
 from benchmarks.paper.fused_step import FusedTrainee
 from benchmarks.training.model import Replica
 from benchmarks.training.outer import fragments_of, outer_optimizer
-from benchmarks.training.plan import STREAMING, Row
+from benchmarks.training.plan import OURS, STREAMING, Row
+from decoupled_diloco.recipes import FAST, RECIPES
 
 
 def train(row: Row, data: Path) -> Tensor:
-    """Returns the final weights of a rival, fp32 [n]."""
+    """Returns the final weights of a system, fp32 [n]. For this project, that is only a trial."""
+    if row.system in OURS:
+        return _lockstep(row, data)
     return _streaming(row, data) if row.system in STREAMING else _single_job(row, data)
 
 
@@ -27,6 +32,17 @@ def _single_job(row: Row, data: Path) -> Tensor:
     for now in _times(row):
         trainee.step(now)
     return trainee.weights
+
+
+def _lockstep(row: Row, data: Path) -> Tensor:
+    """Runs our synchronizer's core and merge, with updates as late as the overlap allows."""
+    num_steps = len(_times(row))
+    setup = replace(row, budget=num_steps).setup(data, row.batch(0))
+    given = {"recipe": FAST} | row.run_settings
+    run = replace(setup.run, **{**RECIPES[given["recipe"]], **given})
+    fleet = LockstepFleet(replace(setup, run=run), delay=run.overlap)
+    fleet.run_rounds(num_steps)
+    return nn.utils.parameters_to_vector(fleet.published_model().parameters()).detach()
 
 
 @torch.no_grad()

@@ -42,13 +42,8 @@ def synchronizer_flags(row: Row, folder: Path, address: str = LEADER) -> list[st
         "heartbeat_timeout_s": plan.TIMEOUT * row.step_s,
         "push_floor_s": plan.TIMEOUT * row.step_s,
         "push_timeout_s": plan.LONG_TIMEOUT * row.step_s,
+        **row.run_settings,
     }
-    if row.system == plan.CLASSIC:
-        settings["recipe"] = "classic"
-    if row.system == plan.PLANNED:
-        settings["recipe"] = "fast"
-        settings |= dict.fromkeys(("sync_interval", "num_fragments"), row.values["sync_interval"])
-        settings |= dict.fromkeys(("codec_up", "codec_down"), row.values["codec"])
     if row.situation == plan.HUB_LOST:
         settings |= {
             "peers": STANDBY if address == LEADER else LEADER,

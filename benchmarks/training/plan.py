@@ -15,6 +15,7 @@ from learner_client.train.setup import Setup
 
 DEFAULTS = "defaults"
 PLANNED = "planned"
+TUNED = "tuned"
 CLASSIC = "classic"
 TORCHFT = "torchft"
 FLATTENED = "flattened"
@@ -24,6 +25,7 @@ FREE_DDP = "free-ddp"
 SYSTEMS: Final = {
     DEFAULTS: "This project, defaults",
     PLANNED: "This project, as planned",
+    TUNED: "This project, tuned like torchft",
     TORCHFT: "torchft's streaming DiLoCo",
     DDP: "Elastic DDP",
     ALONE: "One site alone",
@@ -31,7 +33,7 @@ SYSTEMS: Final = {
     FREE_DDP: "Elastic DDP on an unlimited link",
     CLASSIC: "This project, recipe classic",
 }
-OURS: Final = (DEFAULTS, PLANNED, CLASSIC)
+OURS: Final = (DEFAULTS, PLANNED, TUNED, CLASSIC)
 STREAMING: Final = (TORCHFT, FLATTENED)
 ALTERNATIVES: Final = (TORCHFT, DDP, ALONE)
 """What a user can run today. `FLATTENED` and `FREE_DDP` only show where a difference comes from."""
@@ -44,6 +46,10 @@ SITUATIONS: Final = {
     CRASHING: "Eight crashing learners",
     HUB_LOST: "The leader's site lost",
 }
+BARS: Final = {EQUAL: (1.0, 0.85), CRASHING: (0.8, 0.5)}
+"""The required and the intended share of the best alternative's time. They precede the runs."""
+JUDGED_SEEDS: Final = range(1, 9)
+"""Of the rows behind a bar. They tell 0.8 from 1.0 even if a ratio's deviation is 0.2."""
 
 MODEL: Final = ModelConfig(
     vocab_size=256,
@@ -66,6 +72,13 @@ RECOMMENDED: Final = {"sync_interval": 4, "codec": "int4", "relay": True, "recov
 GUIDE_STEP_S: Final = 4.0
 LINK_BITS: Final = 10e9 * GUIDE_STEP_S / 8e9
 """Per parameter, step and direction: the guide's 10 Gbit/s for 8B parameters."""
+MUON_TIME: Final = 0.01
+"""What Muon adds to the step of a whole site, computed for the guide's scale like the link.
+
+Five Newton-Schulz iterations at width 4,096 take about 95,000 operations per parameter, and the
+gradient of 2M tokens 12.6M. Their ratio is rounded up for gathering the matrices. A tiny model's
+own ratio is over a hundred times higher, and would rule Muon out for every system.
+"""
 LINK_FACTORS: Final = {TORCHFT: 4, FLATTENED: 4, DDP: 2, FREE_DDP: 0}
 """These send fp32, so a faster link stands for their FP8 and bf16 on GPUs. 0 is no limit."""
 MAX_FRAGMENTS: Final = 6
@@ -75,6 +88,15 @@ TIMEOUT: Final = 4
 """Of heartbeats. The default of 5 s would be 1.25 steps, which two shared cores cannot keep."""
 LONG_TIMEOUT: Final = 60 / GUIDE_STEP_S
 """The default of our transfers, and of torchft's collectives and its wait for stragglers."""
+_INNER_SETTINGS: Final = ("learning_rate", "beta1", "inner_optimizer", "muon_momentum")
+_OUR_SETTINGS: Final = {
+    "sync_interval": ("sync_interval", "num_fragments"),
+    "codec": ("codec_up", "codec_down"),
+    "outer_optimizer": ("outer_optimizer",),
+    "outer_rate": ("outer_learning_rate",),
+    "outer_momentum": ("outer_momentum",),
+}
+"""By the name of a row's value, the settings of our synchronizer that take it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +104,8 @@ class Row:
     """One training run.
 
     Attributes:
-        values: the settings that are tuned or planned.
+        values: the settings that are tuned or planned. The inner optimizer is AdamW if they name
+            none.
         budget: the wall time over which the learning rate decays, and after which the run ends.
         step_s: the least duration of a step. With 0, steps are counted instead of timed.
     """
@@ -111,6 +134,19 @@ class Row:
         delay = self.values["delay"]
         return max(x for x in range(1, MAX_FRAGMENTS + 1) if h % x == 0 and h // x > delay)
 
+    @property
+    def inner_optimizer(self) -> str:
+        """``adamw`` or ``muon``."""
+        return str(self.values.get("inner_optimizer", "adamw"))
+
+    @property
+    def run_settings(self) -> dict[str, Any]:
+        """The settings of our synchronizer that affect the model, unless they are the defaults."""
+        if self.system == CLASSIC:
+            return {"recipe": "classic"}
+        given = {x: value for key, value in self.values.items() for x in _OUR_SETTINGS.get(key, ())}
+        return {"recipe": "fast", **given} if given else {}
+
     def site_of(self, learner: int) -> int:
         """Returns 0 for the hub's site, and 1 for the other."""
         return 2 * learner // self.num_learners
@@ -122,11 +158,19 @@ class Row:
         return 2 if self._is_slow(learner) and self.system in OURS else 1
 
     def pace(self, learner: int) -> float:
-        """Returns the `duration`, plus the time per step for which the link blocks torchft."""
+        """Returns the `duration`, plus Muon's time and any wait of torchft for the link."""
+        busy = self.duration(learner) + self._muon_time(learner)
         if self.system not in STREAMING:
-            return self.duration(learner)
+            return busy
         hidden = self.num_fragments * self.values["delay"]
-        return float(1 + max(self._all_reduce_time() - hidden, 0) / self.values["sync_every"])
+        return float(busy + max(self._all_reduce_time() - hidden, 0) / self.values["sync_every"])
+
+    def _muon_time(self, learner: int) -> float:
+        """It does not shrink with the batch, so a smaller or a slower learner needs longer."""
+        if self.inner_optimizer != "muon":
+            return 0.0
+        awaited = [learner] if self.system in OURS else self.learners
+        return MUON_TIME * self.num_learners / 2 * (2 if any(map(self._is_slow, awaited)) else 1)
 
     def batch(self, learner: int) -> int:
         """Returns the sequences of a step. A slow learner takes fewer if the others would wait."""
@@ -146,12 +190,11 @@ class Row:
         trainer = TrainSettings(
             sequence_length=MODEL.sequence_length,
             batch_size=batch,
-            learning_rate=self.values["learning_rate"],
-            beta1=self.values["beta1"],
             warmup_steps=self.budget // 10,
             total_global_steps=self.budget,
             num_shards=self.num_learners,
             seed=self.seed,
+            **{name: self.values[name] for name in _INNER_SETTINGS if name in self.values},
         )
         run = RunSettings(num_learners=self.num_learners)
         return Setup(run=run, trainer=trainer, corpus=_corpus(data), config=MODEL)
@@ -163,6 +206,12 @@ _corpus: Final = functools.cache(open_corpus)
 def is_measured(system: str, situation: str) -> bool:
     """Whether a system runs in a situation. For two learners, the plan keeps the defaults."""
     return situation == {CLASSIC: EQUAL, PLANNED: CRASHING}.get(system, situation)
+
+
+def seeds_of(system: str, situation: str) -> range:
+    """Returns the seeds of a row. Rows that only explain a difference have three."""
+    is_judged = situation in BARS and system in {*ALTERNATIVES, DEFAULTS, PLANNED, TUNED}
+    return JUDGED_SEEDS if is_judged else JUDGED_SEEDS[:3]
 
 
 def is_counted(system: str, situation: str) -> bool:

@@ -6,12 +6,15 @@ The rate decays over the budget, so no point in the middle of a run can stand fo
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+import statistics
+from collections.abc import Callable, Collection, Mapping
 from itertools import pairwise
 from typing import Final, NamedTuple
 
 SHARES: Final = (0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0)
 """The budgets that this project may run, over the rivals' budget."""
+_STUDENT_T: Final = 2.365
+"""For a 95 % interval from eight values. For more values, it errs on the wide side."""
 
 
 class Ratio(NamedTuple):
@@ -37,6 +40,15 @@ def ratio_at(target: float, losses: Mapping[float, float]) -> Ratio:
             part = (target - below) / (above - below) if math.isfinite(above) else 0
             return Ratio(longer * (shorter / longer) ** part)
     return Ratio(points[-1][0], "<")
+
+
+def interval_of(ratios: Collection[Ratio]) -> tuple[float, float]:
+    """Returns the 95 % confidence interval of eight or more ratios' mean. A bound opens one end."""
+    values = [x.value for x in ratios]
+    bounds = {x.bound for x in ratios}
+    mean = statistics.fmean(values)
+    margin = _STUDENT_T * statistics.stdev(values) / math.sqrt(len(values))
+    return 0.0 if "<" in bounds else mean - margin, math.inf if ">" in bounds else mean + margin
 
 
 def enclose(target: float, loss_of: Callable[[float], float]) -> None:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import re
 import statistics
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -16,7 +17,7 @@ from benchmarks.peers.environments import version_of
 from benchmarks.training import faults, plan
 from benchmarks.training.ledger import MAX_DELAY, MAX_LATE, is_disturbed
 from benchmarks.training.plan import BUDGETS, SITUATIONS, SYSTEMS, Row
-from benchmarks.training.ratio import Ratio, ratio_at
+from benchmarks.training.ratio import Ratio, interval_of, ratio_at
 from diloco_fleet.report.plots import new_figure
 from diloco_fleet.report.text import markdown_table
 
@@ -31,7 +32,7 @@ _STYLES: Final[dict[str, dict[str, Any]]] = {
     plan.FLATTENED: {"color": "#d55e00", "marker": "s", "markerfacecolor": "none"},
     plan.FREE_DDP: {"color": "#009e73", "marker": "D", "markerfacecolor": "none"},
 }
-_OUR_COLORS: Final = {plan.DEFAULTS: "#0059b3", plan.PLANNED: "#56b4e9"}
+_OUR_COLORS: Final = {plan.DEFAULTS: "#0059b3", plan.PLANNED: "#56b4e9", plan.TUNED: "#7b3294"}
 _HEADING: Final[dict[str, Any]] = {"ha": "center", "size": 12, "textcoords": "offset points"}
 _FIGURES: Final = {
     "loss": "Final loss",
@@ -68,6 +69,15 @@ def _mean(ratios: Collection[Ratio]) -> str:
     return str(Ratio(statistics.fmean(x.value for x in ratios), bound))
 
 
+def _verdict(ratios: Collection[Ratio], bar: float) -> str:
+    low, high = interval_of(ratios)
+    return f"{bar:g}: {'met' if high <= bar else '**missed**' if low > bar else 'undecided'}"
+
+
+def _listed(row: Row) -> str:
+    return ", ".join(f"{name} {value}" for name, value in row.values.items())
+
+
 def _commit(line: Mapping[str, Any]) -> str:
     found = re.search(r"commit (\w+[^,]*)", line.get("provenance", ""))
     return found[1] if found else "unknown"
@@ -91,7 +101,7 @@ class Report:
     def __init__(self, lines: Lines) -> None:
         runs = [(Row(**x["row"]), x) for x in lines]
         self._runs = [(row, line) for row, line in runs if row.seed]
-        self._trials = Counter((x.system, x.num_learners) for x, _ in runs if not x.seed)
+        self._trials = [(row, line["loss"]) for row, line in runs if not row.seed]
         sound = [(row, line) for row, line in self._runs if not is_disturbed(line)]
         self._newest = {(row.system, row.situation): row for row, _ in sound}
         self._counting = {
@@ -106,6 +116,10 @@ class Report:
 
     def _step_s(self, system: str, situation: str) -> float:
         return self._newest[system, plan.stand_in(system, situation)].step_s
+
+    def _optimizer(self, system: str, situation: str) -> str:
+        newest = self._newest.get((system, plan.stand_in(system, situation)))
+        return newest.inner_optimizer if newest else ""
 
     def by_seed(
         self, system: str, situation: str, figure: str = "loss", share: float = 1.0
@@ -158,6 +172,22 @@ class Report:
         seeds = ", ".join(map(str, sorted({key[2] for key in runs})))
         return f"{pace}; {seeds}; {', '.join(dict.fromkeys(map(_commit, runs.values())))}"
 
+    def bars(self) -> str:
+        """Judges each of our systems against the `BARS`, whether it meets them or not."""
+        rows = []
+        for (situation, bars), system in itertools.product(plan.BARS.items(), _OUR_COLORS):
+            if not (ratios := self.ratios(system, situation, plan.ALTERNATIVES)):
+                continue
+            rival = self._best(plan.ALTERNATIVES, situation)
+            names = (f"{SYSTEMS[x]} ({self._optimizer(x, situation)})" for x in (system, rival))
+            judged = ["too few seeds"] * 3
+            if len(ratios) >= len(plan.JUDGED_SEEDS):
+                low, high = interval_of(ratios)
+                judged = [f"{low:.2f} to {high:.2f}", *(_verdict(ratios, x) for x in bars)]
+            rows.append([SITUATIONS[situation], *names, str(len(ratios)), _mean(ratios), *judged])
+        header = ["Situation", "System", "The best alternative", "Seeds", "Time", "95 % interval"]
+        return markdown_table([*header, "Required", "Aim"], rows)
+
     def _ratio_table(self, system: str, title: str) -> str:
         def row(name: str, rivals: Collection[str]) -> _TableRow:
             return name, lambda x: self.comparison(system, x, rivals)
@@ -179,29 +209,38 @@ class Report:
         return _cell(list(map(faults.availability, rows)), 2)
 
     def _settings(self) -> str:
-        tuned = {
-            (row.system, row.num_learners): ", ".join(f"{k} {v}" for k, v in row.values.items())
-            for row, _ in self._runs
-        }
-        rows = [
-            [SYSTEMS[system], str(size), str(self._trials[system, size]), values]
-            for (system, size), values in sorted(tuned.items())
-        ]
-        return markdown_table(["System", "Learners", "Trials", "Settings"], rows)
+        tuned = {(row.system, row.num_learners): _listed(row) for row, _ in self._runs}
+        rows = [[SYSTEMS[system], str(size), x] for (system, size), x in sorted(tuned.items())]
+        return markdown_table(["System", "Learners", "Settings"], rows)
+
+    def best_trials(self) -> str:
+        """Lists each system's best trial with each inner optimizer, also with the one that lost."""
+        groups = defaultdict(list)
+        for row, loss in self._trials:
+            key = row.system, row.num_learners, row.inner_optimizer
+            groups[key].append((loss if math.isfinite(loss) else math.inf, _listed(row)))
+        rows = []
+        for (system, size, optimizer), trials in sorted(groups.items()):
+            loss, values = min(trials)
+            rows.append(
+                [SYSTEMS[system], str(size), optimizer, str(len(trials)), f"{loss:.3f}", values]
+            )
+        names = ["System", "Learners", "Inner optimizer", "Trials", "Best loss", "Its settings"]
+        return markdown_table(names, rows)
 
     def _every_run(self) -> str:
         runs = sorted(self._runs, key=lambda x: (x[0].situation, x[0].system, x[0].seed))
         rows = [
             [
-                *map(str, (row.situation, row.system, row.seed, row.budget)),
+                *map(str, (row.situation, row.system, row.inner_optimizer, row.seed, row.budget)),
                 f"{row.step_s or 'counted'}{', disturbed' * is_disturbed(line)}",
                 *(f"{line[x]:.4g}" if x in line else "" for x in _FIGURES),
                 _commit(line),
             ]
             for row, line in runs
         ]
-        names = ["Situation", "System", "Seed", "Budget", "Step, s", *_FIGURES.values(), "Commit"]
-        return markdown_table(names, rows)
+        names = ["Situation", "System", "Inner optimizer", "Seed", "Budget", "Step, s"]
+        return markdown_table([*names, *_FIGURES.values(), "Commit"], rows)
 
     def figure(self) -> Figure:
         """Draws the mean final loss of each system by the length of its run."""
@@ -222,8 +261,10 @@ class Report:
         return {share: statistics.fmean(x[share] for x in curves) for share in shares}
 
     def _draw(self, axes: Axes, situation: str) -> None:
+        shares = [0.5, 1.0]
         for system, color in _OUR_COLORS.items():
             if curve := self._mean_curve(system, situation):
+                shares += curve
                 axes.plot([*curve], [*curve.values()], "o-", c=color, lw=2.4, label=SYSTEMS[system])
         defaults = self._mean_curve(plan.DEFAULTS, situation)
         for system, style in _STYLES.items():
@@ -239,13 +280,14 @@ class Report:
             best = self.ratios(plan.DEFAULTS, situation, plan.ALTERNATIVES)
             if best != ratios:
                 summary += f",\n{_mean(best)} of the best alternative's"
-            if planned := self.ratios(plan.PLANNED, situation, plan.ALTERNATIVES):
-                summary += f",\nor {_mean(planned)} as planned"
+            for system, how in ((plan.PLANNED, "as planned"), (plan.TUNED, "when tuned")):
+                if other := self.ratios(system, situation, plan.ALTERNATIVES):
+                    summary += f",\nor {_mean(other)} {how}"
             axes.set_title(summary, fontsize=10, color=_OUR_COLORS[plan.DEFAULTS])
         axes.annotate(
-            SITUATIONS[situation], (0.5, 1), (0, 48), xycoords="axes fraction", **_HEADING
+            SITUATIONS[situation], (0.5, 1), (0, 60), xycoords="axes fraction", **_HEADING
         )
-        axes.set(xlim=(0.45, max([1, *defaults]) + 0.06), xticks=(0.5, 0.75, 1))
+        axes.set(xlim=(min(shares) - 0.05, max(shares) + 0.06))
         axes.spines[["top", "right"]].set_visible(False)
 
     def publish(self) -> None:
@@ -255,13 +297,20 @@ class Report:
             f"system's time; {version_of('torchft')}. ± is the standard deviation over the seeds, "
             "and < or > marks a loss beyond those of our runs. An empty cell was not measured. "
             "A *counted* rival trained in one process, and its steps give its time. A rival at a "
-            "*faster pace* had shorter steps than this project, so its real waits cost it more.",
+            "*faster pace* had shorter steps than this project, so its real waits cost it more. "
+            "A system takes the inner optimizer of its best trial, and pays for its time.",
+            self.bars(),
             self._ratio_table(plan.DEFAULTS, "The defaults' time"),
             self._ratio_table(plan.PLANNED, "The time with the plan's settings"),
+            self._ratio_table(plan.TUNED, "The time with tuned settings"),
             self._ratio_table(plan.CLASSIC, "The time with the recipe classic"),
             _table(
                 "Step; seeds; commits",
                 [(name, partial(self.origin, x)) for x, name in SYSTEMS.items()],
+            ),
+            _table(
+                "Inner optimizer",
+                [(name, partial(self._optimizer, x)) for x, name in SYSTEMS.items()],
             ),
             f"All systems have the same wall time here: {plan.BUDGET} steps, or "
             f"{BUDGETS[plan.CRASHING]} with eight learners. Losses are held-out nats per byte. "
@@ -270,6 +319,8 @@ class Report:
             self._figure_table("Goodput", "goodput", 2, ("The limit", self._availability)),
             self._figure_table("Measured H", "h", 1),
             self._settings(),
+            "Trials are counted runs on seed 0, without faults. Ours run in lockstep.",
+            self.best_trials(),
             "Every run follows. It is disturbed, and does not count, if the machine woke the "
             f"learners late for over {MAX_LATE:.0%} of their steps, or caused a fault over "
             f"{MAX_DELAY:.0f} steps late. Of the others, a row's last counts, if it has its "
@@ -284,7 +335,10 @@ class Report:
                 "ratios": {
                     x: list(map(str, self.ratios(plan.DEFAULTS, case, [x]))) for x in _STYLES
                 },
-                "planned": list(map(str, self.ratios(plan.PLANNED, case, plan.ALTERNATIVES))),
+                **{
+                    x: list(map(str, self.ratios(x, case, plan.ALTERNATIVES)))
+                    for x in (plan.PLANNED, plan.TUNED)
+                },
             }
             for case in SITUATIONS
         }
