@@ -79,7 +79,7 @@ def _own_variables(cls: type[Any], command: str, flags: dict[str, object]) -> Ma
 @_config_option
 @click_options(EvaluatorSettings)
 def evaluate_command(config_file: Path | None, **flags: object) -> int:
-    """Evaluate a run's published model as it trains, and export it at the end.
+    """Evaluate a run's shared model as it trains, and export it at the end.
 
     The model of your own script is evaluated by --evaluate-command, and otherwise only exported.
     """

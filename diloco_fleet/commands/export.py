@@ -124,7 +124,7 @@ def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
     type=click.Choice(["model", "float32"]),
     default="model",
     show_default=True,
-    help="the model's own dtypes, or the full precision of the published copy",
+    help="the model's own dtypes, or the full precision of the shared model",
 )
 @click.option(
     "--max-shard-size",
@@ -151,7 +151,7 @@ def command(
     timeout: float,
     **flags: object,
 ) -> None:
-    """Write the published model of a run as safetensors.
+    """Write the shared model of a run as safetensors.
 
     SOURCE is a run directory, a store, a snapshot, a folder or URL of snapshots, or the host:port
     of a running synchronizer (several separated by commas). For a fleet on Kubernetes, give

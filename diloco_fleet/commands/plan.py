@@ -18,8 +18,9 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from decoupled_diloco import open_files
-from decoupled_diloco.config.fields import with_unit
+from decoupled_diloco.config.fields import settings_of, with_unit
 from decoupled_diloco.config.flags import IntegerRange
+from decoupled_diloco.config.help import GroupedCommand
 from decoupled_diloco.config.loading import click_options, load_settings
 from decoupled_diloco.config.spellings import DAY_S, TIME, TOKENS
 from decoupled_diloco.errors import Reason, UsageError
@@ -130,7 +131,16 @@ class _Plan(NamedTuple):
         )
 
 
-@click.command()
+_SIZING_OPTIONS: Final = (
+    *("params", "chips", "sites", "step", "link", "latency", "recipe", "total_tokens"),
+    *("batch_size", "sequence_length", "learners", "quorums", "intervals", "codecs"),
+    *(setting.name for section in (Hub, Hosts) for setting in settings_of(section)),
+    *("values_file", "show_all", "as_json", "png", "config"),
+)
+"""``--help`` lists these first, apart from the options that only shape the simulated failures."""
+
+
+@click.command(cls=GroupedCommand, main_options=_SIZING_OPTIONS)
 @click.option(
     "-M", "--num-learners", "--learners", "learners", type=_POSITIVE, multiple=True,
     help="learners [default: 1 to 64]",

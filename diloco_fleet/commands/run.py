@@ -434,7 +434,7 @@ def _supervise(
         stack.enter_context(screen)
         director = Director(
             files=files,
-            run_id=resolved.run.value.run_id,
+            run=resolved.run.value,
             address=plan.address,
             supervisor=supervisor,
             poller=poller,

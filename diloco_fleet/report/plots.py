@@ -146,7 +146,8 @@ def loss_curve(steps: Sequence[StepBlock]) -> list[tuple[float, float]]:
     """Returns (global step, loss) points of a trailing mean, at most about 2000 of them.
 
     A NaN point breaks the line at a long pause and at a process restart, where the mean also
-    resets. Steps without a finite loss are skipped and do not break the line.
+    resets. Steps without a finite loss are skipped and do not break the line. Inner steps that
+    share a global step are averaged into one point, or the line would zigzag vertically.
     """
     known = [step for step in steps if step.num_losses]
     if not known:
@@ -160,7 +161,10 @@ def loss_curve(steps: Sequence[StepBlock]) -> list[tuple[float, float]]:
     for _, group in groupby(known, key=lambda step: step.process_run):
         points += [_BREAK] if points else []
         points += _process_run_curve(list(group), width, stride, longest_s)
-    return points
+    return [
+        (global_step, statistics.fmean(loss for _, loss in same))
+        for global_step, same in groupby(points, key=lambda point: point[0])
+    ]
 
 
 def _process_run_curve(

@@ -39,8 +39,8 @@ _AWAITED: Final = {
 """Words for the wait reasons whose codes do not explain themselves."""
 
 _DEFINITIONS: Final = f"""\
-- **loss**: mean over held-out data in nats per token, of the published copy (what all learners
-  share), before the first round and after the last one. An image counts as one token.
+- **loss**: mean over held-out data in nats per token, of the shared model, before the first round
+  and after the last one. An image counts as one token.
 - **training loss** (of a user's command): mean of the losses that the script reported in the first
   and in the last twentieth of its inner steps.
 - **training time**, **window**: from the beginning of the fleet's first inner step to the last
@@ -434,6 +434,9 @@ def _settings(report: Report) -> str:
         used = report.num_fragments
         if used and values.get("num_fragments", used) != used:
             cells["num_fragments"] = f"`{used}` (the model does not fill {values['num_fragments']})"
+        writes_checkpoints = "command" in values and values.get("recover") != "params"
+        if writes_checkpoints and values.get("checkpoints", "") is None:
+            cells["checkpoints"] += " (they are in the run directory)"
         rows = [(inline_code(name), cell) for name, cell in cells.items()]
         parts.append(f"### {section}\n\n" + markdown_table(("setting", "value"), rows))
     return _section("Settings", "\n".join(parts))

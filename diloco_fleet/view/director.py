@@ -6,7 +6,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from diloco_fleet.admin.status import StatusPoller
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.admin.status import Layout, StatusPoller
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.supervisor import Supervisor
 from diloco_fleet.report.records import last_evaluation
@@ -16,13 +17,29 @@ from diloco_fleet.view.screen import Screen
 from diloco_fleet.view.warning_lines import WarningFeed
 
 
+def describe_layout(layout: Layout, planned: RunSettings) -> str:
+    """Returns the model's size and H, with the reason if the first join has changed H."""
+    text = (
+        f"the model has {layout.num_parameters:,} parameters in {layout.num_fragments} "
+        f"fragments, each merged every H = {layout.sync_interval} inner steps"
+    )
+    if layout.sync_interval == planned.sync_interval:
+        return text
+    if planned.total_global_steps and layout.num_fragments < layout.sync_interval:
+        return (
+            f"{text}; with so few fragments, H = {planned.sync_interval} would shorten a run that "
+            "counts global steps, so give --total-tokens instead to keep that H"
+        )
+    return f"{text} instead of {planned.sync_interval}; the synchronizer's log says why"
+
+
 @dataclass(kw_only=True)
 class Director:
     """Updates the screen while the supervisor runs.
 
     Attributes:
         files: the run directory.
-        run_id: id of the run.
+        run: the run's settings, as they were before the first learner joined.
         address: comma-separated host:port of the synchronizers.
         supervisor: provides the state of the processes.
         poller: provides the synchronizers' status.
@@ -33,7 +50,7 @@ class Director:
     """
 
     files: RunFiles
-    run_id: str
+    run: RunSettings
     address: str
     supervisor: Supervisor
     poller: StatusPoller
@@ -63,7 +80,7 @@ class Director:
         status = snapshot.status
         phase = self.supervisor.phase.value
         return Scene(
-            run_id=self.run_id,
+            run_id=self.run.run_id,
             address=self.address,
             phase=phase,
             status=status,
@@ -83,8 +100,7 @@ class Director:
             self._layout_known = True
             self.journal.record(
                 "layout",
-                f"the model has {layout.num_parameters:,} parameters in {layout.num_fragments} "
-                f"fragments, each merged every H = {layout.sync_interval} inner steps",
+                describe_layout(layout, self.run),
                 num_parameters=layout.num_parameters,
                 num_fragments=layout.num_fragments,
             )

@@ -20,7 +20,7 @@ _STATE_STYLES: Final = {
     "live": "green", "expected": "yellow", "disconnected": "yellow", "gone": "red", "left": "dim",
     "drained": "dim", "quarantine": "red", "stalled": "red", "starting": "yellow",
 }  # fmt: skip
-_HAS_LEFT: Final = ("left", "drained")
+HAS_LEFT: Final = ("left", "drained")
 _NUMBERS: Final = (
     "step",
     "loss",
@@ -130,7 +130,7 @@ def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str |
         "loss": loss_text(recent_loss(learner)) if learner.HasField("loss") else "-",
         "tokens/s": f"{learner.tokens_per_second:,.0f}",
         # A learner that has left no longer applies updates.
-        "behind": "-" if learner.state in _HAS_LEFT else str(learner.versions_behind),
+        "behind": "-" if learner.state in HAS_LEFT else str(learner.versions_behind),
         "up": size(learner.bytes_up),
         "down": size(learner.bytes_down),
         "merged": f"{learner.accepted} (-{rest})" if rest else str(learner.accepted),

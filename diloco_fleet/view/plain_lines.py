@@ -9,6 +9,7 @@ from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import duration, loss_text, wait_text
 from diloco_fleet.compat.status import recent_loss
 from diloco_fleet.view.curve_lines import rank_evaluations
+from diloco_fleet.view.learner_table import HAS_LEFT
 from diloco_fleet.view.live import (
     Scene,
     evaluation_text,
@@ -34,12 +35,13 @@ def progress_line(scene: Scene) -> str:
     losses = [recent_loss(x) for x in shown if x.HasField("loss")]
     num_warnings = sum(not x.resolved for x in status.warnings)
     time_left = "" if scene.eta_s is None else f"about {duration(scene.eta_s)} to go"
-    speed = f"tokens/s {sum(x.tokens_per_second for x in live):,.0f}"
+    speed = f"tokens/s {sum(x.tokens_per_second for x in live):,.0f}" if live else ""
+    have_left = status.learners and all(x.state in HAS_LEFT for x in status.learners)
     parts = [
         f"global step {status.global_step}{total}",
         tokens_text(status),
         time_left,
-        f"live {len(live)}/{len(status.learners)}",
+        "all learners have left" if have_left else f"live {len(live)}/{len(status.learners)}",
         f"warnings {num_warnings}" if num_warnings else "",
         f"loss {loss_text(sum(losses) / len(losses))}" if losses else "",
         speed,

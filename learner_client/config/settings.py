@@ -258,7 +258,7 @@ class EvaluatorSettings(SecuritySettings):
     upload_to: Path | Url | None = setting(
         None, "URL of a folder in object storage that also receives the exported model"
     )
-    once: bool = setting(False, "export the newest published model and exit")
+    once: bool = setting(False, "export the newest shared model and exit")
     max_tokens: int = setting(
         65536,
         "maximum held-out tokens per evaluation; fewer by default for a large model on a CPU",

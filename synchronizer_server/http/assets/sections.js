@@ -203,8 +203,11 @@ function showRounds(_, status) {
   const next = status.waits.filter(
     (wait) => wait.subject.startsWith("round ") && !inFlight.has(wait.subject),
   );
-  const lines = next.map((wait) => `${wait.subject}: ${waitText(wait)}`);
-  if (!status.rounds.length) lines.unshift("none");
+  // Waiting for the pace is normal, and its detail reads "opens in 0.12 s".
+  const lines = next.map((wait) =>
+    wait.reason === "pace" ? `${wait.subject} ${wait.detail}` : `${wait.subject}: ${waitText(wait)}`,
+  );
+  if (!status.rounds.length) lines.unshift("no round is in flight");
   setText(byId("rounds-note"), lines.join("; "));
 }
 

@@ -255,6 +255,13 @@ def test_run_help_shows_a_dozen_flags_and_how_to_list_the_rest() -> None:
     assert text.endswith("run --help-all\n")
 
 
+def test_plan_help_lists_sizing_apart_from_failures() -> None:
+    main, *_, others = flags_by_section(diloco("plan", "--help").output)
+    assert main[:2] == ["--params", "--chips"]
+    assert {"--shard-memory", "--gpus-per-node", "--values"} <= set(main)
+    assert {"--mtbi", "--crash-every", "--failover-every"} <= set(others)
+
+
 def test_help_lists_the_everyday_commands_first() -> None:
     names = re.findall(r"^  ([a-z]+)  ", diloco("--help").output, re.MULTILINE)
     assert names[:3] == ["run", "status", "export"]

@@ -58,6 +58,12 @@ def test_the_loss_curve_breaks_where_the_learner_was_not_stepping() -> None:
     assert points[22] == (20.0, pytest.approx((4 * 2.0 + 1.0) / 5))
 
 
+def test_the_loss_curve_has_one_point_for_each_global_step() -> None:
+    records = parse_metrics({"l": text(*(step(i, i // 4, float(i)) for i in range(12)))})
+    points = loss_curve(records.step_blocks["l"])
+    assert points == [(0.0, 0.75), (1.0, 3.5), (2.0, 7.5)]
+
+
 def test_restart_labels_are_separate_from_the_curves() -> None:
     learner = text(*(step(i, i, 2.0) for i in range(10)))
     restarts = [("learner-1", 3), ("learner-0", 5), ("learner-1", 7)]

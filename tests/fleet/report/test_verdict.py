@@ -30,6 +30,19 @@ def test_a_healthy_run_says_so_first():
 
 
 @pytest.mark.parametrize(
+    ("fleet", "shown"),
+    [
+        ({"command": ("a",), "checkpoints": None}, "`None` (they are in the run directory)"),
+        ({"command": ("a",), "checkpoints": "/b"}, "`/b`"),
+        ({"command": ("a",), "checkpoints": None, "recover": "params"}, "`None`"),
+        ({"checkpoints": None}, "`None`"),
+    ],
+)
+def test_the_settings_say_where_the_default_checkpoints_are(fleet, shown):
+    assert f"| `checkpoints` | {shown} |" in markdown(replace(HEALTHY, settings={"fleet": fleet}))
+
+
+@pytest.mark.parametrize(
     ("change", "reason"),
     [
         ({"outcome": "failed"}, "the run failed"),

@@ -8,9 +8,11 @@ import pytest
 from rich.console import Console
 
 from decoupled_diloco.rpc.plain import to_plain
+from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import duration
-from diloco_fleet.admin.status import Seen
+from diloco_fleet.admin.status import Layout, Seen
+from diloco_fleet.view.director import describe_layout
 from diloco_fleet.view.learner_table import LearnerTable, size
 from diloco_fleet.view.live import Eta, render
 from diloco_fleet.view.plain_lines import note_lines, progress_line
@@ -199,9 +201,31 @@ def test_the_last_loss_stays_when_the_learners_have_finished() -> None:
     ended = status()
     for learner in ended.learners:
         learner.state = "left"
-    line = progress_line(scene(status=ended))
-    assert "live 0/3" in line
-    assert "loss 2.395" in line
+    assert progress_line(scene(status=ended)).endswith("| all learners have left | loss 2.395")
+
+
+def test_learners_that_have_died_are_not_said_to_have_left() -> None:
+    ended = status()
+    for learner, state in zip(ended.learners, ("left", "gone", "drained"), strict=True):
+        learner.state = state
+    assert progress_line(scene(status=ended)).endswith("| live 0/3 | loss 2.395")
+
+
+@pytest.mark.parametrize(
+    ("num_fragments", "interval", "global_steps", "ending"),
+    [
+        (4, 12, 0, "H = 12 inner steps"),
+        (4, 24, 60, "so give --total-tokens instead to keep that H"),
+        (24, 24, 60, "H = 24 inner steps instead of 12; the synchronizer's log says why"),
+        (4, 24, 0, "H = 24 inner steps instead of 12; the synchronizer's log says why"),
+    ],
+)
+def test_the_console_explains_an_h_that_the_first_join_has_changed(
+    num_fragments: int, interval: int, global_steps: int, ending: str
+) -> None:
+    layout = Layout(num_parameters=1000, num_fragments=num_fragments, sync_interval=interval)
+    planned = RunSettings.from_recipe("fast", total_global_steps=global_steps)
+    assert describe_layout(layout, planned).endswith(ending)
 
 
 def test_the_plain_lines_have_everything_that_matters() -> None:
