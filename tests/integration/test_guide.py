@@ -137,7 +137,7 @@ def test_the_tasks_of_the_runbook_work_on_a_fleet_that_was_started_by_hand(clone
     issue, _, serve = block_with("diloco-synchronizer serve", by_hand).partition("\n")
     serve = serve.replace("200k", "20M").replace("--keep-snapshots 10", "--keep-snapshots 1000")
     as_hub = serve.partition("diloco-synchronizer")[0]
-    show = block_with("diloco status", runbook)
+    show = block_with("diloco status --address", runbook)
     as_operator = show.partition("diloco status")[0]
     variables = {"HUB": "localhost", "PET_STANDALONE": "1", "PET_NPROC_PER_NODE": "1"}
     (clone / "held_out.py").write_text(blocks(runbook)[0])
