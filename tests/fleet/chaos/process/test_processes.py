@@ -156,7 +156,8 @@ def test_reused_pid_gets_no_signal(tmp_path: Path) -> None:
     """The file of a fleet may name a pid that another process has by now."""
     bench = Processes(tmp_path)
     try:
-        type(bench).parent_pid = property(lambda _: 1)  # type: ignore[method-assign, assignment]
+        # A pid that no process has. Pid 1 may be the parent of pytest, as in a container.
+        type(bench).parent_pid = property(lambda _: -1)  # type: ignore[method-assign, assignment]
         with pytest.raises(DilocoError, match="learner-1 is not running"):
             bench.inject(0, KILL)
         assert not bench.renewed("learner-1")
