@@ -173,6 +173,28 @@ def test_a_script_that_crashes_at_its_start_backs_off_until_its_pod_is_deleted(s
     assert cleared <= MAX_DELAY_S
 
 
+def test_a_suspended_learner_frees_its_pod_until_it_is_admitted_again(start_cluster):
+    """Kueue evicts and admits a Job by this one field."""
+    fleet = Fleet(start_cluster("one", nodes=1))
+    fleet.install(learners=1, learner={"queue": "gpus"})
+    wait_contributing({"local-0"}, 0, fleet)
+    job = fleet.kubectl.run("get", "jobs", "--selector=kueue.x-k8s.io/queue-name", "--output=name")
+
+    def suspend(is_suspended: bool) -> None:
+        patch = json.dumps({"spec": {"suspend": is_suspended}})
+        fleet.kubectl.run("patch", job.strip(), "--type=merge", f"--patch={patch}")
+
+    def has_ended() -> bool:
+        return all("terminated" in state_of(x) for x in fleet.pods("learner").values())
+
+    for _ in range(2):
+        suspend(True)
+        wait_for(has_ended, "the learner has stopped")
+        suspend(False)
+        wait_contributing({"local-0"}, time.time(), fleet)
+    assert fleet.lost_rounds() == set()
+
+
 def test_an_island_trains_on_while_a_pod_stays_away_and_ends_without_it(start_cluster, report):
     fleet = Fleet(start_cluster("one", nodes=1))
     patience = {"name": "PET_RDZV_CONF", "value": "last_call_timeout=5"}
