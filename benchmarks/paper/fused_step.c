@@ -93,6 +93,17 @@ INLINE void turn(const Vec *x, Vec *y) {
     UNROLLED(r, 4) UNROLLED(i, T) rounds[r + 1][i] =
         __builtin_shuffle(rounds[r][i / 2], rounds[r][i / 2 + 8], low + i % 2 * 8);
     UNROLLED(i, T) y[i] = rounds[4][i];
+#elif !defined(__clang__)
+    /* Narrower processors interleave quickly only within four numbers, so they turn 4 x 4 tiles. */
+    typedef float Four __attribute__((vector_size(16), aligned(4), may_alias));
+    const int32_t __attribute__((vector_size(16))) low = {0, 4, 1, 5};
+    EACH(row, 4) EACH(column, 4) {
+        Four rounds[3][4];
+        UNROLLED(i, 4) rounds[0][i] = ((Four *)(x + 4 * row + i))[column];
+        UNROLLED(r, 2) UNROLLED(i, 4) rounds[r + 1][i] =
+            __builtin_shuffle(rounds[r][i / 2], rounds[r][i / 2 + 2], low + i % 2 * 2);
+        UNROLLED(i, 4) ((Four *)(y + 4 * column + i))[row] = rounds[2][i];
+    }
 #else
     EACH(i, T) EACH(t, T) FLOATS(y)[t * T + i] = FLOATS(x)[i * T + t];
 #endif
