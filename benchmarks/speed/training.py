@@ -43,11 +43,6 @@ _ATTEMPTS: Final = 3
 _ORDER: Final = sorted(SYSTEMS, key=plan.OURS.__contains__)
 """Our budgets depend on the rivals' losses."""
 _BARS_FIRST: Final = sorted(SITUATIONS, key=lambda x: x not in plan.BARS)
-_TARGETS: Final[dict[str, list[Sequence[str]]]] = {
-    plan.DEFAULTS: [plan.ALTERNATIVES, (plan.TORCHFT,)],
-    **{x: [plan.ALTERNATIVES] for x in (plan.PLANNED, plan.TUNED, plan.CLASSIC)},
-}
-"""Our budgets enclose the loss of the best rival in each of these groups."""
 
 
 class _Runner:
@@ -79,12 +74,11 @@ class _Runner:
             self.loss_of(tune_from(start, system, situation, self.loss_of))
 
     def measure(self, row: Row) -> None:
-        """Runs a rival's budget, or as many of ours as it takes to meet its `_TARGETS`."""
+        """Runs a rival's budget, or enough of ours to enclose the best alternative's loss."""
         self.loss_of(row)
-        report = Report(self._ledger.lines())
-        for rivals in _TARGETS.get(row.system, ()):
-            if target := report.best_of(rivals, row.situation).get(row.seed):
-                enclose(target, lambda x: self.loss_of(replace(row, budget=round(x * row.budget))))
+        targets = Report(self._ledger.lines()).best_of(plan.ALTERNATIVES, row.situation)
+        if row.system in plan.OURS and (target := targets.get(row.seed)):
+            enclose(target, lambda x: self.loss_of(replace(row, budget=round(x * row.budget))))
 
     def _run(self, row: Row) -> None:
         if time.monotonic() + row.budget * row.step_s >= self._deadline:
@@ -104,7 +98,7 @@ class _Runner:
     "--seed",
     type=click.IntRange(1),
     multiple=True,
-    help="0 tunes.  [default: 1 to 8 for the rows behind a bar, and 1 to 3 for the others]",
+    help="0 tunes.  [default: 1 to 8 for the rows behind a bar, and fewer for the others]",
 )
 @click.option(
     "--only-tune", is_flag=True, help="Publish nothing. This needs no torchft and no idle machine."

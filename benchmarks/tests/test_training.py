@@ -16,6 +16,7 @@ from benchmarks.harness.output import FOLDERS
 from benchmarks.quality.corpora import write_text
 from benchmarks.speed import training as command
 from benchmarks.training import counted, faults, plan
+from benchmarks.training.chart import draw_chart
 from benchmarks.training.hubs import STANDBY, synchronizer_flags
 from benchmarks.training.ledger import Ledger
 from benchmarks.training.model import held_out_loss
@@ -166,6 +167,21 @@ def test_a_bar_is_met_only_by_the_whole_interval_and_a_miss_is_published(tmp_pat
             row = Row(plan.TUNED, {}, plan.CRASHING, seed, budget)
             ledger.add(row, {"loss": -math.log(budget / 600)})
     assert f"DiLoCo (muon) | {len(shares)} | {cells}" in Report(ledger.lines()).bars()
+
+
+def test_the_chart_names_each_best_alternative_and_shows_a_lost_row(tmp_path):
+    ledger = Ledger(tmp_path / "runs.jsonl", "text")
+    for situation, best, share in (plan.EQUAL, plan.TORCHFT, 1.2), (plan.CRASHING, plan.ALONE, 0.6):
+        budget = plan.BUDGETS[situation]
+        ledger.add(Row(plan.DDP, {}, situation, 1, budget), {"loss": 9})
+        ledger.add(Row(best, {}, situation, 1, budget), {"loss": -math.log(share)})
+        for ours in (0.5, 2):
+            row = Row(plan.TUNED, {}, situation, 1, round(ours * budget))
+            ledger.add(row, {"loss": -math.log(ours)})
+    [axes] = draw_chart(Report(ledger.lines()).chart_bars()).axes
+    assert [bar.get_width() for bar in axes.patches] == pytest.approx([1.2, 0.6])
+    labels = [label.get_text() for label in axes.texts]
+    assert labels == ["1.20", "against torchft", "0.60", "against one site alone"]
 
 
 @pytest.fixture

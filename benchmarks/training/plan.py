@@ -209,9 +209,12 @@ def is_measured(system: str, situation: str) -> bool:
 
 
 def seeds_of(system: str, situation: str) -> range:
-    """Returns the seeds of a row. Rows that only explain a difference have three."""
-    is_judged = situation in BARS and system in {*ALTERNATIVES, DEFAULTS, PLANNED, TUNED}
-    return JUDGED_SEEDS if is_judged else JUDGED_SEEDS[:3]
+    """Returns the seeds of a row. Timed runs are slow, so the close contests get the most."""
+    if situation in BARS and system in {TUNED, TORCHFT, ALONE}:
+        return JUDGED_SEEDS
+    if system in {DDP, FLATTENED, FREE_DDP, CLASSIC} and not is_counted(system, situation):
+        return JUDGED_SEEDS[: 3 if situation == CRASHING else 1]
+    return JUDGED_SEEDS[:3]
 
 
 def is_counted(system: str, situation: str) -> bool:

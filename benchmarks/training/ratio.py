@@ -42,6 +42,14 @@ def ratio_at(target: float, losses: Mapping[float, float]) -> Ratio:
     return Ratio(points[-1][0], "<")
 
 
+def format_mean(ratios: Collection[Ratio]) -> str:
+    """Returns their mean, or a bound on it. With bounds in both directions, it lists them all."""
+    bound = "".join({x.bound for x in ratios})
+    if len(bound) > 1:
+        return ", ".join(map(str, ratios))
+    return str(Ratio(statistics.fmean(x.value for x in ratios), bound))
+
+
 def interval_of(ratios: Collection[Ratio]) -> tuple[float, float]:
     """Returns the 95 % confidence interval of eight or more ratios' mean. A bound opens one end."""
     values = [x.value for x in ratios]

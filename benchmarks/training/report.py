@@ -9,31 +9,20 @@ import statistics
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from benchmarks.harness.journals import Lines
 from benchmarks.harness.output import publish, spread
 from benchmarks.peers.environments import version_of
 from benchmarks.training import faults, plan
+from benchmarks.training.chart import Bar, draw_chart
 from benchmarks.training.ledger import MAX_DELAY, MAX_LATE, is_disturbed
 from benchmarks.training.plan import BUDGETS, SITUATIONS, SYSTEMS, Row
-from benchmarks.training.ratio import Ratio, interval_of, ratio_at
-from diloco_fleet.report.plots import new_figure
+from benchmarks.training.ratio import Ratio, format_mean, interval_of, ratio_at
 from diloco_fleet.report.text import markdown_table
 
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
-
-_STYLES: Final[dict[str, dict[str, Any]]] = {
-    plan.TORCHFT: {"color": "#d55e00", "marker": "s"},
-    plan.DDP: {"color": "#009e73", "marker": "D"},
-    plan.ALONE: {"color": "#666666", "marker": "v"},
-    plan.FLATTENED: {"color": "#d55e00", "marker": "s", "markerfacecolor": "none"},
-    plan.FREE_DDP: {"color": "#009e73", "marker": "D", "markerfacecolor": "none"},
-}
-_OUR_COLORS: Final = {plan.DEFAULTS: "#0059b3", plan.PLANNED: "#56b4e9", plan.TUNED: "#7b3294"}
-_HEADING: Final[dict[str, Any]] = {"ha": "center", "size": 12, "textcoords": "offset points"}
+_RIVALS: Final = [system for system in SYSTEMS if system not in plan.OURS]
+_SHORT_NAMES: Final = {plan.TORCHFT: "torchft", plan.DDP: "DDP", plan.ALONE: "one site alone"}
 _FIGURES: Final = {
     "loss": "Final loss",
     "goodput": "Goodput",
@@ -59,14 +48,6 @@ def _ratio_cell(ratios: Collection[Ratio]) -> str:
     if any(x.bound for x in ratios):
         return ", ".join(map(str, ratios if len(set(ratios)) > 1 else set(ratios)))
     return _cell([x.value for x in ratios], 2)
-
-
-def _mean(ratios: Collection[Ratio]) -> str:
-    """Bounds in one direction also bound the mean."""
-    bound = "".join({x.bound for x in ratios})
-    if len(bound) > 1:
-        return _ratio_cell(ratios)
-    return str(Ratio(statistics.fmean(x.value for x in ratios), bound))
 
 
 def _verdict(ratios: Collection[Ratio], bar: float) -> str:
@@ -175,7 +156,7 @@ class Report:
     def bars(self) -> str:
         """Judges each of our systems against the `BARS`, whether it meets them or not."""
         rows = []
-        for (situation, bars), system in itertools.product(plan.BARS.items(), _OUR_COLORS):
+        for (situation, bars), system in itertools.product(plan.BARS.items(), plan.OURS):
             if not (ratios := self.ratios(system, situation, plan.ALTERNATIVES)):
                 continue
             rival = self._best(plan.ALTERNATIVES, situation)
@@ -184,7 +165,8 @@ class Report:
             if len(ratios) >= len(plan.JUDGED_SEEDS):
                 low, high = interval_of(ratios)
                 judged = [f"{low:.2f} to {high:.2f}", *(_verdict(ratios, x) for x in bars)]
-            rows.append([SITUATIONS[situation], *names, str(len(ratios)), _mean(ratios), *judged])
+            mean = format_mean(ratios)
+            rows.append([SITUATIONS[situation], *names, str(len(ratios)), mean, *judged])
         header = ["Situation", "System", "The best alternative", "Seeds", "Time", "95 % interval"]
         return markdown_table([*header, "Required", "Aim"], rows)
 
@@ -193,7 +175,7 @@ class Report:
             return name, lambda x: self.comparison(system, x, rivals)
 
         best = row("**The best alternative**", plan.ALTERNATIVES)
-        return _table(f"{title} over that of", [best, *(row(SYSTEMS[x], [x]) for x in _STYLES)])
+        return _table(f"{title} relative to", [best, *(row(SYSTEMS[x], [x]) for x in _RIVALS)])
 
     def _figure_table(self, title: str, figure: str, digits: int, *more: _TableRow) -> str:
         def row(system: str) -> _TableRow:
@@ -204,8 +186,8 @@ class Report:
         return _table(title, [*map(row, SYSTEMS), *more])
 
     def _availability(self, situation: str) -> str:
-        seeds = self.by_seed(plan.DEFAULTS, situation)
-        rows = (Row(plan.DEFAULTS, {}, situation, x, BUDGETS[situation]) for x in seeds)
+        seeds = self.by_seed(plan.TUNED, situation)
+        rows = (Row(plan.TUNED, {}, situation, x, BUDGETS[situation]) for x in seeds)
         return _cell(list(map(faults.availability, rows)), 2)
 
     def _settings(self) -> str:
@@ -242,53 +224,13 @@ class Report:
         names = ["Situation", "System", "Inner optimizer", "Seed", "Budget", "Step, s"]
         return markdown_table([*names, *_FIGURES.values(), "Commit"], rows)
 
-    def figure(self) -> Figure:
-        """Draws the mean final loss of each system by the length of its run."""
-        figure = new_figure(12, 4.4)
-        panels = figure.subplots(1, len(SITUATIONS))
-        for axes, situation in zip(panels, SITUATIONS, strict=True):
-            self._draw(axes, situation)
-        panels[0].set_ylabel("Final held-out loss, nats per byte")
-        panels[2].set_xlabel("Wall time of a whole run, over that of the other systems")
-        entries = panels[list(SITUATIONS).index(plan.CRASHING)].get_legend_handles_labels()
-        figure.legend(*entries, loc="outside lower center", ncols=4, frameon=False)
-        return figure
-
-    def _mean_curve(self, system: str, situation: str) -> dict[float, float]:
-        """Returns the mean loss at each share that all seeds have run."""
-        curves = [self._by_share(system, situation, x) for x in self.by_seed(system, situation)]
-        shares = sorted(set.intersection(*map(set, curves))) if curves else []
-        return {share: statistics.fmean(x[share] for x in curves) for share in shares}
-
-    def _draw(self, axes: Axes, situation: str) -> None:
-        shares = [0.5, 1.0]
-        for system, color in _OUR_COLORS.items():
-            if curve := self._mean_curve(system, situation):
-                shares += curve
-                axes.plot([*curve], [*curve.values()], "o-", c=color, lw=2.4, label=SYSTEMS[system])
-        defaults = self._mean_curve(plan.DEFAULTS, situation)
-        for system, style in _STYLES.items():
-            if losses := self.by_seed(system, situation).values():
-                loss = statistics.fmean(losses)
-                axes.plot(1, loss, linestyle="", markersize=7, label=SYSTEMS[system], **style)
-        if ratios := self.ratios(plan.DEFAULTS, situation, [plan.TORCHFT]):
-            loss = statistics.fmean(self.best_of(plan.ALTERNATIVES, situation).values())
-            ratio = ratio_at(loss, defaults)
-            arrow = {"arrowstyle": "->", "linestyle": "--", "shrinkA": 5}
-            axes.annotate("", (ratio.value, loss), (1, loss), arrowprops=arrow)
-            summary = f"{_mean(ratios)} of torchft's time"
-            best = self.ratios(plan.DEFAULTS, situation, plan.ALTERNATIVES)
-            if best != ratios:
-                summary += f",\n{_mean(best)} of the best alternative's"
-            for system, how in ((plan.PLANNED, "as planned"), (plan.TUNED, "when tuned")):
-                if other := self.ratios(system, situation, plan.ALTERNATIVES):
-                    summary += f",\nor {_mean(other)} {how}"
-            axes.set_title(summary, fontsize=10, color=_OUR_COLORS[plan.DEFAULTS])
-        axes.annotate(
-            SITUATIONS[situation], (0.5, 1), (0, 60), xycoords="axes fraction", **_HEADING
-        )
-        axes.set(xlim=(min(shares) - 0.05, max(shares) + 0.06))
-        axes.spines[["top", "right"]].set_visible(False)
+    def chart_bars(self) -> list[Bar]:
+        """Compares our tuned settings with the best alternative, wherever both have run."""
+        return [
+            Bar(name, _SHORT_NAMES[self._best(plan.ALTERNATIVES, situation)], ratios)
+            for situation, name in SITUATIONS.items()
+            if (ratios := self.ratios(plan.TUNED, situation, plan.ALTERNATIVES))
+        ]
 
     def publish(self) -> None:
         """Writes the results."""
@@ -300,9 +242,9 @@ class Report:
             "*faster pace* had shorter steps than this project, so its real waits cost it more. "
             "A system takes the inner optimizer of its best trial, and pays for its time.",
             self.bars(),
-            self._ratio_table(plan.DEFAULTS, "The defaults' time"),
-            self._ratio_table(plan.PLANNED, "The time with the plan's settings"),
             self._ratio_table(plan.TUNED, "The time with tuned settings"),
+            self._ratio_table(plan.DEFAULTS, "The time with the default recipe"),
+            self._ratio_table(plan.PLANNED, "The time with the plan's settings"),
             self._ratio_table(plan.CLASSIC, "The time with the recipe classic"),
             _table(
                 "Step; seeds; commits",
@@ -333,7 +275,7 @@ class Report:
             case: {
                 "losses": {x: self.by_seed(x, case) for x in SYSTEMS},
                 "ratios": {
-                    x: list(map(str, self.ratios(plan.DEFAULTS, case, [x]))) for x in _STYLES
+                    x: list(map(str, self.ratios(plan.DEFAULTS, case, [x]))) for x in _RIVALS
                 },
                 **{
                     x: list(map(str, self.ratios(x, case, plan.ALTERNATIVES)))
@@ -342,4 +284,5 @@ class Report:
             }
             for case in SITUATIONS
         }
-        publish("training", data, "\n\n".join(map(str.strip, parts)), self.figure(), kind="bench")
+        chart = draw_chart(self.chart_bars())
+        publish("training", data, "\n\n".join(map(str.strip, parts)), chart, kind="bench")
