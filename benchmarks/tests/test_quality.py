@@ -10,13 +10,13 @@ import pytest
 from click.testing import CliRunner
 
 from benchmarks.paper.long_training import PausedError
-from benchmarks.paper.training import UNTIED_MILLION, Trained, settings_for
+from benchmarks.paper.training import UNTIED_MILLION, Trained, settings_for, simulated
 from benchmarks.quality.__main__ import main, work
 from benchmarks.quality.cells import FORMS, cells_of, runs_left, survey
 from benchmarks.quality.optimizer_report import optimizer_markdown
 from benchmarks.quality.optimizers import OPTIMIZERS, SEEDS
 from benchmarks.quality.paper_report import paper_markdown
-from benchmarks.quality.paper_table import PAPER
+from benchmarks.quality.paper_table import MAX_GOODPUT, PAPER
 from benchmarks.quality.report import markdown, trend
 from benchmarks.quality.runs import DENSE, MOE, VISION, Ledger, Run, perform
 from benchmarks.quality.search import value_of
@@ -174,6 +174,17 @@ def test_the_cost_of_failures_is_judged_only_with_enough_failures():
     text = paper_markdown(survey(PAPER, paper_results(goodput=0.89))[0])
     assert text.count("not judged, because a goodput is above 88%") == 2
     assert paper_markdown({}).count("not measured yet") == 4
+
+
+@pytest.mark.release
+def test_the_papers_failing_fleets_are_below_the_goodput_that_the_bar_asks_for():
+    """Otherwise hours of training would end in a row that cannot be judged."""
+    failing = {run.seed: run for run in paper_results() if run.failures}
+    assert len(failing) == 2
+    for run in failing.values():
+        with simulated(run.trial()) as (_, outcome):
+            assert outcome.availability.goodput <= MAX_GOODPUT
+            assert outcome.recoveries
 
 
 def test_a_run_that_pauses_is_not_a_result():
