@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.support.learner.generated.fleets.recipes import (
@@ -20,6 +22,8 @@ from tests.support.learner.generated.verdicts import RIGHT, tracing
 RECIPE = Recipe(batch_size=10, epochs=(1.6,) * 4, events=(Event("restore and skip", 0.3),))
 NUM_STEPS = RECIPE.total_tokens // RECIPE.batch_size
 IN_ORDER = list(range(NUM_STEPS))
+SEEDS = [*[x for x in range(40) if not drawn(x).needs_extras][:16], 119]
+"""In the last one, a stage ends soon after a live restore."""
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +34,7 @@ def trace_of():
 
 @pytest.mark.integration
 @pytest.mark.release
-@pytest.mark.parametrize("seed", [x for x in range(40) if not drawn(x).needs_extras][:16])
+@pytest.mark.parametrize("seed", SEEDS)
 def test_the_model_holds_the_planned_samples_after_a_fleets_events(trace_of, seed):
     verdict = judge(drawn(seed), trace_of(seed, "declared"))
     assert verdict.kind == RIGHT, f"{drawn(seed)}: {verdict}"
@@ -76,3 +80,13 @@ def test_the_judge_allows_one_sync_for_each_fault_and_no_gap(changes, difference
     verdict = judge(RECIPE, make_trace(**changes))
     assert (verdict.kind == RIGHT) == (not difference), str(verdict)
     assert difference in str(verdict)
+
+
+@pytest.mark.parametrize(("lost", "is_right"), [(40, True), (32, False)])
+def test_only_samples_that_were_voided_after_a_live_restore_may_still_wait(lost, is_right):
+    recipe = replace(RECIPE, events=(Event("live restore", 0.5),))
+    trace = make_trace(IN_ORDER[:37] + IN_ORDER[36:], unmerged=[36, lost])
+    trace["steps"][36]["is_discarded"] = True
+    verdict = judge(recipe, trace)
+    assert (verdict.kind == RIGHT) == is_right, str(verdict)
+    assert ("6 samples of web miss one" in str(verdict)) != is_right

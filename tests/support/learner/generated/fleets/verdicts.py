@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import Counter
 from typing import NamedTuple
@@ -148,6 +149,12 @@ def _epoch_differences(recipe, steps):
             yield f"two shards overlap in {name}"
 
 
+def _find_voided_samples(steps):
+    """Returns the samples of the unmerged steps that follow a restore."""
+    later = itertools.dropwhile(lambda x: not x.is_discarded, steps)
+    return {n for x in later if not (x.is_merged or x.is_discarded) for n in x.samples}
+
+
 class _Passes:
     """Checks the steps that have read one source, or one shard of it."""
 
@@ -172,6 +179,11 @@ class _Passes:
         next epoch, or until the source's stage has ended."""
         if self._is_leased:
             self._most_queued = self._most_repeated * (len({x.site for x in steps}) > 1)
+        self._voided = set()
+        """After a live restore, a learner discards the steps that it takes until the snapshot's
+        optimizer state has loaded. Their samples then wait behind its own reserve."""
+        if any(x.kind == "live restore" for x in recipe.events):
+            self._voided = _find_voided_samples(steps)
         if self._is_leased and "unnamed" in recipe.data:
             self._most_late += 2 * len(recipe.sites) * RunSettings().data_lease_length
 
@@ -213,5 +225,7 @@ class _Passes:
         counts = Counter(n for x in self._steps if self._is_used_up(x) for n in x.samples)
         for epoch in range(1, num_epochs + 1):
             num_missing = self._length - sum(count >= epoch for count in counts.values())
-            if num_missing > (self._most_queued if epoch == num_epochs else 0):
+            num_voided = sum(counts[n] < epoch for n in self._voided)
+            most_queued = max(self._most_queued, min(num_voided, self._most_repeated))
+            if num_missing > (most_queued if epoch == num_epochs else 0):
                 yield f"{num_missing} samples of {self._name} miss one of {epoch} epochs"
