@@ -108,6 +108,11 @@ class LockstepFleet:
         """The newest published round."""
         return max(x.global_step for x in self._versions)
 
+    @property
+    def _schedule_step(self) -> int:
+        """The step by which the learners set their learning rate."""
+        return self.global_step
+
     def fork(self, *, is_guarded: bool = True) -> LockstepFleet:
         """Returns an independent copy."""
         shared = self.setup, self._layout, self._model, self._parameters, self._merger, *self.states
@@ -144,7 +149,7 @@ class LockstepFleet:
         for member in self.members.values():
             for _ in range(member.site.speed):
                 member.local_step += 1
-                member.loss = member.site.train(member.trainee, self.global_step)
+                member.loss = member.site.train(member.trainee, self._schedule_step)
         self._deliver_updates()
 
     def run_rounds(self, count: int) -> None:

@@ -13,6 +13,7 @@ import torch
 from click.testing import CliRunner
 
 from benchmarks.harness.output import FOLDERS
+from benchmarks.paper.fused_step import FusedTrainee
 from benchmarks.quality.corpora import write_text
 from benchmarks.speed import training as command
 from benchmarks.training import counted, faults, plan
@@ -227,6 +228,16 @@ def test_a_trial_learns_with_either_optimizer(text, system):
     losses = [held_out_loss(row, text, counted.train(row, text)) for row in rows]
     assert len(set(losses)) == len(losses)
     assert max(losses) < 0.95 * math.log(plan.MODEL.vocab_size)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("h", [4, 24])
+def test_our_trial_keeps_its_budget_also_with_fewer_tensors_than_h(text, monkeypatch, h):
+    steps = []
+    descend = FusedTrainee.descend
+    monkeypatch.setattr(FusedTrainee, "descend", lambda *x: steps.append(descend(*x)))
+    counted.train(Row(plan.TUNED, {"sync_interval": h}, budget=96), text)
+    assert len(steps) / 2 == pytest.approx(96, abs=1)
 
 
 def test_goodput_counts_only_steps_within_the_budget(tmp_path):

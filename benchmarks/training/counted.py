@@ -34,14 +34,23 @@ def _single_job(row: Row, data: Path) -> Tensor:
     return trainee.weights
 
 
+class _TimedFleet(LockstepFleet):
+    """Its schedule counts inner steps. With fewer tensors than H, a round takes more than one."""
+
+    @property
+    def _schedule_step(self) -> int:
+        return self.local_step - 1
+
+
 def _lockstep(row: Row, data: Path) -> Tensor:
     """Runs our synchronizer's core and merge, with updates as late as the overlap allows."""
     num_steps = len(_times(row))
     setup = replace(row, budget=num_steps).setup(data, row.batch(0))
     given = {"recipe": FAST} | row.run_settings
     run = replace(setup.run, **{**RECIPES[given["recipe"]], **given})
-    fleet = LockstepFleet(replace(setup, run=run), delay=run.overlap)
-    fleet.run_rounds(num_steps)
+    fleet = _TimedFleet(replace(setup, run=run), delay=run.overlap)
+    while fleet.local_step < num_steps:
+        fleet.run_rounds(1)
     return nn.utils.parameters_to_vector(fleet.published_model().parameters()).detach()
 
 
