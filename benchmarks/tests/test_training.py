@@ -131,17 +131,17 @@ def test_every_system_takes_its_better_inner_optimizer(system):
 
 
 def test_the_outer_settings_that_suit_muon_reach_the_synchronizer(tmp_path):
-    best = MUON | {"outer_optimizer": "nesterov", "sync_interval": 8, "outer_rate": 0.7}
+    best = MUON | {"outer_optimizer": "nesterov", "sync_interval": 8, "outer_rate": 0.4}
 
     def loss_of(row):
         return sum(row.values.get(name) != value for name, value in best.items())
 
-    row = Row(plan.TUNED, tune(plan.TUNED, plan.CRASHING, loss_of), plan.CRASHING, step_s=0.1)
+    row = Row(plan.TUNED, tune(plan.TUNED, plan.EQUAL, loss_of), step_s=0.1)
     flags = synchronizer_flags(row, tmp_path)
     assert cli.commands["serve"].make_context("serve", list(flags))
-    wanted = "recipe=fast outer-optimizer=nesterov outer-learning-rate=0.7 num-fragments=8"
+    wanted = "recipe=fast outer-optimizer=nesterov outer-learning-rate=0.4 num-fragments=8"
     assert {f"--{x}" for x in wanted.split()} <= set(flags)
-    assert row.values["relay"]
+    assert tune(plan.TUNED, plan.CRASHING, loss_of)["relay"]
 
 
 def test_a_bound_opens_one_end_of_the_interval():

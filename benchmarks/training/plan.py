@@ -64,7 +64,7 @@ SITE_BATCH: Final = 16
 BUDGET: Final = 1000
 BUDGETS: Final = dict.fromkeys(SITUATIONS, BUDGET) | {CRASHING: 600}
 """The length of a rival's run."""
-STEP_S: Final = dict.fromkeys(SITUATIONS, 0.05) | {CRASHING: 0.16, HUB_LOST: 0.07}
+STEP_S: Final = dict.fromkeys(SITUATIONS, 0.03) | {CRASHING: 0.12, HUB_LOST: 0.04}
 """Two cores must keep this project's H at these paces. The report shows the measured H."""
 RECOMMENDED: Final = {"sync_interval": 4, "codec": "int4", "relay": True, "recover": "checkpoint"}
 """The settings of `PLANNED`, which `diloco plan` gives for eight learners at the guide's scale."""

@@ -18,15 +18,16 @@ from learner_client.train.settings import TrainSettings
 Values = dict[str, Any]
 LossOf = Callable[[Row], float]
 
+_RATES: Final = (0.0018, 0.0025, 0.0035, 0.005, 0.007, 0.01, 0.014, 0.02, 0.028, 0.04, 0.056, 0.08)
 _LADDERS: Final[dict[str, tuple[float, ...]]] = {
-    "learning_rate": (0.0012, 0.0018, 0.0025, 0.0035, 0.005, 0.007, 0.01, 0.014, 0.02, 0.028),
+    "learning_rate": _RATES,
     "muon_momentum": (0.3, 0.5, 0.7, 0.8, 0.9, 0.95),
     "outer_rate": (0.2, 0.3, 0.4, 0.55, 0.7, 0.9, 1.2, 1.6),
     "sync_every": (2, 4, 6, 8, 12, 24),
-    "sync_interval": (4, 6, 8, 12, 24),
+    "sync_interval": (3, 4, 6, 8, 12, 24),
     "delay": (0, 1),
     "alpha": (0.0, 0.25, 0.5, 0.75),
-    "outer_momentum": (0.3, 0.5, 0.6, 0.7, 0.8, 0.9),
+    "outer_momentum": (0.1, 0.3, 0.5, 0.6, 0.7, 0.8, 0.9),
     "beta1": (0.0, 0.3, 0.6, 0.8, 0.9, 0.95),
 }
 _INNER: Final = {"learning_rate": 0.007, "beta1": 0.9}
@@ -37,17 +38,17 @@ _FAST: Final = _INNER | {
     **{x: RECIPES[FAST][x] for x in ("outer_momentum", "outer_optimizer", "sync_interval")},
 }
 _MUON: Final = {"inner_optimizer": "muon", "muon_momentum": 0.8}
-_FOR_MUON: Final[tuple[Values, ...]] = (
-    {"sync_interval": 4, "outer_rate": 0.7, "outer_momentum": 0.3},
-    {"outer_optimizer": "nesterov", "outer_rate": 0.55},
-)
-"""Outer settings that have suited Muon, and that single moves from the defaults would not reach."""
+_FOR_MUON: Final[dict[str, Values]] = {
+    plan.EQUAL: {"outer_optimizer": "nesterov", "sync_interval": 6, "outer_rate": 0.3},
+    plan.CRASHING: {"sync_interval": 3, "outer_rate": 0.7, "outer_momentum": 0.3, "beta1": 0.3},
+}
+"""Where our searches with Muon begin. Single moves from the defaults would not get there."""
 
 
 def starts_of(system: str) -> list[Values]:
     """Returns the values from which a system's searches begin. The first has AdamW."""
     if system == plan.TUNED:
-        return [_FAST, *(_FAST | _MUON | x for x in ({}, *_FOR_MUON))]
+        return [_FAST, _FAST | _MUON | {"learning_rate": 0.02}]
     if system in plan.OURS:
         return [_INNER, _INNER | _MUON | {"muon_momentum": TrainSettings().muon_momentum}]
     first = _STREAMING if system in plan.STREAMING else _INNER
@@ -71,7 +72,9 @@ def tune_from(start: Values, system: str, situation: str, loss_of: LossOf) -> Ro
         job = _search(replace(first, system=plan.FREE_DDP), ["learning_rate"], loss_of)
         planned = plan.RECOMMENDED if system == plan.PLANNED else {}
         return replace(first, values=job.values | planned)
-    if situation == plan.CRASHING:
+    if system == plan.TUNED and first.inner_optimizer == "muon":
+        first = replace(first, values=start | _FOR_MUON[alike])
+    elif situation == plan.CRASHING:
         first = replace(first, values=tune_from(start, system, plan.EQUAL, loss_of).values)
     return _search(first, first.values, loss_of)
 
