@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Final
 
 import torch
 from torch import Tensor, nn
@@ -14,6 +15,9 @@ from benchmarks.training.model import Replica
 from benchmarks.training.outer import fragments_of, outer_optimizer
 from benchmarks.training.plan import OURS, STREAMING, Row
 from decoupled_diloco.recipes import FAST, RECIPES
+
+_DELAYS: Final = {2: 1, 8: 2}
+"""By the number of learners, the steps from a push to its update. Crashes put them out of phase."""
 
 
 def train(row: Row, data: Path) -> Tensor:
@@ -43,12 +47,12 @@ class _TimedFleet(LockstepFleet):
 
 
 def _lockstep(row: Row, data: Path) -> Tensor:
-    """Runs our synchronizer's core and merge, with updates as late as the overlap allows."""
+    """Runs our synchronizer's core and merge, with updates as late as in a timed run."""
     num_steps = len(_times(row))
     setup = replace(row, budget=num_steps).setup(data, row.batch(0))
     given = {"recipe": FAST} | row.run_settings
     run = replace(setup.run, **{**RECIPES[given["recipe"]], **given})
-    fleet = _TimedFleet(replace(setup, run=run), delay=run.overlap)
+    fleet = _TimedFleet(replace(setup, run=run), delay=_DELAYS[row.num_learners])
     while fleet.local_step < num_steps:
         fleet.run_rounds(1)
     return nn.utils.parameters_to_vector(fleet.published_model().parameters()).detach()

@@ -25,7 +25,7 @@ FREE_DDP = "free-ddp"
 SYSTEMS: Final = {
     DEFAULTS: "This project, defaults",
     PLANNED: "This project, as planned",
-    TUNED: "This project, tuned like torchft",
+    TUNED: "This project, tuned",
     TORCHFT: "torchft's streaming DiLoCo",
     DDP: "Elastic DDP",
     ALONE: "One site alone",
@@ -210,10 +210,10 @@ def is_measured(system: str, situation: str) -> bool:
 
 def seeds_of(system: str, situation: str) -> range:
     """Returns the seeds of a row. Timed runs are slow, so the close contests get the most."""
-    if situation in BARS and system in {TUNED, TORCHFT, ALONE}:
+    if situation in BARS and system in {TUNED, *ALTERNATIVES}:
         return JUDGED_SEEDS
-    if system in {DDP, FLATTENED, FREE_DDP, CLASSIC} and not is_counted(system, situation):
-        return JUDGED_SEEDS[: 3 if situation == CRASHING else 1]
+    if system in {FLATTENED, FREE_DDP, CLASSIC} and not is_counted(system, situation):
+        return JUDGED_SEEDS[:1]
     return JUDGED_SEEDS[:3]
 
 
