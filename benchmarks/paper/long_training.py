@@ -22,6 +22,7 @@ from benchmarks.paper.training import (
     setup_for,
     simulated,
 )
+from decoupled_diloco.layout import layout_in
 from decoupled_diloco.storage.files import write_file
 from learner_client.checkpoint.outline import flatten, unflatten
 from learner_client.train.corpus import Corpus
@@ -93,6 +94,8 @@ def _prepare(trial: Trial, corpus: Corpus) -> tuple[Job, Setup, dict[str, Any]]:
     if trial.data_parallel:
         setup = setup_for(trial.with_run(num_learners=1), corpus, trial.steps)
         return DataParallelJob(FusedTrainee(setup), trial.steps), setup, {}
+    tensors = FusedTrainee(setup_for(trial, corpus, trial.steps)).tensors
+    trial = trial.with_run(num_fragments=layout_in(trial.run, tensors).num_fragments)
     with simulated(trial) as (tape, outcome):
         setup = setup_for(trial, corpus, outcome.merging.num_rounds)
         return FleetJob(tape, partial(FusedTrainee, setup)), setup, fleet_figures(tape, outcome)

@@ -135,6 +135,12 @@ def test_a_long_run_that_pauses_ends_like_one_that_does_not(
     assert losses[0] > losses[-1] == pytest.approx(whole.loss, abs=1e-4)
 
 
+def test_a_long_run_may_have_fewer_tensors_than_h(corpus, tmp_path):
+    trial = replace(SHORT, model=UNTIED_SMALL, is_fused=True)
+    trial = trial.with_run(sync_interval=24, num_fragments=24)
+    assert train_long(trial, corpus, tmp_path / "checkpoint").loss == train(trial, corpus).loss
+
+
 def test_a_long_run_refuses_to_repeat_its_data(corpus, tmp_path):
     trial = replace(SHORT, model=UNTIED_SMALL, steps=len(corpus.train) // SHORT.batch + 9)
     with pytest.raises(ValueError, match="would repeat a text"):
