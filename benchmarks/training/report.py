@@ -67,6 +67,8 @@ def _commit(line: Mapping[str, Any]) -> str:
 def _table(title: str, rows: Collection[_TableRow]) -> str:
     """Has one column per situation, and leaves out empty rows and columns."""
     cases = [x for x in SITUATIONS if any(cell(x) for _, cell in rows)]
+    if not cases:
+        return ""
     cells = ([label, *map(cell, cases)] for label, cell in rows)
     names = [title, *(SITUATIONS[x] for x in cases)]
     return markdown_table(names, [x for x in cells if any(x[1:])])
@@ -285,4 +287,5 @@ class Report:
             for case in SITUATIONS
         }
         chart = draw_chart(self.chart_bars())
-        publish("training", data, "\n\n".join(map(str.strip, parts)), chart, kind="bench")
+        text = "\n\n".join(part.strip() for part in parts if part)
+        publish("training", data, text, chart, kind="bench")
