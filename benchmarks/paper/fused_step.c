@@ -1,7 +1,7 @@
 /* Gradient, AdamW and Muon for the shipped dense transformer, on windows of 16 tokens.
  *
- * The compiler's command line defines WIDTH, INNER, LAYERS, HEADS, VOCAB, EPSILON and TIED. A
- * vector is one feature of a window's tokens, and an activation is [n, features] of them for n
+ * The compiler's command line defines WIDTH, INNER, LAYERS, HEADS, VOCAB, EPSILON, TIED and BF16.
+ * A vector is one feature of a window's tokens, and an activation is [n, features] of them for n
  * windows. Each layer takes a group of windows at once, so that its weights stay in the cache. */
 
 #include <math.h>
@@ -152,6 +152,9 @@ INLINE void product(Matrix a, int count, const Vec *x, int x_column, Vec *y, int
 /* y = a x, within one window. */
 INLINE void small_product(Matrix a, const Vec *x, Vec *y) { product(a, 1, x, 0, y, 1, 0, 0); }
 
+#if BF16
+#include "fused_bf16.h"
+#else
 /* y is set to, or grows by, w x in each of n windows; n is even. */
 INLINE void linear(Matrix w, const Vec *x, Vec *y, int n, int adds) {
     for (int j = 0; j < n; j += 2)
@@ -180,6 +183,31 @@ INLINE void outer(const Vec *dy, const Vec *x, float *dw, int outputs, int input
         product(left, 2, turned, GROUP * T, (Vec *)(dw + i), inputs / T, 1, 1);
     }
 }
+
+/* Muon keeps a matrix like an activation, as [strips, rows] vectors of T columns each. This gives
+ * its rows from `first` on. */
+INLINE Matrix in_strips(const Vec *x, int first, int rows, int strips) {
+    return (Matrix){FLOATS(x + first), rows - first, T, T, 1, strips, rows * T};
+}
+
+/* y = x x^T. The blocks above the diagonal are copied from those below it. */
+static void gram_of(const Vec *x, Vec *y, int rows, int strips) {
+    _Alignas(64) Vec turned[2][strips * T];
+    for (int i = 0; i < rows; i += 2 * T) {
+        EACH(j, strips) EACH(c, 2) turn(x + j * rows + i + c * T, turned[c] + j * T);
+        product(in_strips(x, i, rows, strips), 2, turned[0], strips * T, y + i / T * rows + i, 1,
+                rows, 0);
+    }
+    EACH(j, rows / T) EACH(i, j) turn(y + i * rows + j * T, y + j * rows + i * T);
+}
+
+/* y = square x, where `square` is [rows, rows]. */
+static void square_times(const Vec *square, const Vec *x, Vec *y, int rows, int strips) {
+    for (int j = 0; j < strips; j += 2)
+        product(in_strips(square, 0, rows, rows / T), 2, x + j * rows, rows, y + j * rows, 1, rows,
+                0);
+}
+#endif
 
 static void weigh(const float *w, const Normed *saved, Vec *y, int n) {
     EACH(j, n) EACH(i, WIDTH) y[j * WIDTH + i] = saved->unit[j * WIDTH + i] * w[i];
@@ -358,23 +386,6 @@ void adamw(float *restrict w, const float *dw, float *restrict first, float *res
     }
 }
 
-/* Muon keeps a matrix like an activation, as [strips, rows] vectors of T columns each. This gives
- * its rows from `first` on. */
-INLINE Matrix in_strips(const Vec *x, int first, int rows, int strips) {
-    return (Matrix){FLOATS(x + first), rows - first, T, T, 1, strips, rows * T};
-}
-
-/* y = x x^T. The blocks above the diagonal are copied from those below it. */
-static void gram_of(const Vec *x, Vec *y, int rows, int strips) {
-    _Alignas(64) Vec turned[2][strips * T];
-    for (int i = 0; i < rows; i += 2 * T) {
-        EACH(j, strips) EACH(c, 2) turn(x + j * rows + i + c * T, turned[c] + j * T);
-        product(in_strips(x, i, rows, strips), 2, turned[0], strips * T, y + i / T * rows + i, 1,
-                rows, 0);
-    }
-    EACH(j, rows / T) EACH(i, j) turn(y + i * rows + j * T, y + j * rows + i * T);
-}
-
 /* One Newton-Schulz iteration from x to y, with Muon's coefficients. PyTorch runs it in bf16. */
 static void iterate(const Vec *x, Vec *y, int rows, int strips) {
     _Alignas(64) Vec gram[rows / T * rows], factor[rows / T * rows];
@@ -382,14 +393,20 @@ static void iterate(const Vec *x, Vec *y, int rows, int strips) {
     gram_of(gram, factor, rows, rows / T);
     EACH(i, rows / T * rows) factor[i] = 2.0315f * factor[i] - 4.775f * gram[i];
     EACH(i, rows) factor[i / T * rows + i][i % T] += 3.4445f;
-    for (int j = 0; j < strips; j += 2)
-        product(in_strips(factor, 0, rows, rows / T), 2, x + j * rows, rows, y + j * rows, 1, rows,
-                0);
+    square_times(factor, x, y, rows, strips);
 }
 
-/* Where Muon keeps element (r, c) of a matrix. It transposes a tall one. */
-INLINE int place(unsigned r, unsigned c, int outputs, int inputs) {
-    return outputs > inputs ? (r / T * inputs + c) * T + r % T : (c / T * outputs + r) * T + c % T;
+/* Copies between a weight matrix and Muon's strips, which hold a tall matrix transposed. */
+static void rearrange(Vec *matrix, Vec *strips, int outputs, int inputs, int to_strips) {
+    int is_tall = outputs > inputs, width = inputs / T;
+    EACH(r, outputs / T) EACH(c, width) {
+        _Alignas(64) Vec rows[2][T];
+        Vec *corner = matrix + r * inputs + c;
+        Vec *tile = strips + (is_tall ? r * inputs + c * T : c * outputs + r * T);
+        EACH(i, T) rows[0][i] = to_strips ? corner[i * width] : tile[i];
+        if (is_tall) turn(rows[0], rows[1]);
+        EACH(i, T) *(to_strips ? tile + i : corner + i * width) = rows[is_tall][i];
+    }
 }
 
 /* Takes Muon's step along `clip * dw`, on the matrix [outputs, inputs] that begins at `start`. */
@@ -406,11 +423,9 @@ void muon(float *restrict w, const float *dw, float *restrict momentum, int star
     float sum = 0;
     EACH(t, T) sum += squares[t];
     float scale = 1 / fmaxf(sqrtf(sum), 1e-7f), length = 0.2f * rate * sqrtf(size / rows * T);
-    EACH(r, outputs) EACH(c, inputs)
-        FLOATS(x[0])[place(r, c, outputs, inputs)] = scale * FLOATS(x[1])[r * inputs + c];
+    EACH(i, size) x[1][i] *= scale;
+    rearrange(x[1], x[0], outputs, inputs, 1);
     EACH(i, 5) iterate(x[i % 2], x[1 - i % 2], rows, size / rows);
-    EACH(r, outputs) EACH(c, inputs) {
-        float *at = w + start + r * inputs + c;
-        *at -= rate * decay * *at + length * FLOATS(x[1])[place(r, c, outputs, inputs)];
-    }
+    rearrange(x[0], x[1], outputs, inputs, 0);
+    EACH(i, size * T) w[start + i] -= rate * decay * w[start + i] + length * FLOATS(x[0])[i];
 }

@@ -1,7 +1,8 @@
 """The shipped trainer's inner step in C, for dense models and sequences of 16 tokens.
 
 At these sizes, most of a step in torch is dispatch. Model, initial weights, batches and schedule
-are the shipped trainer's own, and a test holds the steps against it.
+are the shipped trainer's own, and a test holds the steps against it. With the precision bf16, the
+products of the linear layers and of Muon have bf16 factors, and all other arithmetic stays fp32.
 """
 
 from __future__ import annotations
@@ -30,11 +31,12 @@ from learner_client.train.schedule import learning_rate_at
 from learner_client.train.setup import Setup
 
 COMPILER: Final = "cc"
+_TARGET_FLAGS = ("-march=native", "-mtune=generic")
 _LENGTH: Final = 16
 
 
 @functools.cache
-def _compiled(config: ModelConfig) -> ctypes.CDLL:
+def _compiled(config: ModelConfig, precision: str) -> ctypes.CDLL:
     assert (config.sequence_length, config.num_experts, config.images) == (_LENGTH, 0, None)
     sizes = {
         "WIDTH": config.hidden_size,
@@ -44,8 +46,9 @@ def _compiled(config: ModelConfig) -> ctypes.CDLL:
         "VOCAB": config.vocab_size,
         "EPSILON": config.norm_epsilon,
         "TIED": int(config.tie_embeddings),
+        "BF16": int(precision == "bf16"),
     }
-    flags = ["-O3", "-march=native", "-mtune=generic", "-fno-math-errno", "-shared", "-fPIC"]
+    flags = ["-O3", *_TARGET_FLAGS, "-fno-math-errno", "-shared", "-fPIC"]
     flags += ["-Wno-psabi"]  # Only inlined functions take vectors wider than a register.
     flags += [f"-D{name}={value}" for name, value in sizes.items()]
     with tempfile.TemporaryDirectory() as folder:
@@ -66,7 +69,7 @@ class FusedTrainee:
     def __init__(self, setup: Setup) -> None:
         assert isinstance(setup.config, ModelConfig)
         self._setup = setup
-        self._library = _compiled(setup.config)
+        self._library = _compiled(setup.config, setup.trainer.precision)
         model = setup.build_model()
         run = setup.run
         self.tensors = ModuleParameters(model).tensors

@@ -40,6 +40,7 @@ SEEDS: Final = ALL_SEEDS[:2]
 STEPS: Final = 206 * H
 BATCHES: Final = {UNTIED_MILLION: 8192, UNTIED_SMALL: 1024}
 """A smaller batch would not fit the budget: at 8,192, Muon already takes a third of a run."""
+_PRECISIONS: Final = {UNTIED_MILLION: "bf16", UNTIED_SMALL: "fp32"}
 MOMENTA: Final = {"adamw": BETA1, "muon": MUON}
 """By inner optimizer, the momentum that is tuned."""
 _FIRST_RATES: Final = {"adamw": 0.005, "muon": 0.00707}
@@ -81,7 +82,7 @@ class Entry(NamedTuple):
 
 def _control(model: str, optimizer: str, results: Results) -> Run:
     run = Run(model=model, steps=STEPS, batch=BATCHES[model], learning_rate=_FIRST_RATES[optimizer])
-    run = with_values(run, {"inner_optimizer": optimizer})
+    run = with_values(run, {"inner_optimizer": optimizer, "precision": _PRECISIONS[model]})
     momentum = MOMENTA[optimizer]
     if model == UNTIED_SMALL:
         return climb(climb(climb(run, RATE, results), momentum, results), RATE, results)

@@ -104,10 +104,10 @@ _FUSED_STEP_S: Final = {
     FINE_TUNED: (4e-4, 12e-6),
     MILLION: (2e-3, 70e-6),
     UNTIED_SMALL: (3e-4, 8e-6),
-    UNTIED_MILLION: (2e-3, 66e-6),
+    UNTIED_MILLION: (2e-3, 20e-6),
 }
-"""The same for `FusedTrainee`."""
-_MUON_S: Final = {UNTIED_SMALL: 1.5e-3, UNTIED_MILLION: 36e-3}
+"""The same for `FusedTrainee`. The last model trains in bf16, and this is its time with AMX."""
+_MUON_S: Final = {UNTIED_SMALL: 1.5e-3, UNTIED_MILLION: 8e-3}
 """What Muon adds to an inner step, where that matters."""
 _REPLAYED_ROUND_S, _REAL_ROUND_S, _START_S = 0.7e-3, 7e-3, 4.0
 """The same per learner and round, and for the start of a process."""

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.paper import long_training
+from benchmarks.paper import fused_step, long_training
 from benchmarks.paper.fused_step import FusedTrainee
 from benchmarks.paper.long_training import PausedError, train_long
 from benchmarks.paper.small_model import VOCAB_SIZE, SmallModel, SmallTrainee, windows_at
@@ -87,6 +87,27 @@ def test_the_fused_step_is_that_of_the_shipped_trainer(corpus, model, optimizer,
         moves.append([vector_of(trainee.parameters, layout, p) - x for p, x in enumerate(before)])
     for shipped, fused in zip(*moves, strict=True):
         assert (fused - shipped).norm() < 1e-3 * shipped.norm()
+
+
+@pytest.mark.parametrize("has_amx", [True, False], ids=["native", "without AMX"])
+def test_a_step_in_bf16_differs_from_fp32_only_by_rounding(corpus, has_amx, monkeypatch):
+    def gradient_and_move(precision):
+        inner = (("inner_optimizer", "muon"), ("precision", precision))
+        trial = replace(SHORT, model=UNTIED_SMALL, inner=inner, batch=608)
+        trainee = FusedTrainee(setup_for(trial, corpus, 40))
+        before, tokens = trainee.weights.clone(), trainee.next_batch()
+        _, gradient = trainee.backward(tokens[:, :-1], tokens[:, 1:])
+        trainee.descend(4)
+        return torch.tensor(gradient), trainee.weights - before
+
+    exact = gradient_and_move("fp32")
+    if not has_amx:
+        flags = (*fused_step._TARGET_FLAGS, "-U__AMX_BF16__")
+        monkeypatch.setattr(fused_step, "_TARGET_FLAGS", flags)
+        monkeypatch.setattr(fused_step, "_compiled", fused_step._compiled.__wrapped__)
+    # Muon enlarges the gradient's weak directions, and the rounding errors in them.
+    for rounded, wanted, bound in zip(gradient_and_move("bf16"), exact, (0.01, 0.1), strict=True):
+        assert 0 < (rounded - wanted).norm() < bound * wanted.norm()
 
 
 def test_fused_learners_merge_and_recover_like_the_shipped_ones(corpus):
