@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.recipes import FAST
 from diloco_fleet.report.records import Mark, RunMetrics
 from diloco_fleet.run_files import is_synchronizer
 
@@ -21,6 +22,7 @@ _PASSING: Final = (
     Reason.RELAY_LOST,
     Reason.RELAY_UNUSED,
     Reason.WORK_DISCARDED,
+    Reason.FLATTENING_SLOWS,
 )
 
 
@@ -54,11 +56,19 @@ class RunWarning:
         return f"{self.subject}: {self.reason} ({notes}): {self.message}"
 
 
-def run_warnings(metrics: RunMetrics) -> tuple[RunWarning, ...]:
-    """Returns the warnings of all terms in the order of their times."""
+def run_warnings(metrics: RunMetrics, recipe: str = FAST) -> tuple[RunWarning, ...]:
+    """Returns the warnings of all terms in the order of their times.
+
+    The advice to leave the default recipe counts as resolved if the run now has another ``recipe``.
+    No journal says so, because only the run's first leader knows of that advice.
+    """
     marks = [x for name, own in metrics.marks.items() if is_synchronizer(name) for x in own]
     marks.sort(key=lambda x: x.time)
     found = [*_journaled(marks), *_held_out_spikes(metrics, marks)]
+    if recipe != FAST:
+        found = [
+            replace(x, resolved=True) if x.reason == Reason.FLATTENING_SLOWS else x for x in found
+        ]
     return tuple(sorted(found, key=lambda x: x.time))
 
 
