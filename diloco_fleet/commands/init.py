@@ -64,8 +64,9 @@ def command(
     Writes run.toml, Dockerfile, .dockerignore, compose.env and values.yaml into the working
     directory, and keeps those that exist. ARGUMENTS are passed to SCRIPT.
 
-    The files choose the recipe fast, no guesses about the script, leased data, a token budget and
-    snapshots. The script must take its data from the learner, as with FleetBatchSampler.
+    The files keep the default recipe, and choose no guesses about the script, leased data, a token
+    budget and snapshots. The script must take its data from the learner, as with
+    FleetBatchSampler.
     """
     clone = _short_path(_checked(clone or _installed_from()))
     words = (_in_project(script), *arguments)

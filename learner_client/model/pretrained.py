@@ -28,7 +28,8 @@ _MAX_MATRICES: Final = 15
 _ADVICE: Final = (
     "so this seems to be a fine-tuning. The default recipe is made for pre-training, and its "
     "flattening can halve what a fine-tuning learns. Start or resume the run with --recipe "
-    "finetune, or give --recipe fast to confirm the default"
+    "finetune, which is DILOCO_RECIPE in Compose and run.recipe in the chart. A new run with "
+    "--recipe fast gets no warning"
 )
 
 

@@ -55,6 +55,9 @@ def test_all_files_state_the_same_recommended_run():
     stated = tomllib.loads(Path("run.toml").read_text())["run"]
     values = yaml.safe_load(Path("values.yaml").read_text())
     assert (values["run"], values["learner"]["automatic"]) == (stated, "declared")
+    # A run that names its recipe is not warned about pretrained weights.
+    assert "recipe" not in stated
+    assert "DILOCO_RECIPE" not in compose_settings()
     del stated["num_learners"]  # Compose starts three.
     variables = {f"DILOCO_{name.upper()}": str(value) for name, value in stated.items()}
     assert variables.items() <= compose_settings().items()
