@@ -91,8 +91,8 @@ def paper_markdown(complete: Complete) -> str:
         "Held-out nats per byte; mean and standard deviation over seeds "
         f"{', '.join(map(str, table.SEEDS))}. Searches use seed 0. Embeddings are untied, and no "
         "run reads any text twice. A fleet has the default recipe, and the total batch and the "
-        "inner settings of data-parallel training. *Searched* settings come from the small model, "
-        "and run on the large one only if the defaults miss the aim.",
+        "inner settings of data-parallel training. Where the defaults miss the aim on the large "
+        "model, settings are *searched* on the small one, and then confirmed on the large one.",
         "## Bars",
         table_of(list(_bars(complete))),
     ]

@@ -118,10 +118,11 @@ class PaperTable:
     def measure(self, cell: Entry, results: Results) -> Measured:
         """The result has no baselines, so that the required bar does not wait for the control."""
         run = _control(cell.model, cell.optimizer, results)
-        if cell.name == SEARCHED and cell.model == UNTIED_MILLION:
-            calm, control = (self.measure(cell._replace(name=x), results) for x in (CALM, CONTROL))
+        if cell.name == SEARCHED:
+            large = (Entry(UNTIED_MILLION, cell.optimizer, x) for x in (CALM, CONTROL))
+            calm, control = (self.measure(x, results) for x in large)
             if fmean(gaps(calm, control)) <= MAX_GAP:
-                raise NotYetError([])  # The defaults meet the aim, so nothing needs confirming.
+                raise NotYetError([])  # The defaults meet the aim, so there is no search.
         values = _searched(cell.optimizer, results) if cell.name == SEARCHED else _FLEETS[cell.name]
         run = with_values(run, values)
         return Measured(run, results_of((replace(run, seed=x) for x in SEEDS), results), [])
