@@ -58,7 +58,6 @@ def test_the_settings_of_diloco_init_reach_the_containers(tmp_path, monkeypatch)
     assert shlex.split(learner["environment"]["DILOCO_COMMAND"])[1:] == ["train.py", *arguments]
     assert learner["environment"]["DILOCO_AUTOMATIC"] == "declared"
     assert prepare["command"] == ["--data-mode=leases"]
-    run = (
-        prepare["environment"][f"DILOCO_{x}"] for x in ("RECIPE", "TOTAL_TOKENS", "SNAPSHOT_EVERY")
-    )
-    assert list(run) == ["fast", "20B", "1000"]
+    run = (prepare["environment"][f"DILOCO_{x}"] for x in ("TOTAL_TOKENS", "SNAPSHOT_EVERY"))
+    assert list(run) == ["20B", "1000"]
+    assert not prepare["environment"].get("DILOCO_RECIPE"), "it would silence FLATTENING_SLOWS"
