@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any
 
-from decoupled_diloco.recipes import FAST
 from decoupled_diloco.telemetry.blocks import RoundBlock, StepBlock
 from decoupled_diloco.telemetry.waits import Waits, WaitTime
 from decoupled_diloco.values.curves import Curve
@@ -175,7 +174,7 @@ def compute_report(
     layout = _layout(metrics)
     tokens = _tokens(metrics, rounds, num_stepped, max(layout[1], 1))
     restarts = count_restarts(metrics)
-    warnings = run_warnings(metrics, settings.get("run", {}).get("recipe", FAST))
+    warnings = run_warnings(metrics, settings.get("run", {}).get("recipe", ""))
     work, work_by_learner = work_shares(metrics)
     return Report(
         run_id=run_id,

@@ -48,6 +48,11 @@ def test_advice_on_the_recipe_is_no_problem_once_it_is_followed(recipe, is_open)
     assert bool(report.problems) == is_open
 
 
+def test_advice_that_a_leader_of_0_7_0_resolved_stays_a_problem():
+    events = [warning("FLATTENING_SLOWS", "model", x) for x in ("warning", "warning_resolved")]
+    assert report_from({"run": {"recipe": "fast"}}, synchronizer=events).problems
+
+
 def test_held_out_spike_names_its_fault():
     report = report_from(synchronizer=[FAULT], evaluator=evaluations([2.8, 2.63, 4.43, 2.9]))
     assert report.problems == (f"model: LOSS_SPIKE (global step 30): {SPIKE}",)
