@@ -23,6 +23,7 @@ pytest_plugins = [
     "tests.support.forking.plugin",
     "tests.support.temporary_files",
     "tests.support.devices",
+    "tests.support.garbage_collection",
 ]
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -112,14 +113,6 @@ def _collect_between_tests() -> None:
         gc.collect()
     elif num_young >= 7:
         gc.collect(1)
-
-
-@pytest.fixture
-def without_garbage_collection() -> Iterator[None]:
-    """Pauses the garbage collector, whose finalizers have no stack left in deeply nested JSON."""
-    gc.disable()
-    yield
-    gc.enable()
 
 
 @pytest.fixture(autouse=True)

@@ -77,6 +77,7 @@ def test_the_sanitizer_reports_an_overrun_in_the_kernels(run_sanitized):
 def test_the_property_tests_and_the_fuzzer_pass_under_the_sanitizers(run_sanitized):
     files = [Path(__file__).with_name(f"test_{x}.py") for x in ("native", "decoders_fuzz")]
     options = ["-qxs", "--noconftest", "-p", "no:cacheprovider", "-c", os.devnull]
+    options += ["-p", "tests.support.garbage_collection"]
     result = run_sanitized(RUN_TESTS, *options, "--rootdir", ROOT, *files)
     assert result.returncode == 0, result.stdout[-3000:] + result.stderr[:5000]
     assert "skipped" not in result.stdout
