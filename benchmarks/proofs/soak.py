@@ -37,7 +37,7 @@ from decoupled_diloco.storage.store_format import CURVES_FILE
 from decoupled_diloco.values.curves import Curve
 from diloco_fleet.local.supervisor import Phase
 from diloco_fleet.report.figures import Report, compute_report
-from diloco_fleet.report.records import Evaluation, last_round, read_metrics
+from diloco_fleet.report.records import Evaluation, read_metrics
 from diloco_fleet.report.text import markdown_table
 from diloco_fleet.run_files import RunFiles, read_fleet
 from synchronizer_server.store.paths import StorePaths
@@ -102,7 +102,7 @@ class Fleet:
         """Returns the held-out losses that the run has kept, from the store with the newest."""
         paths = (x for index in (0, 1) for x in self.files.store_of(index).glob(f"*/{CURVES_FILE}"))
         kept = (decode_curves(x.read_bytes()).evaluations.get("loss", ()) for x in paths)
-        return max(kept, key=lambda curve: curve[-1:])
+        return max(kept, key=lambda curve: curve[-1:], default=())
 
     def curve(self) -> list[tuple[float, float]]:
         """Returns pairs of trained tokens, including lost ones, and the held-out loss."""
@@ -251,7 +251,8 @@ def main(
         out = folder / "disturbed"
         disturbed, calm = fleets = Fleet(stack, out, scenario), Fleet(stack, folder / "undisturbed")
         processes = [x.process for x in fleets]
-        wait_while_running(processes, lambda: all(last_round(x.files.metrics) for x in fleets))
+        # Waiting for an evaluation ends a broken set-up now, and not after the hour.
+        wait_while_running(processes, lambda: all(x.evaluations() for x in fleets))
         observe(disturbed, calm)
         if not (out / "chaos.md").exists():
             why = f"the experiment has no result\n{disturbed.process.describe()}"

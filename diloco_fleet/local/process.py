@@ -94,6 +94,11 @@ class ProcessSpec:
     journal: Path | None = None
     has_descendants: bool = False
 
+    @property
+    def is_user_command(self) -> bool:
+        """Whether it is a user's training or evaluation script, and not one of our programs."""
+        return self.journal is not None or self.has_descendants
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestartPolicy:
@@ -151,8 +156,7 @@ class Process:
         """The permanent error of the library that ended a user's command."""
         self._policy = policy
         self._pid: int | None = None
-        has_descendants = spec.has_descendants or spec.journal is not None
-        self._has_reaper = has_descendants and sys.platform == "linux"
+        self._has_reaper = spec.is_user_command and sys.platform == "linux"
         self._has_joined = False
         self._has_stepped = False
         self._failures: list[tuple[int, int]] = []

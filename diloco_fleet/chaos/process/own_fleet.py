@@ -187,7 +187,8 @@ class OwnFleet:
             synchronizers=[wired(spec) for spec in plan.synchronizers],
             shards=plan.shards,
             relays=[wired(spec) for spec in plan.relays],
-            evaluator=wired(plan.evaluator) if plan.evaluator is not None else None,
+            evaluator=plan.evaluator and wired(plan.evaluator),
+            evaluate_command=plan.evaluate_command and wired(plan.evaluate_command),
             learners=[wired(spec) for spec in plan.learners],
             # Every target must come back, also a script that handles SIGTERM by exiting with 0.
             policy=RestartPolicy(

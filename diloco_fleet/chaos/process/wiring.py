@@ -48,7 +48,7 @@ class Wiring:
         environment = dict(spec.environment)
         for name in environment.keys() & _ADDRESS_VARIABLES:
             environment[name] = self._replaced(spec.name, environment[name])
-        if spec.journal is not None:  # the flags of a user's command are its own
+        if spec.is_user_command:  # Its flags are its own.
             return dataclasses.replace(spec, environment=environment)
         command = list(spec.command)
         flag = "--peers" if spec.name in self._listens else "--address"
