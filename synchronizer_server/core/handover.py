@@ -94,7 +94,7 @@ class StallDetector:
             busy_s = now - self._busy_since
             if busy_s >= least_s + size_s + _TIMES_THE_LONGEST * max(self._recent_s):
                 return Stall(f"it has waited {busy_s:.0f} s for {work}")
-        if now < self._progressed_at + least_s:
+        if now < self._progressed_at + least_s or self._is_being_seeded(now):
             return None
         num_reached = sum(map(self._is_reached, state.roster.live()))
         if num_reached >= state.quorum:
@@ -135,6 +135,15 @@ class StallDetector:
             return "a merge" if round_.state is RoundState.MERGING else "its store"
         is_holding = round_.pending and all(x.held_for for x in round_.pending.values())
         return "room or a check for the pushes" if is_holding else ""
+
+    def _is_being_seeded(self, now: float) -> bool:
+        """Whether the initial weights are on their way, which takes no quorum and no heartbeats.
+
+        The standbys are busy with the new model meanwhile, and may not answer.
+        """
+        state = self._state
+        is_uploading = now < state.seed_progress_at + state.settings.push_timeout_s
+        return state.seed_persisting or (state.seeder is not None and is_uploading)
 
     def _is_reached(self, learner: Learner) -> bool:
         """Whether a live learner receives our messages. Heartbeats prove only the reverse path."""

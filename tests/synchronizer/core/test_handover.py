@@ -15,9 +15,9 @@ CHECK_S = 0.25
 class Watched:
     """A leader with two learners and a detector."""
 
-    def __init__(self, num_elements=1000, **changes):
+    def __init__(self, num_elements=1000, *, is_seeded=True, **changes):
         run = settings(num_learners=2, lease_timeout_s=TIMEOUT_S, **changes)
-        self.script = Script(run).warm("a", "b")
+        self.script = Script(run).warm("a", "b") if is_seeded else Script(run)
         self.detector = StallDetector(self.script.core.state, self.script.now)
         self.num_elements = num_elements
         self.holds_lease = True
@@ -70,6 +70,25 @@ def test_a_push_may_take_long_while_its_bytes_arrive():
     for num_bytes in range(1, 200):
         s.progress("b", num_bytes)
         assert leader.run(1, heard="ab") == (None, 1)
+
+
+def test_the_initial_weights_may_take_long_to_arrive_and_to_reach_the_standby():
+    leader = Watched(is_seeded=False, quorum=2)
+    s = leader.script
+    s.join("a")
+    for fragment in range(s.P):
+        assert leader.run(30) == (None, 30)
+        s.stage_seed("a", fragment)
+    s.feed(ev.RoundHeld(reason="replica", detail="it is slow"))
+    assert leader.run(120) == (None, 120)
+
+
+def test_a_leader_whose_initial_weights_stop_arriving_is_stalled():
+    leader = Watched(is_seeded=False, push_timeout_s=20.0)
+    leader.script.join("a")
+    stall, after_s = leader.run(60)
+    assert stall.num_callers_needed == 1
+    assert after_s == pytest.approx(20.0, abs=CHECK_S)
 
 
 @pytest.mark.parametrize(
