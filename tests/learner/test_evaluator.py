@@ -152,10 +152,11 @@ def test_every_rank_gets_its_part_of_the_published_model(tmp_path):
         assert fleet.engine.curves.current.evaluations["rank"][0].value == 0
 
 
-def compare_base_on_rank(kind, seed, address):
+def compare_base_on_rank(kind, seed, address, check_frozen):
     """Returns the reason for which the evaluator is refused, or None."""
+    model = island_cases.spread(kind, seed=seed)
     try:
-        with Evaluator(island_cases.spread(kind, seed=seed), address=address) as evaluator:
+        with Evaluator(model, address=address, check_frozen=check_frozen) as evaluator:
             evaluator.peek()
     except DilocoError as error:
         return str(error.reason)
@@ -169,8 +170,9 @@ def test_every_rank_compares_a_sharded_frozen_base(tmp_path):
     with hub() as fleet, closing(Job(__name__, tmp_path)) as job:
         with Learner(model, address=fleet.address, learner_id="a", frozen_weights="fixed"):
             pass
-        for seed, reason in ((0, None), (1, "LAYOUT_MISMATCH")):
-            assert set(job.run(compare_base_on_rank, "fsdp", seed, fleet.address)) == {reason}
+        for seed, check, reason in (0, True, None), (1, True, "LAYOUT_MISMATCH"), (1, None, None):
+            refusals = job.run(compare_base_on_rank, "fsdp", seed, fleet.address, check)
+            assert set(refusals) == {reason}
 
 
 def test_a_failing_command_is_started_again_and_prevents_no_export(tmp_path):
