@@ -133,7 +133,8 @@ def check_training(address: str, name: str, before: dict | None) -> dict:
         assert island.data_parallel == (dist.get_rank(), dist.get_world_size())
         if before is not None and is_readable:
             torch.testing.assert_close(idle_step(engine)["moment"], before, rtol=0, atol=0)
-        last = island.global_step + 4
+        # After only one sync, bf16 weights plus a single int4 update may fit into bf16 again.
+        last = island.global_step + (12 if before is None else 4)
         while island.global_step < last:
             step(engine)
             island.step(num_tokens=1)
