@@ -481,8 +481,8 @@ class LoadVersions(_message.Message):
     syncs: _builtins.bool
     """True if all of the shard's files must survive a power cut from the result on."""
     keeps_log: _builtins.bool
-    """True while a standby lacks rounds. Each range then keeps its newest log entries, up to twice
-    the size of its state, even if a checkpoint has replaced them. Releases before 0.8.0 ignore it.
+    """True while a standby lacks rounds. Each range then keeps its newest log entries, up to the size
+    of its state, even if a checkpoint has replaced them. Releases before 0.8.0 ignore it.
     """
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:

@@ -193,8 +193,7 @@ class Ranges:
         target = self._file(fragment, version)
         store = self._store
         pins = [Position.of(pinned[fragment])] if fragment in pinned else []
-        # A standby copies one fragment after another, and the later ones' logs grow meanwhile.
-        log_bytes = 2 * max_catch_up_bytes(state) if keeps_log else 0
+        log_bytes = max_catch_up_bytes(state) if keeps_log else 0
 
         def outdate() -> int:
             if is_durable and (
