@@ -471,7 +471,7 @@ class LoadVersions(_message.Message):
     PINNED_FIELD_NUMBER: _builtins.int
     IS_RECORDED_FIELD_NUMBER: _builtins.int
     SYNCS_FIELD_NUMBER: _builtins.int
-    KEEPS_LOG_FIELD_NUMBER: _builtins.int
+    LOG_LIMIT_FIELD_NUMBER: _builtins.int
     is_committed: _builtins.bool
     """True if a durable round record names them, so that older files may be removed."""
     source: _builtins.str
@@ -480,9 +480,10 @@ class LoadVersions(_message.Message):
     """True if a round record names them that a power cut could still undo."""
     syncs: _builtins.bool
     """True if all of the shard's files must survive a power cut from the result on."""
-    keeps_log: _builtins.bool
-    """True while a standby lacks rounds. Each range then keeps its newest log entries, up to the size
-    of its state, even if a checkpoint has replaced them. Releases before 0.8.0 ignore it.
+    log_limit: _builtins.int
+    """Above 0 while a standby lacks rounds. Each range then keeps its newest log entries, up to this
+    multiple of the size of its state, even if a checkpoint has replaced them. Releases before 0.8.0
+    ignore it.
     """
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
@@ -501,11 +502,11 @@ class LoadVersions(_message.Message):
         pinned: _abc.Iterable[_types_pb2.FragmentVersion] | None = ...,
         is_recorded: _builtins.bool = ...,
         syncs: _builtins.bool = ...,
-        keeps_log: _builtins.bool = ...,
+        log_limit: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_committed", b"is_committed", "is_recorded", b"is_recorded", "keeps_log", b"keeps_log", "pinned", b"pinned", "source", b"source", "syncs", b"syncs", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_committed", b"is_committed", "is_recorded", b"is_recorded", "log_limit", b"log_limit", "pinned", b"pinned", "source", b"source", "syncs", b"syncs", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

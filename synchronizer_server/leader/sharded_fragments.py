@@ -421,9 +421,9 @@ class ShardedFragments:
         self, group: Group, record: RoundRecord, *, lacks_standby: bool = False
     ) -> None:
         replicas = self._deps.replicas
-        keeps_log = replicas is not None and replicas.leader.acked_by_all < record.global_step
+        log_limit = 0 if replicas is None else replicas.leader.shard_log_limit(record.global_step)
         await group.commit(
-            record.versions, self._pinned, lacks_standby=lacks_standby, keeps_log=keeps_log
+            record.versions, self._pinned, lacks_standby=lacks_standby, log_limit=log_limit
         )
         await self._check_peers(group)
 

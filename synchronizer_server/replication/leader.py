@@ -120,14 +120,24 @@ class ReplicationLeader:
         newest = Persisted(cut=persisted.cut, fragments={**known, **persisted.fragments})
         assert len(newest.fragments) == len(newest.cut.logs), "all fragments are known"
         self._newest = newest
-        self._trail.add(persisted, self.acked_by_all)
+        self._trail.add(persisted, self._acked_by_all)
         for outbox in self._outboxes.values():
             outbox.offer(persisted)
 
     @property
-    def acked_by_all(self) -> int:
+    def _acked_by_all(self) -> int:
         """The last global step that all connected standbys have; -1 while none is connected."""
         return min((x.acked_step for x in self._outboxes.values()), default=-1)
+
+    def shard_log_limit(self, global_step: int) -> int:
+        """Returns how much log the shards keep for the standbys, as a multiple of the state's size.
+
+        An absent standby can use one state's worth of entries. A standby that is catching up copies
+        one fragment after another, so the logs of the later fragments need room to grow meanwhile.
+        """
+        if self._acked_by_all >= global_step:
+            return 0
+        return 2 if self._outboxes else 1
 
     def send_buffers(self, buffers: BufferSet) -> None:
         """Queues the newest buffers for every standby that keeps them; never waits."""

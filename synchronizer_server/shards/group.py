@@ -465,7 +465,7 @@ class Group:
         pinned: Sequence[Version] = (),
         *,
         lacks_standby: bool = False,
-        keeps_log: bool = False,
+        log_limit: int = 0,
     ) -> None:
         """Makes the newest record's versions current. Older ones are pruned once it is synced.
 
@@ -475,7 +475,7 @@ class Group:
             versions: the record's versions. Only the versions that are new to the group are sent.
             pinned: an earlier record's versions, which must remain readable.
             lacks_standby: see `Fragments.commit`.
-            keeps_log: whether a standby may need log entries that a checkpoint has replaced.
+            log_limit: see `ReplicationLeader.shard_log_limit`.
         """
         if (deferred := self._deferred) is not None:
             count = self._num_unsynced
@@ -489,7 +489,7 @@ class Group:
             await deferred.sync_record()
             await self._timed_results(asked)
         pins = held_to(dict(enumerate(pinned)))
-        order = pb.LoadVersions(is_committed=True, pinned=pins, keeps_log=keeps_log)
+        order = pb.LoadVersions(is_committed=True, pinned=pins, log_limit=log_limit)
         await self._load(versions, self._committed, order, ())
         self._recorded = dict(self._committed)
         self._num_unsynced = 0

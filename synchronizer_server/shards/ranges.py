@@ -182,18 +182,18 @@ class Ranges:
         return rebuilt.state
 
     async def commit(
-        self, fragment: int, pinned: Mapping[int, Version], *, is_durable: bool, keeps_log: bool
+        self, fragment: int, pinned: Mapping[int, Version], *, is_durable: bool, log_limit: int
     ) -> None:
         """Notes that a record names the current version. If it is durable, older files may go.
 
-        With ``keeps_log``, the log entries with which a standby could catch up stay.
+        The newest log entries stay for a standby, up to ``log_limit`` times the size of the state.
         """
         version = self.version(fragment)
         state = self.state(fragment)
         target = self._file(fragment, version)
         store = self._store
         pins = [Position.of(pinned[fragment])] if fragment in pinned else []
-        log_bytes = max_catch_up_bytes(state) if keeps_log else 0
+        log_bytes = log_limit * max_catch_up_bytes(state)
 
         def outdate() -> int:
             if is_durable and (

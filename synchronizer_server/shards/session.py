@@ -398,7 +398,7 @@ class Session(Obeying):
                 await self._shard.workers.store.submit(store.sync)
             for fragment in versions if is_recorded else ():
                 await ranges.commit(
-                    fragment, pinned, is_durable=order.is_committed, keeps_log=order.keeps_log
+                    fragment, pinned, is_durable=order.is_committed, log_limit=order.log_limit
                 )
             if is_round:
                 reach(FaultPoint.AFTER_PUBLISH)

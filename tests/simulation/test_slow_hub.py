@@ -17,6 +17,7 @@ from diloco_fleet.simulation.run import running
 from synchronizer_server.core.standby_pace import FIRST_PAUSE_S
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.settings import ServerSettings
+from synchronizer_server.shards.transfer import Outgoing
 from tests.simulation.simulation_scenarios import DirectedFleet
 from tests.support.tiers import for_release
 
@@ -122,6 +123,17 @@ def test_standby_catches_up_on_a_link_with_half_again_its_traffic(
         assert within(fleet, limit_s, lambda: is_in_sync(fleet, standby))
         leader.kill()
         assert fleet.converge() == set()
+
+
+@RELEASE
+def test_shards_keep_the_log_of_the_fragments_that_a_standby_copies_last():
+    """Eight entries are smaller than a fragment, but their turn comes after three more syncs."""
+    with even_fleet(2, 2) as (fleet, leader, standby):
+        limit_links(fleet, leader, standby, 1.5)
+        restart(fleet, standby, 8 * SYNC_S)
+        with mock.patch.object(Outgoing, "of", wraps=Outgoing.of) as sent:
+            assert within(fleet, 30 * SYNC_S, lambda: is_in_sync(fleet, standby))
+        assert {call.args[0].is_entry for call in sent.call_args_list} == {True}
 
 
 @RELEASE
