@@ -267,6 +267,7 @@ class Follower:
         reminder = Reminder(time.monotonic)
         while True:
             try:
+                self._calls.learn_from(self._stream)
                 await self._calls.settle()
                 result = await call(await self._connected())
             except DilocoError as caught:

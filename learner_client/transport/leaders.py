@@ -155,6 +155,16 @@ class LeaderSearch:
             if message.signature and message.term > known:
                 self._claim = message
 
+    def learn_from(self, other: LeaderSearch) -> None:
+        """Makes the next `settle` search anew if another search has found a later leader.
+
+        A replaced leader that is cut off from its peers keeps answering, so no error would say so.
+        """
+        if other.leadership.term > self.leadership.highest:
+            self._learn(other.leadership.addresses)
+            self.leadership.observe(other.leadership.term)
+            self._lost = True
+
     def joined(self, response: synchronizer_pb2.JoinResponse) -> None:
         """Records the response to a join.
 

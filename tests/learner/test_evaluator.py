@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -243,6 +244,30 @@ def test_the_curves_and_the_loop_survive_a_restart_and_a_restore(tmp_path, monke
             kept = fleet.engine.curves.current
     assert [point.value for point in kept.evaluations["loss"]] == [1, 4]
     assert steps(kept.losses) == list(range(1, second.global_step + 4))
+
+
+def test_figures_go_to_the_new_leader_while_the_old_one_still_answers(tmp_path, monkeypatch):
+    """The old leader is cut off from its peers, but not from the evaluator."""
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(0, 0)]
+    unused = iter(addresses)
+    monkeypatch.setattr(
+        fake_learner, "add_port", lambda x, _, *a, **k: add_port(x, next(unused), *a, **k)
+    )
+    with ExitStack() as stack:
+
+        def leader(name):
+            store = stack.enter_context(closing(DiskStore(tmp_path / name, "run")))
+            return stack.enter_context(hub(store, lease_timeout_s=0.3))
+
+        train(old := leader("old"), 3)
+        with Evaluator(new_model(), address=",".join(addresses), every=1) as evaluator:
+            copies = iter(evaluator)
+            next(copies).record(loss=1)
+            shutil.copytree(tmp_path / "old", tmp_path / "new")
+            train(new := leader("new"), old.committed + 3)
+            next(x for x in copies if x.term == 2).record(loss=2)
+        assert [point.value for point in old.engine.curves.current.evaluations["loss"]] == [1]
+        assert [point.value for point in new.engine.curves.current.evaluations["loss"]] == [1, 2]
 
 
 async def take_snapshot(fleet):
