@@ -292,7 +292,10 @@ class Engine:
                 logger.warning("%s: %s", effect.learner_id, effect.detail)
             case fx.GrantSeed() | fx.GrantData() | fx.StagePush():
                 pass  # the services read these from what `handle` returns
-            case fx.AskDonor() | fx.DropDonor() | fx.EndRecovery():
+            case fx.AskDonor():
+                self.recoveries.carry_out(effect)
+                self.health.peers.on_recovery(effect.recipient_id)
+            case fx.DropDonor() | fx.EndRecovery():
                 self.recoveries.carry_out(effect)
 
     def _publish(self, effect: fx.PublishRound) -> None:

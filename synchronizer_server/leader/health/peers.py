@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from statistics import median
@@ -12,12 +12,12 @@ from typing import Final
 import numpy as np
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.kernels import Coded, Sum, Vector
+from decoupled_diloco.kernels import Coded, Floats, Sum, Vector
 from decoupled_diloco.layout import Layout, Role
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.health.peers import PeerJudge, Push, Verdict
+from synchronizer_server.core.health.peers import Bearing, PeerJudge, Push, Verdict
 from synchronizer_server.core.health.scales import LossScales
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.state import CoreState
@@ -28,6 +28,8 @@ _FIRST_SYNCS: Final = 8
 _MOST_SYNCS: Final = 256
 _HOPELESS_FACTOR: Final = 2.0
 """Above this multiple of the loss of guessing, no data explains a loss, so no trial is granted."""
+_MOMENTUM_STEPS: Final = 30
+"""Inner steps after which a copied momentum no longer shows in a learner's updates."""
 
 
 @dataclass(slots=True)
@@ -73,6 +75,12 @@ class PeerMonitor:
         self._incarnations: dict[str, Incarnation] = {}
         self._named: set[str] = set()
         self._cases: dict[str, _Case] = {}
+        self._pushes_with_copied_momentum: Counter[str] = Counter()
+
+    def on_recovery(self, learner_id: str) -> None:
+        """Notes that a learner is copying a peer's optimizer state."""
+        num_syncs = 1 + math.ceil(_MOMENTUM_STEPS / self._state.settings.sync_interval)
+        self._pushes_with_copied_momentum[learner_id] = num_syncs * self._state.num_fragments
 
     def on_accepted(self, key: ev.PushKey, sample: Vector | None) -> None:
         """Keeps the sample of a push until its round is published."""
@@ -92,6 +100,7 @@ class PeerMonitor:
             self._report_difference(name, verdict.difference)
             if not self._state.quarantine.is_held(name):
                 self._take_verdict(name, verdict)
+        self._pushes_with_copied_momentum -= Counter(names)
         for push in summary.contributions:
             self._scales.on_push(push.learner_id, push.num_tokens / max(push.num_steps, 1))
         # Until then, a learner that joins gets mostly the initial weights.
@@ -157,13 +166,17 @@ class PeerMonitor:
             name: Sum(sample).dense() if isinstance(sample, Coded) else sample
             for name, sample in self._samples.pop(summary.global_step, {}).items()
         }
-        found = [
-            (x, sample)
+        usable = {
+            x.learner_id: sample
             for x in (summary.contributions if len(samples) > 1 else ())
             if (sample := samples.get(x.learner_id)) is not None
             and 0 < np.abs(sample).max() < math.inf
-        ]
-        bearings = compare([sample for _, sample in found]) if len(found) > 1 else []
+        }
+        bearings = _bearings_of(usable)
+        # A learner that has just recovered pushes much like its donor. That is no measure of how
+        # well the others should agree, so they are compared only with each other.
+        if copiers := usable.keys() & self._pushes_with_copied_momentum.keys():
+            bearings |= _bearings_of({k: x for k, x in usable.items() if k not in copiers})
         find = self._state.roster.find
         return [
             Push(
@@ -171,10 +184,11 @@ class PeerMonitor:
                 x.num_steps,
                 x.num_tokens,
                 _loss_of(find(x.learner_id)),
-                bearing,
+                bearings[x.learner_id],
                 self._scales.of(x.learner_id),
             )
-            for (x, _), bearing in zip(found, bearings, strict=False)
+            for x in summary.contributions
+            if x.learner_id in bearings
         ]
 
     def _report_difference(self, name: str, difference: str) -> None:
@@ -232,6 +246,13 @@ class PeerMonitor:
             return True
         is_due = state.committed >= case.since + case.num_syncs * state.num_fragments
         return is_due and loss <= _HOPELESS_FACTOR * case.verdict.useless_loss
+
+
+def _bearings_of(samples: dict[str, Floats]) -> dict[str, Bearing]:
+    """Compares the samples of a round, by learner. A single sample has no bearing."""
+    if len(samples) < 2:
+        return {}
+    return dict(zip(samples, compare(list(samples.values())), strict=True))
 
 
 def _loss_of(learner: Learner | None) -> float | None:

@@ -18,6 +18,7 @@ from synchronizer_server.http.metrics import Metrics, Source
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.stats.run_warnings import MAX_MESSAGE_CHARS, MAX_WARNINGS
 from tests.support.messages import mentions
+from tests.support.synchronizer.fake_donor import Recipient, donate, vector
 from tests.support.synchronizer.fake_learner import PATIENCE_S, FakeLearner, make_settings, serving
 
 pytestmark = pytest.mark.asyncio
@@ -42,8 +43,8 @@ async def merge(fleet, losses, num_rounds, *, opposed=None):
         await report_losses(fleet, losses, 1)
         for learner in losses:
             pull = await learner.expect("pull")
-            vector = torch.full((learner.num_elements(pull.fragment),), 0.01)
-            await learner.push(pull, -vector if learner is opposed else vector)
+            values = torch.full((learner.num_elements(pull.fragment),), 0.01)
+            await learner.push(pull, -values if learner is opposed else values)
         await fleet.committed_is(pull.global_step)
 
 
@@ -100,6 +101,21 @@ async def test_learner_that_differs_is_named_once_and_still_merged():
         assert mentions(warning.message, 0.2, 2.4, "cosine -1.00")
         await merge(fleet, {a: 2.4, b: 2.4, c: 2.4}, 16)
         assert ("LEARNER_DIFFERS", "c", True) in await warnings_of(fleet)
+
+
+async def test_peers_that_share_a_momentum_after_a_recovery_set_no_learner_apart():
+    """The recipient pushes like its donor for some syncs, which makes the third look distant."""
+    async with serving(settings=make_settings(quorum=3, sync_interval=4)) as fleet:
+        a, b, c = await fleet.seeded("a", "b", "c")
+        await merge(fleet, {a: 2.4, b: 2.4, c: 2.4}, 8)
+        await a.step(known_global_steps=vector(fleet))
+        recipient = Recipient(b := await rejoin(fleet, b))
+        await donate(a)
+        assert await recipient.end() is None
+        await merge(fleet, {a: 2.4, b: 2.4, c: 2.4}, 32, opposed=c)
+        assert await warnings_of(fleet) == []
+        await merge(fleet, {a: 2.4, b: 2.4, c: 2.4}, 24, opposed=c)
+        assert await warnings_of(fleet) == [("LEARNER_DIFFERS", "c", False)]
 
 
 async def test_harmful_learner_is_quarantined_through_a_restart_until_it_recovers():
