@@ -156,9 +156,10 @@ class LeaderSearch:
                 self._claim = message
 
     def learn_from(self, other: LeaderSearch) -> None:
-        """Makes the next `settle` search anew if another search has found a later leader.
+        """If ``other`` has found a newer leader, makes the next `settle` look for that leader.
 
-        A replaced leader that is cut off from its peers keeps answering, so no error would say so.
+        A replaced leader that is cut off from its peers keeps answering calls, so this search would
+        not notice the change by itself.
         """
         if other.leadership.term > self.leadership.highest:
             self._learn(other.leadership.addresses)

@@ -132,8 +132,9 @@ class ReplicationLeader:
     def shard_log_limit(self, global_step: int) -> int:
         """Returns how much log the shards keep for the standbys, as a multiple of the state's size.
 
-        An absent standby can use one state's worth of entries. A standby that is catching up copies
-        one fragment after another, so the logs of the later fragments need room to grow meanwhile.
+        A log that is larger than the state is not worth sending, so 1 is enough for an absent
+        standby. A standby that is catching up copies one fragment after another, so the logs of the
+        later fragments need room to grow meanwhile.
         """
         if self._acked_by_all >= global_step:
             return 0

@@ -29,7 +29,7 @@ _MOST_SYNCS: Final = 256
 _HOPELESS_FACTOR: Final = 2.0
 """Above this multiple of the loss of guessing, no data explains a loss, so no trial is granted."""
 _MOMENTUM_STEPS: Final = 30
-"""Inner steps after which a copied momentum no longer shows in a learner's updates."""
+"""Inner steps in which a copied momentum decays to 4 %, at the usual beta1 of 0.9."""
 
 
 @dataclass(slots=True)
@@ -249,7 +249,7 @@ class PeerMonitor:
 
 
 def _bearings_of(samples: dict[str, Floats]) -> dict[str, Bearing]:
-    """Compares the samples of a round, by learner. A single sample has no bearing."""
+    """Compares the samples of a round, by learner. Returns nothing for fewer than two."""
     if len(samples) < 2:
         return {}
     return dict(zip(samples, compare(list(samples.values())), strict=True))
