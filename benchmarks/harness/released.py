@@ -15,8 +15,8 @@ from unittest import mock
 import click
 
 COMMIT: Final = "ec0a359"
-LATEST: Final = "9ed2441e"
-"""Release 0.6.0, with which the published benchmarks compare."""
+LATEST: Final = "bcb9e700"
+"""Release 0.7.0, with which the published benchmarks compare."""
 ROOT: Final = Path(__file__).resolve().parents[2]
 
 _ARCHIVED: Final = (

@@ -18,13 +18,12 @@ import torch
 
 from benchmarks.harness.output import publish
 from benchmarks.harness.process import Process
-from benchmarks.harness.released import ROOT, built, starting_from
+from benchmarks.harness.released import LATEST, ROOT, built, starting_from
 from benchmarks.harness.synchronizer import Synchronizer
 from benchmarks.speed.measuring import REPEATS, bars, figures_table, ratios
 from learner_client import Learner
 from learner_client.integrations.loading import FleetBatchSampler
 
-BASELINE: Final = "bcb9e700"
 BATCH: Final = 256
 NUM_SAMPLES: Final = 5_000_000
 PAUSES_S: Final = {"in a tight loop": 0.0, "after a pause": 0.02}
@@ -86,7 +85,7 @@ def main(steps: int) -> None:
     """Measures and publishes."""
     times: dict[str, Sequence[float]] = {}
     figures: dict[str, Sequence[float]] = {}
-    with built(BASELINE) as old, ExitStack() as stack:
+    with built(LATEST) as old, ExitStack() as stack:
         learners = [start_learner(stack, source) for source in (old, ROOT)]
         for case, pause_s in PAUSES_S.items():
             turns = [[measure(x, steps, pause_s) for x in learners] for _ in range(1 + REPEATS)]
