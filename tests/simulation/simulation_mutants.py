@@ -66,7 +66,8 @@ CAUGHT_BY = {
     "a_stale_standby_takes_over": "a_standby_that_missed_rounds_restarts_while_the_leader_is_dead",
     "a_seeded_run_is_seeded_again": "an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost",
     "an_empty_synchronizer_seeds": "an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost",
-    "the_seed_is_marked_before_it_is_released": 9,
+    "the_seed_is_marked_before_it_is_released":
+        "an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost",
     "the_term_comes_from_an_erased_lease_store":
         "all_synchronizers_restart_on_an_erased_lease_store",
     "the_residual_is_forgotten_at_a_restart": "all_synchronizers_restart_on_an_erased_lease_store",
@@ -76,8 +77,7 @@ CAUGHT_BY = {
     "an_old_base_is_corrected_by_one_update":
         "a_learner_pushes_against_a_base_that_is_several_versions_old",
     "the_step_is_taken_from_the_unrounded_gradient": 0,
-    "a_checkpoint_drops_one_entry_too_many":
-        "retained_versions_outlive_the_checkpoints_that_replace_them",
+    "a_checkpoint_drops_one_entry_too_many": "a_learner_pushes_against_a_lost_version",
     "a_checkpoint_drops_one_entry_too_few":
         "retained_versions_outlive_the_checkpoints_that_replace_them",
     "a_failed_checkpoint_blocks_all_later_ones": "a_checkpoint_fails_on_a_full_disk",
@@ -96,18 +96,18 @@ CAUGHT_BY = {
         "the_leader_loses_unsynced_rounds_and_returns_before_its_standby",
     "a_shard_does_not_sync_its_files": "a_shard_dies_before_it_logs_a_round",
     "entries_are_sent_whatever_the_standby_holds":
-        "a_standby_returns_after_checkpoints_replaced_its_versions",
+        "a_restarted_standby_brings_a_forced_term_to_the_hub",
     "warm_states_are_not_checked_against_the_record":
         "a_standby_takes_over_after_it_failed_to_write_a_round",
     "acceptance_is_undone_by_fencing": "a_learner_is_replaced_after_its_push_was_accepted",
-    "acknowledged_before_persisted": 0,
+    "acknowledged_before_persisted": "a_promoted_redis_replica_has_an_old_in_sync_set",
     "a_delayed_write_undoes_a_later_one": "a_delayed_write_names_a_standby_that_has_died_since",
     "serves_before_in_sync_is_written": "the_winner_loses_the_lease_store_before_it_writes_in_sync",
     "a_lower_term_leads_on": "a_restarted_standby_brings_a_forced_term_to_the_hub",
     "a_fenced_incarnation_contributes": "a_learner_is_replaced_during_its_push",
     "counters_run_on_after_acceptance": 1,
     "merged_work_is_merged_again": 1,
-    "rounds_commit_out_of_order": 0,
+    "rounds_commit_out_of_order": "a_promoted_redis_replica_has_an_old_in_sync_set",
     "an_incarnation_is_granted_twice": 1,
     "a_late_grant_creates_an_unused_incarnation": 8,
     "a_lost_request_to_clear_in_sync_is_not_repeated":
@@ -138,7 +138,7 @@ CAUGHT_BY = {
     "a_standby_stores_a_record_before_its_shards": "each_replica_loses_a_volume_in_turn",
     "a_standby_shard_keeps_a_copy_only_in_memory": "each_replica_loses_a_volume_in_turn",
     "elected_with_a_lacking_shard": "the_standby_loses_a_volume_and_the_leader_dies",
-    "the_leader_stays_without_its_shard": "a_shard_freezes_for_good",
+    "the_leader_stays_without_its_shard": 177,
     "the_leader_steps_down_while_redis_is_down": "a_shard_restarts_while_the_lease_store_is_down",
     "a_standby_is_blamed_for_a_lost_shard":
         "a_shard_is_lost_for_good_while_the_lease_store_is_down",
