@@ -23,8 +23,14 @@ from decoupled_diloco.storage.files import storage_errors, write_file
 _PACKAGE: Final = Path(__file__).parents[1]
 _FILES: Final = ("run.toml", "Dockerfile", ".dockerignore", "compose.env", "values.yaml")
 _COMPOSE_FILE: Final = "compose/compose.yaml"
-_NEXT_STEPS: Final = Template("""
-Each learner runs `$command`, and the run ends after $total_tokens tokens. Start it with:
+_ALL_WRITTEN: Final = Template(
+    "Each learner runs `$command`, and the run ends after $total_tokens tokens."
+)
+_SOME_KEPT: Final = Template(
+    "The files that were kept may state another command or budget. To replace one, delete it and "
+    "repeat this command."
+)
+_NEXT_STEPS: Final = Template("""Start the run with:
   diloco run --config run.toml
   docker build --tag $name:dev . && docker compose --env-file compose.env up
   $playground
@@ -80,20 +86,21 @@ def command(
         "compose_file": _for_compose(f"{clone}/{_COMPOSE_FILE}"),
         **_commands(words, nproc_per_node),
     }
-    for name in _FILES:
-        _write(Path(name), fields)
-    click.echo(_NEXT_STEPS.substitute(fields))
+    written = [_write(Path(name), fields) for name in _FILES]
+    summary = _ALL_WRITTEN if all(written) else _SOME_KEPT
+    click.echo(f"\n{summary.substitute(fields)}\n{_NEXT_STEPS.substitute(fields)}")
 
 
-def _write(path: Path, fields: dict[str, str]) -> None:
-    """Writes one file of the project, unless something of that name exists."""
+def _write(path: Path, fields: dict[str, str]) -> bool:
+    """Writes one file of the project. Returns False if something of that name exists."""
     template = _PACKAGE / "templates" / path.name.removeprefix(".")
     if os.path.lexists(path):
         click.echo(f"kept {path}, which exists; compare it with {template}")
-        return
+        return False
     with storage_errors(path, "writing"):
         write_file(path, Template(template.read_text(encoding="utf-8")).substitute(fields))
     click.echo(f"wrote {path}")
+    return True
 
 
 def _commands(words: tuple[str, ...], num_ranks: int | None) -> dict[str, str]:

@@ -180,7 +180,9 @@ def list_snapshots(location: Path | Url) -> list[str]:
 
     found = complete_snapshots(location)
     if not found:
-        return [f"there is no complete snapshot in {location}"]
+        is_missing = isinstance(location, Path) and not presence.exists(location)
+        why = ", because that folder does not exist" if is_missing else ""
+        return [f"there is no complete snapshot in {location}{why}"]
     lines = []
     for manifest in found:
         line = f"{manifest.name}  {', '.join(sorted(manifest.participants))}"

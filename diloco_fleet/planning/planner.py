@@ -24,7 +24,7 @@ from synchronizer_server.capacity import costs
 from synchronizer_server.core.spans import longest_span
 from synchronizer_server.merge.flattening import may_skip_flattening
 
-LEARNERS: Final = (1, 2, 4, 8, 16, 32, 64)
+MOST_LEARNERS: Final = 64
 CODECS: Final = ("bf16", "int8", "int4")
 
 MANY_LEARNERS: Final = 8
@@ -180,7 +180,8 @@ def survey(
         hosts: what the learners' machines can spare; the defaults if None.
         hub: the synchronizers' machines; the defaults if None.
         num_sites: datacenters that share the learners. One with several has relays.
-        learners: values of M. Defaults to those of `LEARNERS` for which there are enough chips.
+        learners: values of M. By default, each site gets 1, 2, 4 or more learners, while there
+            are enough chips and at most `MOST_LEARNERS` learners in all.
         quorums: values of K; those above M are skipped. Defaults to 1, M / 2 and M.
         intervals: values of H. Defaults to the H of ``run``, its first doubling at which links,
             ranks, shards and rounds keep up with the largest codec, and twice that. The recipe
@@ -192,10 +193,12 @@ def survey(
     Raises:
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the settings cannot be simulated.
     """
+    # Neither leases nor snapshots can be simulated, and neither changes which option is best.
+    run = replace(run, data_mode="shards", snapshot_every=0)
     check_run(replace(run, total_tokens=0, sync_interval=max([run.sync_interval, *intervals])))
     hosts = hosts or Hosts()
     limits = _Limits(model, hosts, hub or Hub(), num_sites)
-    for count in _learner_counts(model, hosts, learners):
+    for count in _learner_counts(model, hosts, num_sites or 1, learners):
         timelines = make_timelines(model, count)
         tried = sorted(x for x in set(quorums or (1, count // 2, count)) if 1 <= x <= count)
         usual = replace(run, num_learners=count, quorum=1)
@@ -257,7 +260,9 @@ def _is_short(model: FleetModel, run: RunSettings) -> bool:
     return 0 < (run.total_tokens / tokens_per_step or run.total_global_steps) <= SHORT_RUN_STEPS
 
 
-def _learner_counts(model: FleetModel, hosts: Hosts, given: Sequence[int]) -> Sequence[int]:
+def _learner_counts(
+    model: FleetModel, hosts: Hosts, num_sites: int, given: Sequence[int]
+) -> Sequence[int]:
     most = model.chips / (hosts.ranks or 1)
     if hosts.ranks and (count := max(given, default=1)) > most:
         raise UsageError(
@@ -265,7 +270,16 @@ def _learner_counts(model: FleetModel, hosts: Hosts, given: Sequence[int]) -> Se
             f"M = {count} with {hosts.ranks} ranks each needs {count * hosts.ranks} chips, but "
             f"there are {model.chips:.0f}; give fewer --ranks or more --chips",
         )
-    return given or [x for x in LEARNERS if model.stragglers <= x <= most]
+    if num_sites > most:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"--sites is {num_sites}, but the chips suffice for {int(most)} learners; give fewer "
+            "sites or more --chips",
+        )
+    counts = [num_sites]
+    while 2 * counts[-1] <= min(most, MOST_LEARNERS):
+        counts.append(2 * counts[-1])
+    return given or [x for x in counts if x >= model.stragglers]
 
 
 def recommend(options: Sequence[Option]) -> Option | None:

@@ -73,6 +73,14 @@ def test_a_users_file_is_kept(name):
     assert Path(template).is_file()
 
 
+def test_a_second_call_does_not_claim_a_budget_that_it_has_not_written():
+    assert "ends after 100M tokens" in diloco("init", "train.py").stdout
+    text = diloco("init", "train.py", "--total-tokens", "5M").stdout
+    assert "ends after" not in text
+    assert "delete it and repeat this command" in text
+    assert compose_settings()["DILOCO_TOTAL_TOKENS"] == "100M"
+
+
 def test_a_broken_link_is_kept():
     Path("values.yaml").symlink_to("elsewhere.yaml")
     assert diloco("init", "train.py").exit_code == 0

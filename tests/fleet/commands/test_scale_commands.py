@@ -73,6 +73,7 @@ def test_tape_matches_the_simulations_counts(diloco, tmp_path) -> None:
         ("plan --shard-memory 1Gbit", "one of MB, GB"),
         ("plan --shard-link nan", "such as 10Gbit"),
         ("plan --duration 1h -M 2 -K 1 -H 24 --sites 3", "fewer sites"),
+        ("plan --chips 32 --sites 33", "the chips suffice for 32 learners"),
         ("plan --hub-link nan", "such as 10Gbit"),
         ("plan --shards 0", "between 1 and 256"),
     ],
@@ -89,6 +90,19 @@ def test_the_plan_recommends_what_fits_the_link(diloco) -> None:
     best = plan["recommended"]
     assert (best["num_learners"], best["sync_interval"], best["codec"]) == (4, 24, "int8")
     assert best["link_bits_per_s"] == pytest.approx(5e9 * 8.125 / 48)
+
+
+def test_the_plan_gives_every_site_equally_many_learners(diloco) -> None:
+    plan = json.loads(diloco("plan --duration 5min --params 100M --chips 6 --sites 3 -K 1 --json"))
+    assert {x["num_learners"] for x in plan["options"]} == {3, 6}
+    assert plan["recommended"]["num_learners"] == 3
+
+
+def test_the_plan_reads_the_run_file_of_a_new_project(diloco) -> None:
+    Path("train.py").touch()
+    diloco("init train.py")
+    text = diloco(f"{SMALL} -M 2 -K 1 --config run.toml")
+    assert "--data-mode leases --snapshot-every 1000" in text
 
 
 def test_reliable_chips_are_not_split_into_learners(diloco, tmp_path) -> None:

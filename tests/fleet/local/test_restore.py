@@ -136,6 +136,11 @@ def test_list_reports_that_there_are_no_snapshots(files: RunFiles) -> None:
     assert lines_mention(list_snapshots(files.snapshots), ("no", files.snapshots))
 
 
+def test_list_tells_a_mistyped_folder_from_an_empty_one(tmp_path: Path) -> None:
+    assert "does not exist" in list_snapshots(tmp_path / "snapshost")[0]
+    assert "does not exist" not in list_snapshots(tmp_path)[0]
+
+
 def test_run_without_any_join_has_no_snapshot(files: RunFiles) -> None:
     for make in (lambda: None, lambda: open_store(files, 0).close()):
         make()
