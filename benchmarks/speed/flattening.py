@@ -6,6 +6,7 @@ import time
 from functools import partial
 from typing import Final
 
+import click
 import numpy as np
 import torch
 
@@ -60,7 +61,9 @@ def measure_threads() -> dict[str, list[float]]:
     return {f"8 of {SIDE, SIDE}, elapsed, threads = {n}": x for n, x in times.items()}
 
 
+@click.command(help=__doc__)
 def main() -> None:
+    """Measures and publishes."""
     tune_allocator()
     torch.set_num_threads(1)
     times = measure() | measure_threads()

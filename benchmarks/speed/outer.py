@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+import click
 import numpy as np
 
 from benchmarks.harness.output import publish
@@ -57,7 +58,9 @@ def measure(width: int) -> dict[str, list[float]]:
     return {name: [1e9 * x / SIZE for x in values] for name, values in seconds.items()}
 
 
+@click.command(help=__doc__)
 def main() -> None:
+    """Measures and publishes."""
     tune_allocator()
     times = {f"{width} columns": measure(width) for width in WIDTHS}
     table = markdown_table(
