@@ -140,6 +140,7 @@ def nan_step(model, optimizer):
     optimizer.step()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("codec", ["int4", *for_release("bf16")])
 async def test_a_learner_recovers_from_each_of_many_nan_steps(codec):
     model = make_model()

@@ -124,6 +124,7 @@ async def test_a_stopped_script_continues_exactly(tmp_path, caplog, seed):
     assert all(("count as trained" in x) == seems_to_replay for x in warnings)
 
 
+@pytest.mark.integration
 @seeds(30, "shuffled", "stream", "generator")
 async def test_a_killed_script_continues_its_data(tmp_path, seed):
     """The first kill comes after a checkpoint, and the second also costs the disk."""
@@ -184,6 +185,7 @@ async def test_data_continues_after_a_stop_of_the_fleet_that_costs_the_learners_
     assert_same(rows, plainly(recipe), ["weights"] + ["random"] * (recipe.order == "own position"))
 
 
+@pytest.mark.integration
 @seeds(50, "shuffled", num_rounds=1)
 async def test_a_branch_under_another_id_and_a_restore_continue_at_the_snapshot(tmp_path, seed):
     recipe = Recipe.drawn(seed, reseeds=True, is_noisy=False)
@@ -199,6 +201,7 @@ async def test_a_branch_under_another_id_and_a_restore_continue_at_the_snapshot(
         assert_same(launcher.rows, plainly(recipe)[first - 1 :], but=["weights", "random"])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("order", ["stream", *for_release("generator", "distributed", "stateful")])
 async def test_a_larger_branch_begins_new_data_and_resumes_in_it(tmp_path, caplog, order):
     recipe = Recipe.drawn(ORDERS.index(order), is_noisy=False, is_staged=False, skips_steps=False)

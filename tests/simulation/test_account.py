@@ -19,6 +19,7 @@ from tests.support.marked_fleet import (
 from tests.support.tiers import for_release
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", [1, *for_release(*range(2, 25))])
 def test_reported_shares_match_the_model_through_kills_and_a_failover(seed):
     rng = random.Random(seed)
@@ -66,6 +67,7 @@ def test_healthy_fleet_keeps_its_work_and_repeats_no_sample_in_a_failover(recipe
         assert not warnings_of(fleet)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("fault", "then"),
     [
@@ -99,6 +101,7 @@ def test_samples_that_reached_no_fragment_are_trained_again(fault, then):
             assert len(in_model) == len(set(in_model))
 
 
+@pytest.mark.integration
 def test_lasting_congestion_is_warned_of_until_it_ends():
     far = Site()
     with marked_fleet(Site(), far) as fleet:

@@ -37,6 +37,7 @@ def assert_no_step_is_merged_twice(fleet: MarkedFleet) -> None:
     assert in_model.any()
 
 
+@pytest.mark.integration
 def test_site_that_is_three_times_slower_gets_nearly_all_its_work_into_the_model():
     with marked_fleet(Site(), Site(step_s=3), **INTERVAL, **PLAIN_MEAN, **LEASES) as fleet:
         fleet.run_to(6)

@@ -41,6 +41,7 @@ def shares_of(samples):
     return {name: len(own) / len(samples) for name, own in split(samples).items()}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", [1, *for_release(*range(2, 12))])
 def test_shares_hold_through_kills_a_failover_and_an_added_site(seed):
     mixture = make_mixture()
@@ -69,6 +70,7 @@ def test_shares_hold_through_kills_a_failover_and_an_added_site(seed):
     assert len(set(split(samples)["books"])) == LENGTHS["books"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "case", [(True, 0.05), *for_release((True, 0.2), (True, 1), *product([False], [0.05, 0.2, 1]))]
 )
@@ -173,6 +175,7 @@ def test_a_site_150_ms_away_does_not_wait_for_batches_of_8192(step_s):
         assert (data.status.num_waits, data.status.num_lost) == (num_waits, 0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("failover_at", [5, *for_release(4.5, 4.7, 4.8, 5.2, 5.3, 5.5, 5.7, 6)])
 def test_a_finished_stage_gives_its_reserve_back_and_may_continue_later(failover_at):
     mixture = Mixture({"books": 1500, "web": 10**6})

@@ -51,6 +51,7 @@ def test_the_cores_are_those_of_server_and_client() -> None:
     assert exact.LearnerCore is exchange.LearnerCore
 
 
+@pytest.mark.integration
 def test_skipping_matches_the_exact_mode_or_refuses(monkeypatch) -> None:
     monkeypatch.setattr(skipping, "_REPORTS_AT_ONCE", 100)
     num_skipped = num_declined = 0

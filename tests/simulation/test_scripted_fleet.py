@@ -100,6 +100,7 @@ def test_an_undisturbed_fleet_has_full_participation_and_h_as_set():
     assert len({x.model_sha256 for x in result.learners}) == 4, "learners train on their own data"
 
 
+@pytest.mark.integration
 def test_the_same_seed_and_schedule_give_the_same_bits_through_deaths_and_restarts(rough):
     again = run_fleet(SPEC, ROUGH)
     assert again == rough
@@ -168,6 +169,7 @@ def test_a_straggler_contributes_with_its_own_weight_and_delays_no_other():
     check_lineage(result)
 
 
+@pytest.mark.integration
 def test_losses_fall():
     result = run_fleet(SPEC, steady_schedule(3, 60))
     for learner in result.learners:

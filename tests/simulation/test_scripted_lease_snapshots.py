@@ -199,6 +199,7 @@ def is_merged_once(played: Played) -> bool:
     return (ledger.twice, ledger.skipped, ledger.unlisted) == (0, 0, 0)
 
 
+@pytest.mark.integration
 def test_samples_of_a_learner_left_out_of_a_snapshot_are_trained_by_the_others(
     tmp_path: Path,
 ) -> None:
@@ -226,6 +227,7 @@ def test_a_mixture_resumes_from_a_snapshot_and_repeats_nothing(tmp_path: Path) -
     assert [x.data.num_returned for x in played.records[-1].extensions.sources] == [0, 0]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "mixture", [*for_release(None), Mixture({"web": 200, "code": 100})], ids=["one", "two"]
 )
@@ -277,6 +279,7 @@ def test_skipped_data_is_not_trained_on_after_a_restore(tmp_path: Path) -> None:
     run_in_virtual_time(main())
 
 
+@pytest.mark.integration
 def test_a_learner_that_ran_past_the_cut_claims_nothing(tmp_path: Path) -> None:
     """The synchronizer alone went back: what is in its model was trained on rounds given up."""
     played = Played(

@@ -91,6 +91,7 @@ def part_of(fleet: FleetSpec, name: SnapshotName, index: int):
     return saved_state_from(load_training_state(path).learner)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("later", "settings"),
     [
@@ -119,6 +120,7 @@ def test_a_fleet_killed_whole_and_resumed_goes_on_bit_for_bit(
     assert end_of(cold)[0] != end_of(whole)[0], "without their parts it is another training"
 
 
+@pytest.mark.integration
 def test_taking_one_changes_nothing_and_it_may_be_resumed_again_and_again(tmp_path: Path) -> None:
     once = run_fleet(spec(tmp_path), (*JOIN, *ticks(14)))
     taken = (*JOIN, *ticks(8), TakeSnapshot(), *ticks(2))

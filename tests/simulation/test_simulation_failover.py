@@ -160,6 +160,7 @@ def test_the_oracle_lets_a_term_begin_again_only_if_it_left_no_trace():
             oracle.on_term_begun("store-a", "a", 1, None)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("outage_s", [15.0, *for_release(150.0)])
 def test_a_standby_reports_how_long_it_has_waited_without_a_leader(outage_s):
     """The count starts when the leader is lost, and survives attempts to lead that fail."""

@@ -18,6 +18,7 @@ def too_rare(counts: Counter[str], least: int) -> list[str]:
     return rare
 
 
+@pytest.mark.integration
 def test_no_invariant_is_broken(tmp_path):
     """Stops at the first seed with which every event has occurred twice."""
     counts = Counter()

@@ -15,6 +15,7 @@ def count(outcomes, part):
     return sum(n for x in outcomes for name, n in x.counts.items() if part in name)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("seeds", "options"),
     [

@@ -32,6 +32,7 @@ def check_seeds(seeds, **options):
     return outcomes
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "seeds", [range(3), *(pytest.param(range(x, x + 25), marks=RELEASE) for x in range(3, 200, 25))]
 )

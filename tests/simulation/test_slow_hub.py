@@ -102,6 +102,7 @@ def restart(fleet, standby, away_s, *, is_empty=False):
 # -- catching up -----------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("num_shards", [0, 2])
 @pytest.mark.parametrize("latency_s", [0.15, *for_release(0.0, 0.5)])
 @pytest.mark.parametrize(
@@ -146,6 +147,7 @@ def test_rounds_never_wait_for_a_standby_whose_link_is_too_narrow(num_shards):
         assert not is_in_sync(fleet, standby)
 
 
+@pytest.mark.integration
 def test_shards_keep_a_bounded_log_for_an_absent_standby_and_remove_it_after_its_return():
     def count_entries():
         files = leader.shards[0]._shard.store._all()

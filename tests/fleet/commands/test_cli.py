@@ -233,6 +233,7 @@ for name in sys.argv[1:]:
 """
 
 
+@pytest.mark.integration
 def test_help_of_every_command_works_without_torch() -> None:
     names = sorted({"", *cli.COMMANDS, *dict(commands_of(cli.diloco))})
     done = subprocess.run(

@@ -101,6 +101,7 @@ async def of_shards(address, *more):
     return [(x["status"], x["detail"], x["remedy"]) for x in findings if x["check"] == "shards"]
 
 
+@pytest.mark.integration
 async def test_healthy_fleet_passes_and_is_not_disturbed(tmp_path):
     async with running(tmp_path / "alone", 1) as replica, training(replica) as fleet:
         await fleet.rounds(3)

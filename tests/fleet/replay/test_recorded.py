@@ -98,6 +98,7 @@ def test_kept_steps_are_replayed_bit_for_bit(tmp_path):
         script_of(records)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "peers", "donor"),
     [("c", "", ""), ("c", "b", "b"), pytest.param("b", "", "c", marks=pytest.mark.release)],

@@ -49,6 +49,7 @@ async def test_a_stopped_fleet_keeps_its_optimizer_state(tmp_path, caplog, name)
     assert "FRESH_STATE" not in caplog.text
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("peer_mode", "mode", "source"),
     [

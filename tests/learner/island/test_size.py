@@ -30,6 +30,7 @@ def counts(num_layers, mesh):
     return found
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(
     "_rank" not in inspect.signature(DeviceMesh.__init__).parameters,
     reason="this torch cannot build the mesh of a simulated rank",

@@ -95,6 +95,7 @@ def test_joiner_takes_trained_statistics_and_a_restored_learner_keeps_its_own():
             assert first[1].running_mean.tolist() == [7.0] * 6
 
 
+@pytest.mark.integration
 def test_all_learners_and_every_export_agree_after_a_complete_run(tmp_path, caplog):
     models = [normed_model(seed) for seed in range(4)]
 

@@ -114,6 +114,7 @@ async def test_a_fleet_learns_and_every_learner_holds_the_published_copy(dtype):
     assert all(sum(own[-10:]) < 0.5 * sum(own[:10]) for own in losses)
 
 
+@pytest.mark.integration
 @pytest.mark.asyncio
 async def test_two_fleets_with_one_seed_and_one_schedule_are_the_same_bit_for_bit():
     first = await fleet(torch.float32, (1, 1, 3), 60)

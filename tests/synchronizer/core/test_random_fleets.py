@@ -33,6 +33,7 @@ def test_random_fleet_keeps_the_invariants_and_recovers(seed):
             assert model.base == dict(enumerate(world.core.state.lineage.vector()))
 
 
+@pytest.mark.integration
 def test_random_fleets_reach_every_outcome():
     """Simulations in which nothing goes wrong would prove nothing."""
     outcomes: set[str] = set()

@@ -133,6 +133,7 @@ def stages(certificates: Certificates) -> dict[str, Callable[[], None]]:
     }
 
 
+@pytest.mark.integration
 async def test_everything_changes_under_load_and_no_push_or_round_is_lost(tmp_path: Path) -> None:
     certificates, shown, changes = Certificates(tmp_path), Shown(), []
     async with (

@@ -53,6 +53,7 @@ def alone() -> object:
     return make_settings(num_learners=2, grace=False)
 
 
+@pytest.mark.integration
 async def test_silent_streams_are_bounded_and_do_not_lock_learners_out() -> None:
     async with serving(settings=alone()) as fleet:
         (honest,) = await fleet.seeded("honest")

@@ -54,6 +54,7 @@ async def ask(fleet, reader_id):
     return response.cut
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("num_shards", [1, 2])
 async def test_slow_export_with_a_lost_connection_reads_the_model_once(
     tmp_path, monkeypatch, num_shards

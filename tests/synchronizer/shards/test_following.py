@@ -11,6 +11,7 @@ from tests.support.synchronizer.fake_learner import PATIENCE_S
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS, scripted, settings_for
 
 
+@pytest.mark.integration
 @pytest.mark.asyncio
 async def test_an_observer_fetches_from_the_shards_and_skips_what_they_have_dropped(tmp_path):
     async with scripted(tmp_path, 2, settings_for(retained_updates=1)) as fleet:

@@ -19,6 +19,7 @@ from tests.support.messages import mentions
 from tests.support.synchronizer.shard_kit import running
 
 
+@pytest.mark.integration
 @pytest.mark.asyncio
 async def test_the_record_is_set_aside_with_a_warning_and_the_tape_replays(tmp_path):
     run = make_settings(num_learners=1, data_mode="leases", data_length=10**6, data_lease_length=32)

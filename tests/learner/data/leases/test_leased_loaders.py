@@ -158,6 +158,7 @@ def test_batches_set_each_epoch_and_go_on_after_an_error_of_the_loader(hooked):
         next(learner.batches([]))
 
 
+@pytest.mark.integration
 def test_the_readme_script_imports_nothing_that_recognizes_loaders(tmp_path):
     (tmp_path / "text").write_bytes(bytes(LENGTH + 8))
     script = blocks(page("../README"))[0]
