@@ -35,7 +35,6 @@ class SharedConnection:
         synced: done once the learner holds every fragment, and training may start.
         join_progress: advances while the initial parameters or a peer's state are transferred.
         farewell: the leader's response to the leave, if one has arrived.
-        is_waiting_for_data: whether the training waits for a data lease.
     """
 
     def __init__(
@@ -46,7 +45,7 @@ class SharedConnection:
         self.synced: Future[None] = Future()
         self.join_progress = ProgressMeter()
         self.farewell: LeaveResponse | None = None
-        self.is_waiting_for_data = False
+        self._data_wait = ""
         self._lock = threading.Lock()
         self._learner_id = learner_id
         self._offline = offline
@@ -86,6 +85,11 @@ class SharedConnection:
         """Whether the learner has ended its training, or has been told to."""
         return self._connection.state in _FINAL_STATES
 
+    @property
+    def is_waiting_for_data(self) -> bool:
+        """Whether the training waits for a data lease."""
+        return bool(self._data_wait)
+
     def on_event(self, event: Event, reason: str = "", detail: str = "") -> None:
         """Applies an event to the connection's state."""
         with self._lock:
@@ -124,6 +128,9 @@ class SharedConnection:
             _LOG.log(level, "%s: still waiting for a synchronizer: %s", self._learner_id, error)
         self._offline_log_level = level
         self._notify(change, level)
+        if change is not None:
+            # The reserve may run out before the learner notices that the leader is gone.
+            self._log_data_wait(level)
 
     def record_failure(self, error: DilocoError) -> None:
         """Records the error of a call that will be retried, in case the join times out first."""
@@ -179,11 +186,15 @@ class SharedConnection:
 
     def on_data_wait(self, detail: str) -> None:
         """Records why training waits for a data lease. An empty ``detail`` ends the wait."""
-        self.is_waiting_for_data = bool(detail)
+        self._data_wait = detail
         if self._connection.online:
             self.record_wait("data" if detail else "", detail)
-        elif detail:
-            _LOG.warning("%s: training is waiting for data: %s", self._learner_id, detail)
+        else:
+            self._log_data_wait(logging.WARNING)
+
+    def _log_data_wait(self, level: int) -> None:
+        if detail := self._data_wait:
+            _LOG.log(level, "%s: training is waiting for data: %s", self._learner_id, detail)
 
     def _notify(self, change: Change | None, fault_level: int = logging.WARNING) -> None:
         """Logs a state change, at ``fault_level`` if it is a fault, and calls ``on_change``.

@@ -13,6 +13,8 @@ import torch
 from benchmarks.harness.polling import until
 from learner_client import DilocoError, Learner, Reason, wait_for_settings
 from learner_client.core.connection import Event
+from learner_client.state.connection import SharedConnection
+from learner_client.state.totals import OfflineTime
 from learner_client.transport.tasks import cancel
 from tests.support.learner.learner_kit import NAME, local_vector, make_model, train
 from tests.support.learner.served_synchronizer import served
@@ -131,3 +133,19 @@ def test_adopt_published_gets_the_final_model_or_warns(
     warned = [x for x in caplog.messages if "NO_PROGRESS" in x]
     assert len(warned) == bool(num_missing)
     assert all(f"{num_missing} of {count} fragments" in x for x in warned)
+
+
+@pytest.mark.parametrize("notices_first", [True, False])
+def test_a_reserve_that_runs_out_in_an_outage_is_warned_of_once(caplog, notices_first):
+    """A frozen leader breaks no connection, so the reserve may run out before the timeout."""
+    connection = SharedConnection("a", OfflineTime(), None)
+    connection.on_joined(is_seeding=False)
+    connection.on_connected()
+    timeout = DilocoError(Reason.UNAVAILABLE, "no answer")
+    if notices_first:
+        connection.on_disconnected(timeout)
+    connection.on_data_wait("the next lease")
+    connection.on_disconnected(timeout)
+    connection.on_disconnected(timeout)
+    warnings = [x.message for x in caplog.records if x.levelno == logging.WARNING]
+    assert warnings.count("a: training is waiting for data: the next lease") == 1
