@@ -106,6 +106,7 @@ class SharedConnection:
         with self._lock:
             change = self._connection.on_event(Event.SEED_GRANTED if is_seeding else Event.JOINED)
             came_online = self._connection.up()
+        self._start_up.end()
         self._notify(came_online or change)
 
     def on_connected(self) -> None:

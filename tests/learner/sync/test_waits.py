@@ -140,7 +140,6 @@ def test_a_reserve_that_runs_out_in_an_outage_is_warned_of_once(caplog, notices_
     """A frozen leader breaks no connection, so the reserve may run out before the timeout."""
     connection = SharedConnection("a", OfflineTime(), None)
     connection.on_joined(is_seeding=False)
-    connection.on_connected()
     timeout = DilocoError(Reason.UNAVAILABLE, "no answer")
     if notices_first:
         connection.on_disconnected(timeout)
@@ -148,4 +147,5 @@ def test_a_reserve_that_runs_out_in_an_outage_is_warned_of_once(caplog, notices_
     connection.on_disconnected(timeout)
     connection.on_disconnected(timeout)
     warnings = [x.message for x in caplog.records if x.levelno == logging.WARNING]
+    assert "a: joining, offline, UNAVAILABLE: no answer" in warnings, "also in the first outage"
     assert warnings.count("a: training is waiting for data: the next lease") == 1
