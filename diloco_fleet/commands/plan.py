@@ -143,7 +143,7 @@ _SIZING_OPTIONS: Final = (
 @click.command(cls=GroupedCommand, main_options=_SIZING_OPTIONS)
 @click.option(
     "-M", "--num-learners", "--learners", "learners", type=_POSITIVE, multiple=True,
-    help="learners [default: 1 to 64, in multiples of --sites]",
+    help="learners [default: 1 to 64]",
 )  # fmt: skip
 @click.option("-K", "quorums", type=_POSITIVE, multiple=True, help="quorum [default: 1, M/2, M]")
 @click.option(

@@ -24,7 +24,7 @@ from synchronizer_server.capacity import costs
 from synchronizer_server.core.spans import longest_span
 from synchronizer_server.merge.flattening import may_skip_flattening
 
-MOST_LEARNERS: Final = 64
+LEARNERS: Final = (1, 2, 4, 8, 16, 32, 64)
 CODECS: Final = ("bf16", "int8", "int4")
 
 MANY_LEARNERS: Final = 8
@@ -180,8 +180,8 @@ def survey(
         hosts: what the learners' machines can spare; the defaults if None.
         hub: the synchronizers' machines; the defaults if None.
         num_sites: datacenters that share the learners. One with several has relays.
-        learners: values of M. By default, each site gets 1, 2, 4 or more learners, while there
-            are enough chips and at most `MOST_LEARNERS` learners in all.
+        learners: values of M. Defaults to those of `LEARNERS` for which there are enough chips.
+            If the sites can have equally many nodes, it adds multiples of their number.
         quorums: values of K; those above M are skipped. Defaults to 1, M / 2 and M.
         intervals: values of H. Defaults to the H of ``run``, its first doubling at which links,
             ranks, shards and rounds keep up with the largest codec, and twice that. The recipe
@@ -276,10 +276,10 @@ def _learner_counts(
             f"--sites is {num_sites}, but the chips suffice for {int(most)} learners; give fewer "
             "sites or more --chips",
         )
-    counts = [num_sites]
-    while 2 * counts[-1] <= min(most, MOST_LEARNERS):
-        counts.append(2 * counts[-1])
-    return given or [x for x in counts if x >= model.stragglers]
+    counts = set(LEARNERS)
+    if model.chips % (num_sites * hosts.gpus_per_node) == 0:
+        counts |= {num_sites * x for x in LEARNERS if num_sites * x <= LEARNERS[-1]}
+    return given or [x for x in sorted(counts) if model.stragglers <= x <= most]
 
 
 def recommend(options: Sequence[Option]) -> Option | None:

@@ -93,9 +93,15 @@ def test_the_plan_recommends_what_fits_the_link(diloco) -> None:
 
 
 def test_the_plan_gives_every_site_equally_many_learners(diloco) -> None:
-    plan = json.loads(diloco("plan --duration 5min --params 100M --chips 6 --sites 3 -K 1 --json"))
-    assert {x["num_learners"] for x in plan["options"]} == {3, 6}
+    plan = json.loads(diloco("plan --duration 5min --params 100M --chips 24 --sites 3 -K 1 --json"))
+    assert {x["num_learners"] for x in plan["options"]} == {3, 4, 6, 8, 12, 16, 24}
     assert plan["recommended"]["num_learners"] == 3
+
+
+def test_the_plan_still_writes_values_for_sites_with_unequal_nodes(diloco) -> None:
+    diloco("plan --duration 5min --params 100M --chips 32 --sites 3 -K 1 --values plan.yaml")
+    values = yaml.safe_load(Path("plan.yaml").read_text())
+    assert values["datacenters"] == {"dc-1": 2, "dc-2": 1, "dc-3": 1}
 
 
 def test_the_plan_reads_the_run_file_of_a_new_project(diloco) -> None:
