@@ -52,7 +52,8 @@ class SiteMonitor:
     def _why_lost(self, site: Site, learners: list[Learner]) -> str:
         if site.uses_relays(learners):
             self._were_relayed.add(site)
-        elif site in self._were_relayed and any(x.live for x in learners):
+        # Only a step's report shows where a learner gets its updates.
+        elif site in self._were_relayed and any(x.live and x.stepped for x in learners):
             return (
                 "its relay is gone, silent or out of its learners' reach, so its link carries the "
                 "payloads of every learner. Restart the relay, or check its --advertise; the "

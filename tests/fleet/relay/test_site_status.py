@@ -5,7 +5,7 @@ import pytest
 from benchmarks.harness.polling import until
 from synchronizer_server.leader.sites import monitor
 from synchronizer_server.leader.status import status_message
-from tests.support.synchronizer.relay_kit import SITE, site_fleet
+from tests.support.synchronizer.relay_kit import SITE, site_fleet, site_settings
 from tests.support.synchronizer.scrapes import Scrape
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS
 
@@ -52,6 +52,26 @@ async def test_status_follows_a_site_through_the_loss_of_its_relays(tmp_path):
         await fleet.relayed()
         await fleet.rounds(1)
         assert warnings_of(fleet) == [("RELAY_LOST", f"site {SITE}", True)]
+
+
+async def test_a_restarted_learner_is_not_taken_for_a_lost_relay(tmp_path):
+    """Its previous process once got updates from the hub, and the new one has reported nothing."""
+    run = site_settings(num_learners=2, quorum=1)
+    async with site_fleet(tmp_path, run, num_relays=0, names=("hub", "east-0")) as fleet:
+        await fleet.step_until(lambda: fleet.site.sent_directly.get("east-0"))
+        fleet.start_relay()
+        await fleet.relayed()
+        await fleet.step_until(lambda: status_of(fleet).sites[0].relayed)
+        goal = fleet.replica.committed + 2
+        await fleet.step_until(lambda: fleet.replica.committed >= goal)
+
+        await fleet.learners.pop().__aexit__(None, None, None)
+        await until(lambda: "east-0" not in fleet.replica.engine.streams)
+        await fleet.join("east-0")
+        fleet.learners.pop()  # It is still compiling its model.
+        goal = fleet.replica.committed + 2
+        await fleet.step_until(lambda: fleet.replica.committed >= goal)
+        assert warnings_of(fleet) == []
 
 
 @pytest.mark.parametrize(
