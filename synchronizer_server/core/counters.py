@@ -15,7 +15,8 @@ from typing import Final
 from synchronizer_server.core.events import PushOpened
 from synchronizer_server.core.roster import Learner
 
-_SLACK_STEPS: Final = 8
+SLACK_STEPS: Final = 8
+"""A push may always be this many steps ahead of its learner's last report."""
 _SLACK_PACE: Final = 2.0
 _OWN_RATE: Final = 2.0
 _OTHERS_RATE: Final = 16.0
@@ -45,7 +46,7 @@ def credible(
     """
     pace = learner.step_s or step_s
     since_s = now - learner.reported_at if learner.reported_at is not None else 0.0
-    slack = _SLACK_STEPS + (math.ceil(_SLACK_PACE * since_s / pace) if pace else 0)
+    slack = SLACK_STEPS + (math.ceil(_SLACK_PACE * since_s / pace) if pace else 0)
     local_step = min(header.local_step, learner.local_step + slack)
     num_steps = min(header.num_steps, max(local_step, 1))
     merged_step = learner.merged_steps.get(header.key.fragment)

@@ -142,6 +142,7 @@ class StepReported(Event):
         data_lease_id: data lease in use; 0 without one.
         data_position: first untrained position in that lease.
         data_places: the same for the named sources, if it has any.
+        step_s: mean duration of the steps by the learner's clock, seconds; 0 if it is unknown.
     """
 
     learner_id: str
@@ -154,6 +155,7 @@ class StepReported(Event):
     data_lease_id: int = 0
     data_position: int = 0
     data_places: PackedPlaces | None = None
+    step_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -28,6 +28,9 @@ _RECENT_LOSSES: Final = 15
 _THROUGHPUT_DECAY: Final = 1.0 - 1.0 / 50
 """The throughput covers about 50 reports, so that it includes several pauses of a data loader."""
 
+_BACKLOG_SHARE: Final = 0.25
+"""A report that follows the previous one within this share of its steps' time was held up."""
+
 MOST_STEPS_AHEAD: Final = 2**24
 """How far a reported local step may jump ahead and still be trusted.
 
@@ -371,7 +374,7 @@ class Roster:
         elif event.local_step <= learner.local_step:
             return None
         if learner.reported_at is not None:
-            interval = max(now - learner.reported_at, 1e-9)
+            interval = _duration_of(event, now - learner.reported_at, learner.step_s)
             learner.last_step_s = interval / event.num_steps
             learner.intervals.append(learner.last_step_s)
             recent = sorted(learner.intervals)
@@ -431,3 +434,15 @@ class Roster:
         if self._steps_s is None:
             self._steps_s = sorted([x.pace_s for x in learners if x.pace_s is not None])
         return sorted_fleet_step_s(self._steps_s, has_spans=has_spans)
+
+
+def _duration_of(report: StepReported, elapsed_s: float, usual_step_s: float | None) -> float:
+    """Returns the seconds that a report's steps took, given the time since the previous report.
+
+    After a pause of the leader or of a link, a backlog of reports arrives at once. Their spacing
+    would shrink the pace and the grace window to nothing, and rounds would leave healthy learners
+    out. The learner's own timing replaces that spacing, but can never raise its usual step time.
+    """
+    if usual_step_s is not None and elapsed_s < _BACKLOG_SHARE * report.num_steps * report.step_s:
+        elapsed_s = max(elapsed_s, report.num_steps * min(report.step_s, usual_step_s))
+    return max(elapsed_s, 1e-9)

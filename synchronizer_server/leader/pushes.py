@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import check_count, malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.counters import SLACK_STEPS
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.pushes import SUM_LOST
 from synchronizer_server.fragments.pending_pushes import PendingPush
@@ -34,6 +36,11 @@ from synchronizer_server.leader.staging import (
     wait_for_room,
 )
 
+_BACKLOG_S: Final = 0.5
+"""The longest that a push waits for its learner's earlier reports. The leader can read thousands of
+reports in this time, and a round waits at least a second for a push by default."""
+_BACKLOG_POLL_S: Final = 0.01
+
 
 async def handle_push(
     engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
@@ -41,6 +48,7 @@ async def handle_push(
     """Handles the chunks that follow a push's header, and returns the push's outcome."""
     if header.kind == pb.PUSH_KIND_SEED:
         return await _push_seed(engine, key, header, requests)
+    await _wait_for_reports(engine, key, header.local_step)
     is_kept = engine.fragments.is_kept(key.global_step)
     response = await _push_outer_gradient(engine, key, header, requests)
     # A learner cannot undo an acceptance, so answer only once the round's sum is safe.
@@ -53,6 +61,21 @@ async def handle_push(
         message=SUM_LOST.message,
         clock=response.clock,
     )
+
+
+async def _wait_for_reports(engine: Engine, key: PushKey, local_step: int) -> None:
+    """Waits briefly if a push is far ahead of its learner's step reports.
+
+    After a pause of the leader or of a link, a push can overtake a backlog of reports. The core
+    would then clamp its counters, so the round would be damped too little and the steps that were
+    cut off would count as discarded.
+    """
+    until = engine.deps.clock() + _BACKLOG_S
+    while engine.deps.clock() < until:
+        learner = engine.core.state.roster.current(key.learner_id, key.incarnation)
+        if learner is None or not learner.live or local_step <= learner.local_step + SLACK_STEPS:
+            return
+        await asyncio.sleep(_BACKLOG_POLL_S)
 
 
 async def _push_outer_gradient(

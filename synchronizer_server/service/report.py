@@ -124,4 +124,5 @@ def _step(learner_id: str, incarnation: Incarnation, step: pb.InnerStep) -> ev.S
         data_lease_id=check_count(step.data_lease_id, "a data lease"),
         data_position=check_count(step.data_position, "a data position"),
         data_places=places_from(step),
+        step_s=step.step_seconds,
     )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
 from decoupled_diloco.values.versions import Incarnation
@@ -112,6 +114,29 @@ def test_a_report_of_several_steps_counts_as_several():
     for now in (1.5, 2.5, 3.5):
         assert (roster.reported(learner, event, now) is not None) is (now == 1.5)
     assert learner.intervals[-1] == pytest.approx(0.1)
+
+
+@pytest.mark.parametrize(
+    ("spacing_s", "declared_s", "expected_s"),
+    [
+        pytest.param(0.0001, 0.1, 0.1, id="a backlog"),
+        pytest.param(0.0001, 1e9, 0.1, id="an absurd claim"),
+        pytest.param(0.02, 0.02, 0.02, id="faster steps"),
+        pytest.param(0.3, 0.1, 0.3, id="longer gaps than declared"),
+        pytest.param(0.0001, 0.0, 0.0001, id="nothing declared"),
+        pytest.param(0.0001, math.nan, 0.0001, id="not a number"),
+    ],
+)
+def test_a_backlog_of_reports_does_not_shorten_the_step_time(spacing_s, declared_s, expected_s):
+    roster = roster_of(a=0.1)
+    learner = roster.find("a")
+    for _ in range(50):
+        event = StepReported(
+            learner_id="a", incarnation=Incarnation(1, 1), local_step=learner.local_step + 1,
+            num_steps=1, num_tokens=10, step_s=declared_s,
+        )  # fmt: skip
+        roster.reported(learner, event, learner.reported_at + spacing_s)
+    assert roster.median_step_s() == pytest.approx(expected_s)
 
 
 def test_report_without_versions_or_loss_keeps_the_previous_values():

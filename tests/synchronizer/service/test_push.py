@@ -13,6 +13,7 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
+from synchronizer_server.leader import pushes
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
     DROPPED,
@@ -209,6 +210,27 @@ async def test_a_bad_push_is_answered_and_leaves_no_trace(name: str) -> None:
     else:
         assert answer is not None
         assert (answer.outcome, answer.reason) == (outcome, str(reason))
+
+
+@pytest.mark.parametrize("reports_follow", [True, False])
+async def test_a_push_that_overtakes_its_reports_is_clamped_only_if_they_never_come(
+    reports_follow: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A leader that wakes from a pause pulls at the first report of a long backlog."""
+    monkeypatch.setattr(pushes, "_BACKLOG_S", 30.0 if reports_follow else 0.05)
+    async with serving(settings=make_settings(num_learners=1, quorum=1)) as fleet:
+        (a,) = await fleet.seeded("a")
+        await a.step()
+        pull = await a.expect("pull")
+        push = asyncio.ensure_future(a.push(pull, local_step=100, num_steps=100, num_tokens=6400))
+        if reports_follow:
+            await until(lambda: push.done() or fleet.engine.limits._open["push", "a"])
+            while a.local_step < 100:
+                await a.step()
+        assert (await push).outcome == ACCEPTED
+        learner = fleet.engine.core.state.roster.find("a")
+        assert (learner.merged_steps[pull.fragment] == 100) is reports_follow
+        assert learner.last_reason == ("" if reports_follow else "BAD_COUNTERS")
 
 
 async def test_a_good_push_does_leave_a_trace() -> None:
