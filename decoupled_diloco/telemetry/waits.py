@@ -1,17 +1,22 @@
 """Sums how long merging waited, by reason, from the marks of one synchronizer.
 
 A wait counts from when the synchronizer logs it, shortly after it began; short waits are never
-logged. It ends when the synchronizer logs its end or exits.
+logged. It ends when the synchronizer logs its end or exits. A paused process can log nothing, so it
+logs the whole pause afterwards.
 """
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
 from decoupled_diloco.telemetry.records import Mark
+
+PAUSED: Final = "paused"
+"""Reason of a wait in which the leader's process did not run. Its mark has the ``seconds``."""
 
 _MERGING: Final = re.compile(r"seed|round \d+")
 _FOLLOWS: Final = "earlier_round"
@@ -64,6 +69,9 @@ class Waits:
             self._now = max(self._now, mark.time)
             subject = _text(mark, "subject")
             reason = _text(mark, "reason")
+            if mark.kind == "wait" and reason == PAUSED:
+                self._open[subject] = replace(mark, time=mark.time - _seconds(mark))
+                self._end(subject, mark.time)
             if mark.kind != "wait" or not _MERGING.fullmatch(subject):
                 continue
             before = self._open.get(subject)
@@ -98,6 +106,11 @@ class Waits:
             longest_detail=_text(wait, "detail"),
         )
         self.totals[reason] = self.totals[reason] + ended if reason in self.totals else ended
+
+
+def _seconds(mark: Mark) -> float:
+    seconds = mark.values.get("seconds")
+    return seconds if isinstance(seconds, float) and 0 < seconds < math.inf else 0.0
 
 
 def _text(mark: Mark, key: str) -> str:

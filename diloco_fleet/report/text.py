@@ -35,6 +35,7 @@ _AWAITED: Final = {
     "replica": "the standby",
     "earlier_round": "earlier rounds",
     "claims": "learners to reclaim their data",
+    "paused": "a suspended leader",
 }
 """Words for the wait reasons whose codes do not explain themselves."""
 
@@ -58,7 +59,8 @@ _DEFINITIONS: Final = f"""\
 - **leader changes**: terms after the first, except those that begin with a start of the fleet. The
   time without merging runs from the last round before the term to its first round.
 - **merging waited**: how long rounds, or the initial weights, waited for each reason. A wait counts
-  from when the synchronizer logs it. Short waits are normal and are not logged.
+  from when the synchronizer logs it. Short waits are normal and are not logged. The reason `paused`
+  means that the leader's process did not run.
 - **starts of the fleet** (for a resumed run): how often `diloco run` started or resumed it.
 - **bytes per parameter per sync**: bytes up and down, over parameters per fragment times live
   learners summed over all rounds: what one learner moves per parameter in a full cycle of

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from decoupled_diloco.telemetry.waits import PAUSED
+
 Fields = Mapping[str, Any]
 Sentence = tuple[str, str]
 """Subject and text."""
@@ -37,7 +39,7 @@ def _round(fields: Fields) -> Sentence | None:
 
 
 def _wait(fields: Fields) -> Sentence:
-    if not fields["reason"]:
+    if not fields["reason"] or fields["reason"] == PAUSED:
         return fields["subject"], fields["detail"]
     return fields["subject"], _because(f"is waiting ({fields['reason']})", fields["detail"])
 

@@ -8,6 +8,8 @@ from typing import Final, NamedTuple
 
 _TICK_S: Final = 0.25
 _LONGEST_GAP_S: Final = 2 * _TICK_S
+_SHORTEST_REPORTED_S: Final = 2.0
+"""Shorter pauses are common on a busy machine."""
 
 
 class _Tick(NamedTuple):
@@ -41,14 +43,21 @@ class AwakeClock:
         self._latest = max(self._latest, now)
         return self._latest
 
-    async def run(self) -> None:
-        """Detects pauses until it is cancelled. The clock skips no time before this is called."""
+    async def run(self, on_pause: Callable[[float], None]) -> None:
+        """Detects pauses until it is cancelled. The clock skips no time before this is called.
+
+        Args:
+            on_pause: is called after each long pause, with its seconds.
+        """
         self._loop_time = asyncio.get_running_loop().time
         self._tick = _Tick(self._loop_time(), 0.0)
         while True:
             await asyncio.sleep(_TICK_S)
             now = self._loop_time()
+            late_s = now - self._tick.loop_time - _TICK_S
             self._tick = _Tick(now, self._paused_s(self._tick, now))
+            if late_s >= _SHORTEST_REPORTED_S:
+                on_pause(late_s)
 
     @staticmethod
     def _paused_s(tick: _Tick, loop_time: float) -> float:

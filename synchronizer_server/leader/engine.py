@@ -15,6 +15,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
+from decoupled_diloco.telemetry.waits import PAUSED
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Incarnation
@@ -505,6 +506,14 @@ class Engine:
             self.snapshots.close()
         self.roll_backs.ended()
         self.complete.set()
+
+    def log_pause(self, seconds: float) -> None:
+        """Records a pause of this process, which the core's clock has skipped."""
+        detail = f"was suspended or starved of CPU for {seconds:.1f} s, so nothing was merged"
+        logger.warning("the leader %s", detail)
+        self.deps.journal.write(
+            "wait", subject="synchronizer", reason=PAUSED, detail=detail, seconds=seconds
+        )
 
     def _log_change(self, effect: fx.WaitChanged | fx.LearnerChanged) -> None:
         if isinstance(effect, fx.WaitChanged):

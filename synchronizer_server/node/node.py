@@ -281,7 +281,7 @@ class Node:
             engine.spawn(deps.tape.run(engine.send_to))
         engine.fragments.start()
         engine.snapshots.start()
-        engine.spawn(assembled.clock.run())
+        engine.spawn(assembled.clock.run(engine.log_pause))
         engine.spawn(engine.run_timer())
         engine.spawn(run_heartbeats(engine, self._resources.membership))
         return assembled

@@ -73,6 +73,20 @@ def test_wait_ends_when_its_process_exits() -> None:
     assert times_of(told, other("learner", 17.0))["learners"].total_s == 7.0, "it waits still"
 
 
+def test_pause_of_the_leader_counts_in_full_although_it_is_logged_afterwards() -> None:
+    found = times_of(
+        wait(20.0, "synchronizer", "paused", "6 s") | {"seconds": 6.0},
+        wait(30.0, "synchronizer", "paused", "3 s") | {"seconds": 3.0},
+        wait(40.0, "synchronizer", "paused") | {"seconds": "damaged"},
+        other("stop", 99.0),
+    )
+    assert found == {
+        "paused": WaitTime(
+            reason="paused", times=3, total_s=9.0, longest_s=6.0, longest_detail="6 s"
+        )
+    }
+
+
 def test_report_lists_the_waits() -> None:
     lines = [wait(10.0, "round 5", "quorum", "a|b\nc"), wait(70.0, "round 5", "")]
     metrics = parse_metrics({"synchronizer-1": "".join(json.dumps(x) + "\n" for x in lines)})
