@@ -180,8 +180,8 @@ def survey(
         hosts: what the learners' machines can spare; the defaults if None.
         hub: the synchronizers' machines; the defaults if None.
         num_sites: datacenters that share the learners. One with several has relays.
-        learners: values of M. Defaults to those of `LEARNERS` for which there are enough chips.
-            If the sites can have equally many nodes, it adds multiples of their number.
+        learners: values of M. Defaults to the values in `LEARNERS` for which there are enough
+            chips, plus multiples of ``num_sites`` if the nodes divide evenly among the sites.
         quorums: values of K; those above M are skipped. Defaults to 1, M / 2 and M.
         intervals: values of H. Defaults to the H of ``run``, its first doubling at which links,
             ranks, shards and rounds keep up with the largest codec, and twice that. The recipe

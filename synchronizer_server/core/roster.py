@@ -29,7 +29,8 @@ _THROUGHPUT_DECAY: Final = 1.0 - 1.0 / 50
 """The throughput covers about 50 reports, so that it includes several pauses of a data loader."""
 
 _BACKLOG_SHARE: Final = 0.25
-"""A report that follows the previous one within this share of its steps' time was held up."""
+"""A report is part of a backlog if the time since the previous report is less than this share of
+the time that its steps took."""
 
 MOST_STEPS_AHEAD: Final = 2**24
 """How far a reported local step may jump ahead and still be trusted.

@@ -52,7 +52,7 @@ class SiteMonitor:
     def _why_lost(self, site: Site, learners: list[Learner]) -> str:
         if site.uses_relays(learners):
             self._were_relayed.add(site)
-        # Only a step's report shows where a learner gets its updates.
+        # Until a learner has reported a step, we cannot tell whether it uses the relay.
         elif site in self._were_relayed and any(x.live and x.stepped for x in learners):
             return (
                 "its relay is gone, silent or out of its learners' reach, so its link carries the "
