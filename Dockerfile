@@ -11,7 +11,7 @@
 # A torch wheel in wheels/ is taken instead of the index's; it enters no layer.
 ARG BASE=python:3.11-slim-bookworm
 ARG COMPILER=auto
-ARG VERSION=0.8.0
+ARG VERSION=0.9.0
 ARG REVISION=unknown
 
 # The pinned dependencies of both images, so this layer changes only with the lock file. The

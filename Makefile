@@ -34,9 +34,11 @@ STAMP := $(VENV)/.installed-$(TORCH)
 PROOF_determinism := tests.simulation.determinism_campaign
 PROOF_failover := tests.integration.failover_campaign
 PROOF_fuzz := tests.simulation.fuzz_campaign
+PROOF_lasting := tests.simulation.lasting_campaign
 PROOF_pretraining := tests.learner.pretraining_campaign
 PROOF_scripts := tests.learner.scripts_campaign
-PROOFS := $(sort determinism failover fuzz pretraining scripts $(subst _,-,$(patsubst benchmarks/proofs/%.py,%,\
+PROOF_simulation := tests.simulation.simulation_campaign
+PROOFS := $(sort determinism failover fuzz lasting pretraining scripts simulation $(subst _,-,$(patsubst benchmarks/proofs/%.py,%,\
 	$(filter-out %/__init__.py,$(wildcard benchmarks/proofs/*.py)))))
 EXPERIMENTS = $(subst _,-,$(basename $(notdir $(shell grep -l __main__ benchmarks/paper/*.py))))
 BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)))

@@ -60,7 +60,6 @@ PUBLIC = {
     "diloco_fleet.replay.run": "replay Replayed",
     "diloco_fleet.replay.script": "script_of",
     "diloco_fleet.replay.trainer": "ShippedTrainer",
-    "diloco_fleet.simulation.__main__": "",
     "decoupled_diloco.errors": "DilocoError UsageError Reason reason_of",
     "decoupled_diloco.health": "main",
     "decoupled_diloco.outer": "FragmentState Moments OuterOptimizer OuterSettings Push",

@@ -42,7 +42,8 @@ def check_call(value: object, recorded: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("release", "path"), [(x, path) for x in RELEASES for path in SURFACES[x]["python"]]
+    ("release", "path"),
+    [(x, path) for x in RELEASES for path in SURFACES[x]["python"] if "simulation" not in path],
 )
 def test_public_names_exist_and_take_the_same_arguments(release, path):
     if path in LIBRARIES:

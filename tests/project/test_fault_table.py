@@ -7,7 +7,7 @@ import re
 from collections import defaultdict
 from pathlib import Path
 
-from diloco_fleet.simulation.lasting.cases import all_cases
+from tests.simulation.harness.lasting.cases import all_cases
 
 ROOT = Path(__file__).parents[2]
 

@@ -18,14 +18,14 @@ from types import SimpleNamespace
 import torch
 from torch import nn
 
-from diloco_fleet.simulation.convergence import check_convergence, run_until
-from diloco_fleet.simulation.faults import Faults, Profile, around
-from diloco_fleet.simulation.fleet import SimulatedFleet
-from diloco_fleet.simulation.learner import FlatModel, SimulatedLearner
-from diloco_fleet.simulation.oracle import BeyondGuaranteesError
-from diloco_fleet.simulation.run import draw_settings, recipe_of, running
 from learner_client import Learner, SnapshotDirectory, TrainingState, load_training_state
 from learner_client.checkpoint.saved_state import saved_state_from
+from tests.simulation.harness.convergence import check_convergence, run_until
+from tests.simulation.harness.faults import Faults, Profile, around
+from tests.simulation.harness.fleet import SimulatedFleet
+from tests.simulation.harness.learner import FlatModel, SimulatedLearner
+from tests.simulation.harness.oracle import BeyondGuaranteesError
+from tests.simulation.harness.run import draw_settings, recipe_of, running
 
 RELAY_POINTS = (
     *around("RecoverResponse.header", "RecoverResponse.chunk", "ReportResponse.donate"),

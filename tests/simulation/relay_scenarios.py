@@ -11,8 +11,8 @@ import itertools
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from diloco_fleet.simulation.environment import observe
-from diloco_fleet.simulation.relay_faults import RelayFault, at_point, hit
+from tests.simulation.harness.environment import observe
+from tests.simulation.harness.relay_faults import RelayFault, at_point, hit
 from tests.simulation.simulation_scenarios import FOREVER_S, directed_fleet
 
 

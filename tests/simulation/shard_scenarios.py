@@ -16,10 +16,10 @@ from decoupled_diloco.outer import FragmentState, OuterSettings
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.range_files import Position, RangeFile, encode_checkpoint
 from decoupled_diloco.v1.admin_pb2 import RollBackFragmentRequest
-from diloco_fleet.simulation.convergence import StoreLostError
-from diloco_fleet.simulation.learner import FlatModel
-from diloco_fleet.simulation.shard_faults import Actor, ShardFault, at_point, hit
 from synchronizer_server.leader import sharded_fragments
+from tests.simulation.harness.convergence import StoreLostError
+from tests.simulation.harness.learner import FlatModel
+from tests.simulation.harness.shard_faults import Actor, ShardFault, at_point, hit
 from tests.simulation.simulation_scenarios import FOREVER_S, directed_fleet
 
 FIRST_PHASE_ENDS = (Actor.LEADER_SHARD, "write_entry:after")
@@ -274,7 +274,7 @@ def a_late_command_arrives_between_the_two_phases(seed):
 def a_command_of_an_ended_stream_arrives_late(seed):
     """Its round was merged again from other pushes meanwhile, and must not be overwritten."""
     # A checkpoint of that round would hide the damage to its log entry.
-    no_checkpoints = mock.patch("diloco_fleet.simulation.shard.CHECKPOINT_EVERY", (1000,))
+    no_checkpoints = mock.patch("tests.simulation.harness.shard.CHECKPOINT_EVERY", (1000,))
     with no_checkpoints, sharded_fleet(seed, 1, merge="average") as fleet:
         (leader,) = fleet.until_healthy()
         delay_a_prepare_and_lose_its_sum(fleet, leader, 3.0)

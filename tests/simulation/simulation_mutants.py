@@ -21,7 +21,7 @@ from pathlib import Path
 from types import ModuleType
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = ("synchronizer_server", "learner_client", "diloco_fleet")
+PACKAGES = ("synchronizer_server", "learner_client", "diloco_fleet", "tests.simulation.harness")
 MOST_SEEDS = 600
 MOST_CPU_S = 60.0
 """Per simulation. Virtual time cannot end a mutant that loops without awaiting."""
@@ -307,9 +307,9 @@ UNSHARDED_MUTANTS = (
     Mutant("an_unreplicated_in_sync_set_counts_as_written", f"{SERVER}.replication.commit_barrier",
            "            answer = None\n",
            "            answer = hasattr(error, 'shortfall') or None\n"),
-    Mutant("a_read_shows_an_unreplicated_grant", "diloco_fleet.simulation.lease_store",
+    Mutant("a_read_shows_an_unreplicated_grant", "tests.simulation.harness.lease_store",
            '{"read", "acquire",', '{"acquire",'),
-    Mutant("no_call_waits_for_a_redis_replica", "diloco_fleet.simulation.lease_store",
+    Mutant("no_call_waits_for_a_redis_replica", "tests.simulation.harness.lease_store",
            "name in REPLICATED and", "False and"),
     Mutant("a_restarted_standby_asks_no_peer", f"{CORE}.election",
            "if self.replica.leader_seen_at is None else []", "if self.highest.term else []"),
@@ -495,8 +495,8 @@ def _first_failure(mutant: Mutant) -> str:
     assert not any(name.startswith(PACKAGES) for name in sys.modules), "imported before"
     for module in {edit[0] for edit in mutant.edits}:
         sys.meta_path.insert(0, _Mutated(module, mutant))
-    from diloco_fleet.simulation.oracle import BeyondGuaranteesError
-    from diloco_fleet.simulation.run import run_seed
+    from tests.simulation.harness.oracle import BeyondGuaranteesError
+    from tests.simulation.harness.run import run_seed
     from tests.simulation.relay_scenarios import RELAY_SCENARIOS
     from tests.simulation.shard_scenarios import SHARD_SCENARIOS
     from tests.simulation.simulation_scenarios import SCENARIOS

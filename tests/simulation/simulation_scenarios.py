@@ -17,14 +17,14 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.v1.admin_pb2 import PromoteRequest
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
-from diloco_fleet.simulation.convergence import check_convergence
-from diloco_fleet.simulation.faults import Faults, Profile
-from diloco_fleet.simulation.fleet import SimulatedFleet
-from diloco_fleet.simulation.learner import SimulatedLearner
-from diloco_fleet.simulation.lineages import bits_of
-from diloco_fleet.simulation.loop import Process
-from diloco_fleet.simulation.run import draw_settings, running
 from synchronizer_server.core.election import TERM_GAP
+from tests.simulation.harness.convergence import check_convergence
+from tests.simulation.harness.faults import Faults, Profile
+from tests.simulation.harness.fleet import SimulatedFleet
+from tests.simulation.harness.learner import SimulatedLearner
+from tests.simulation.harness.lineages import bits_of
+from tests.simulation.harness.loop import Process
+from tests.simulation.harness.run import draw_settings, running
 
 LIMIT_S = 120.0
 FOREVER_S = 1e6

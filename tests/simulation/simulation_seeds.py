@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from decoupled_diloco.recipes import CLASSIC, FAST
-from diloco_fleet.simulation.run import SimulationOutcome, run_seed
+from tests.simulation.harness.run import SimulationOutcome, run_seed
 
 NUM_SEEDS = 2000
 NUM_BLOCKS = 40

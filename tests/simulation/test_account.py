@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from diloco_fleet.simulation.run import recipe_of
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.health.shares import Cause
 from synchronizer_server.leader.status import status_message
+from tests.simulation.harness.run import recipe_of
 from tests.support.marked_fleet import (
     LEASES,
     Site,

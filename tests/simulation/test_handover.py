@@ -11,7 +11,7 @@ from grpc.aio import AioRpcError
 from decoupled_diloco.rpc.wire import run_request
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
-from diloco_fleet.simulation.loop import Process
+from tests.simulation.harness.loop import Process
 from tests.simulation.simulation_scenarios import FOREVER_S, directed_fleet
 
 TIMEOUTS = ("lease_timeout_s", "heartbeat_interval_s", "heartbeat_timeout_s")

@@ -5,9 +5,9 @@ import random
 import numpy as np
 import pytest
 
-from diloco_fleet.simulation.faults import Profile
-from diloco_fleet.simulation.run import profile_of, run_seed
 from synchronizer_server.core import events as ev
+from tests.simulation.harness.faults import Profile
+from tests.simulation.harness.run import profile_of, run_seed
 from tests.support.marked_fleet import (
     LEASES,
     MarkedFleet,

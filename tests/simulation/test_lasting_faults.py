@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from diloco_fleet.simulation.__main__ import main
-from diloco_fleet.simulation.lasting.cases import Case, Party, all_cases
-from diloco_fleet.simulation.lasting.run import run_case
-from diloco_fleet.simulation.lasting.survival import Need, unmet_needs
 from synchronizer_server.core.handover import Relief
 from synchronizer_server.core.health import verdict
+from tests.simulation.harness.__main__ import main
+from tests.simulation.harness.lasting.cases import Case, Party, all_cases
+from tests.simulation.harness.lasting.run import run_case
+from tests.simulation.harness.lasting.survival import Need, unmet_needs
 
 NUM_BLOCKS = 40
 BOTH = (Party.LEADER, Party.STANDBY)

@@ -1,6 +1,6 @@
 """A closed scheduler leaves no work for the garbage collector to warn about."""
 
-from diloco_fleet.simulation.loop import Process, ProcessLoop, Scheduler
+from tests.simulation.harness.loop import Process, ProcessLoop, Scheduler
 
 
 def test_a_generator_that_is_dropped_after_the_close_gets_no_task():

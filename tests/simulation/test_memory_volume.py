@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from decoupled_diloco.errors import Reason
-from diloco_fleet.simulation.memory_volume import MemoryVolume
 from synchronizer_server.store.files import (
     Draft,
     WriterLock,
@@ -19,6 +18,7 @@ from synchronizer_server.store.files import (
     write_atomic,
     write_durably,
 )
+from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.messages import raises
 
 

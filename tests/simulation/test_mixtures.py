@@ -6,10 +6,10 @@ from itertools import compress, product
 import numpy as np
 import pytest
 
-from diloco_fleet.simulation.convergence import run_until
 from learner_client.data.mixture import Mixture, Source
 from synchronizer_server.core import events
 from synchronizer_server.leader.status import data_status
+from tests.simulation.harness.convergence import run_until
 from tests.support.marked_fleet import Site, marked_fleet, samples_in_model
 from tests.support.tiers import for_release
 

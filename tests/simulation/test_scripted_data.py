@@ -146,7 +146,7 @@ def test_a_fleet_that_can_never_go_on_fails_instead_of_hanging():
 
 
 def test_running_in_circles_fails_instead_of_hanging(monkeypatch):
-    monkeypatch.setattr("diloco_fleet.simulation.loop._MAX_CALLBACKS", 1000)
+    monkeypatch.setattr("tests.simulation.harness.loop._MAX_CALLBACKS", 1000)
 
     async def main() -> None:
         loop = asyncio.get_running_loop()

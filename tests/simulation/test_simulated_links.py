@@ -10,8 +10,8 @@ import pytest
 
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as services
-from diloco_fleet.simulation.loop import Process
-from diloco_fleet.simulation.rpc import Rpc, Server
+from tests.simulation.harness.loop import Process
+from tests.simulation.harness.rpc import Rpc, Server
 from tests.support.scripted.environment import InstantNetwork, run_in_virtual_time
 
 

@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
-from diloco_fleet.simulation.faults import Profile
-from diloco_fleet.simulation.run import profile_of, run_seed
+from tests.simulation.harness.faults import Profile
+from tests.simulation.harness.run import profile_of, run_seed
 from tests.simulation.simulation_mutants import CAUGHT_BY
 from tests.simulation.simulation_seeds import NUM_BLOCKS, check_block, check_outcomes
 from tests.support.outer_optimizers import outer_settings
@@ -39,7 +39,7 @@ def test_the_command_repeats_a_seed_exactly_in_another_process(
 ) -> None:
     """Neither memory addresses nor the hashes of strings may affect the order of events."""
     seeds = [seed for seed in range(20) if profile_of(seed) is Profile.MULTI][:count]
-    command = [sys.executable, "-m", "diloco_fleet.simulation", *map(str, seeds)]
+    command = [sys.executable, "-m", "tests.simulation.harness", *map(str, seeds)]
     command += ["--shards"] * has_shards
     environment = {**os.environ, "PYTHONHASHSEED": "7"}
     result = subprocess.run(command, capture_output=True, text=True, check=True, env=environment)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from diloco_fleet.simulation.faults import WRITES, around
+from tests.simulation.harness.faults import WRITES, around
 from tests.simulation.simulation_scenarios import FOREVER_S, SCENARIOS, directed_fleet
 from tests.support.tiers import for_release
 

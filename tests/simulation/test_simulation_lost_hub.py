@@ -11,7 +11,7 @@ from collections import Counter
 
 import pytest
 
-from diloco_fleet.simulation.run import SimulationOutcome, run_seed
+from tests.simulation.harness.run import SimulationOutcome, run_seed
 
 ENDINGS = {"rounds lost", "no round lost"}
 

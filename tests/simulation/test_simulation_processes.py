@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from diloco_fleet.simulation.faults import POINTS, SEEDING_POINTS
-from diloco_fleet.simulation.loop import Process, Scheduler
-from diloco_fleet.simulation.lost_hub import PROMOTION_POINTS
+from tests.simulation.harness.faults import POINTS, SEEDING_POINTS
+from tests.simulation.harness.loop import Process, Scheduler
+from tests.simulation.harness.lost_hub import PROMOTION_POINTS
 from tests.simulation.simulation_scenarios import directed_fleet
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from diloco_fleet.simulation.relay_faults import SUM_POINTS, RelayFault
-from diloco_fleet.simulation.run import run_seed
+from tests.simulation.harness.relay_faults import SUM_POINTS, RelayFault
+from tests.simulation.harness.run import run_seed
 from tests.simulation.relay_scenarios import RELAY_SCENARIOS, hit_at, relayed_fleet
 
 RELEASE = pytest.mark.release

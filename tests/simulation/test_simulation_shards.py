@@ -6,14 +6,14 @@ import pytest
 
 from decoupled_diloco.recipes import FAST, RECIPES
 from decoupled_diloco.values import versions
-from diloco_fleet.simulation.run import run_seed
-from diloco_fleet.simulation.shard_faults import (
+from synchronizer_server.shards.group import Group
+from tests.simulation.harness.run import run_seed
+from tests.simulation.harness.shard_faults import (
     COMMIT_POINTS,
     SEED_POINTS,
     ShardFault,
     without_standby,
 )
-from synchronizer_server.shards.group import Group
 from tests.simulation.shard_scenarios import (
     SHARD_SCENARIOS,
     check_ends_in_store_lost,

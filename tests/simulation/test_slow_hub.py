@@ -12,12 +12,12 @@ import pytest
 
 from decoupled_diloco.layout import Role, TensorSpec
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.machine import CHECKPOINT_EVERY
-from diloco_fleet.simulation.run import running
 from synchronizer_server.core.standby_pace import FIRST_PAUSE_S
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.transfer import Outgoing
+from tests.simulation.harness.machine import CHECKPOINT_EVERY
+from tests.simulation.harness.run import running
 from tests.simulation.simulation_scenarios import DirectedFleet
 from tests.support.tiers import for_release
 
@@ -36,7 +36,7 @@ def even_fleet(num_synchronizers=2, num_shards=0, *, seed=0, **changes):
     """Yields a healthy fleet of one learner and equal fragments, and then its synchronizers."""
     shape = {"num_learners": 1, "num_fragments": NUM_FRAGMENTS, "sync_interval": NUM_FRAGMENTS}
     settings = RunSettings.from_recipe(recipe="fast", run_id="simulated", **(shape | changes))
-    with mock.patch("diloco_fleet.simulation.fleet._tensors", return_value=TENSORS):
+    with mock.patch("tests.simulation.harness.fleet._tensors", return_value=TENSORS):
         fleet = DirectedFleet(settings, num_synchronizers, random.Random(seed), num_shards)
     fleet.learners[0].step_s = STEP_S
     fleet.learners[0].knows_shards = True
@@ -186,7 +186,7 @@ def test_dropped_standby_fails_its_trials_outside_the_set_and_returns_once_it_is
 ):
     """Its link has room for the log, so it keeps catching up, and would otherwise flap."""
     settings = ServerSettings(slow_standby="drop")
-    monkeypatch.setattr("diloco_fleet.simulation.synchronizer._SERVER_SETTINGS", settings)
+    monkeypatch.setattr("tests.simulation.harness.synchronizer._SERVER_SETTINGS", settings)
     with even_fleet(2, num_shards) as (fleet, leader, standby):
         limit_links(fleet, leader, standby, 10, latency_s=0.4)
         assert within(fleet, 20, lambda: not is_in_sync(fleet, standby))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from diloco_fleet.simulation.convergence import run_until
+from tests.simulation.harness.convergence import run_until
 from tests.support.marked_fleet import Site, marked_fleet
 
 TOTAL = 150_000

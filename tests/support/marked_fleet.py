@@ -18,13 +18,13 @@ import torch
 
 from decoupled_diloco.layout import Role, TensorSpec
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.convergence import run_until
-from diloco_fleet.simulation.fleet import SimulatedFleet
-from diloco_fleet.simulation.loop import Process
-from diloco_fleet.simulation.run import running
 from learner_client import Learner, Runtime
 from learner_client.data.mixture import Mixture
 from learner_client.transport import GrpcTransport
+from tests.simulation.harness.convergence import run_until
+from tests.simulation.harness.fleet import SimulatedFleet
+from tests.simulation.harness.loop import Process
+from tests.simulation.harness.run import running
 
 MAX_STEPS = 4096
 LEASES = {"data_mode": "leases", "data_lease_length": 32}
@@ -65,7 +65,7 @@ class MarkedFleet(SimulatedFleet):
             TensorSpec(name=f"layers.{i}", shape=(MAX_STEPS,), dtype="float32", role=Role.BODY)
             for i in range(settings.num_fragments)
         ]
-        with mock.patch("diloco_fleet.simulation.fleet._tensors", return_value=tensors):
+        with mock.patch("tests.simulation.harness.fleet._tensors", return_value=tensors):
             super().__init__(settings, 2, random.Random(seed))
         self.steps: list[MarkedStep] = []
         self.learners = [_MarkingLearner(self, f"l{i}", site) for i, site in enumerate(sites)]

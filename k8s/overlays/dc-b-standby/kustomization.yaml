@@ -12,7 +12,7 @@ resources:
   - standby
   - hub.yaml
 images:
-  - {name: decoupled-diloco/synchronizer, newTag: 0.8.0}
+  - {name: decoupled-diloco/synchronizer, newTag: 0.9.0}
 generatorOptions:
   disableNameSuffixHash: true
 configMapGenerator:

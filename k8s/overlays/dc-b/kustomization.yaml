@@ -11,7 +11,7 @@ resources:
   - hub.yaml
 components: [../../components/tls/learners]
 images:
-  - {name: decoupled-diloco/learner, newTag: 0.8.0}
+  - {name: decoupled-diloco/learner, newTag: 0.9.0}
 generatorOptions:
   disableNameSuffixHash: true
 configMapGenerator:

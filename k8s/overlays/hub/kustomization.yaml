@@ -17,8 +17,8 @@ resources:
   - from-outside.yaml
 components: [../../components/tls/hub]
 images:
-  - {name: decoupled-diloco/synchronizer, newTag: 0.8.0}
-  - {name: decoupled-diloco/learner, newTag: 0.8.0}
+  - {name: decoupled-diloco/synchronizer, newTag: 0.9.0}
+  - {name: decoupled-diloco/learner, newTag: 0.9.0}
 generatorOptions:
   disableNameSuffixHash: true
 configMapGenerator:

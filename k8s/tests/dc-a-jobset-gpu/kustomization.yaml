@@ -4,4 +4,4 @@ namespace: diloco
 resources: [../../overlays/dc-a]
 components: [../../components/jobset, ../../components/gpu]
 images:
-  - {name: decoupled-diloco/learner, newTag: 0.8.0-cu130}
+  - {name: decoupled-diloco/learner, newTag: 0.9.0-cu130}

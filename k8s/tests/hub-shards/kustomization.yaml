@@ -5,7 +5,7 @@ namespace: diloco
 resources: [../../overlays/hub]
 components: [../../components/shards, ../../components/shards/tls]
 images:
-  - {name: decoupled-diloco/synchronizer, newTag: 0.8.0}
+  - {name: decoupled-diloco/synchronizer, newTag: 0.9.0}
 replicas:
   - {name: synchronizer-0-shard, count: 3}
   - {name: synchronizer-1-shard, count: 3}

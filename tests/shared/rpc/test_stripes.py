@@ -9,7 +9,7 @@ from decoupled_diloco.codecs import chunk_messages
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.rpc.stripes import STRIPE_CHUNK_BYTES, Collector, Dealer, is_stripe_lost
 from decoupled_diloco.v1.synchronizer_pb2 import RecoverResponse, Waiting
-from diloco_fleet.simulation.rpc import stream_of
+from tests.simulation.harness.rpc import stream_of
 
 pytestmark = pytest.mark.asyncio
 

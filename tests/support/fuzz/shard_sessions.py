@@ -32,7 +32,6 @@ from decoupled_diloco.storage.range_files import Position, RangeFile, encode_che
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import DIGEST_BYTES, Version
-from diloco_fleet.simulation.memory_volume import MemoryVolume
 from learner_client.sync.push_messages import encode
 from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.node.shard import ShardProcess
@@ -41,6 +40,7 @@ from synchronizer_server.shards.folder import ShardFolder
 from synchronizer_server.shards.session import Shard
 from synchronizer_server.shards.store import RangeStore
 from synchronizer_server.shards.transfer import Outgoing
+from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.fuzz.batches import Counts, FaultError
 from tests.support.fuzz.calls import HUNG, OK, exchange, path_of, patiently
 from tests.support.fuzz.mutate import Mutator, decoded

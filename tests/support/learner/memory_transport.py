@@ -18,7 +18,7 @@ import grpc.aio
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
-from diloco_fleet.simulation.context import AbortedError, MemoryContext, Metadata
+from tests.simulation.harness.context import AbortedError, MemoryContext, Metadata
 
 T = TypeVar("T")
 

@@ -14,8 +14,8 @@ import warnings
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from diloco_fleet.simulation.loop import Process, Scheduler
-from diloco_fleet.simulation.network import Network
+from tests.simulation.harness.loop import Process, Scheduler
+from tests.simulation.harness.network import Network
 
 T = TypeVar("T")
 

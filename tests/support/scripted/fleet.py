@@ -18,18 +18,18 @@ import torch
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import layout_in
-from diloco_fleet.simulation.environment import Environment, observe
-from diloco_fleet.simulation.lease_store import LeaseStore
-from diloco_fleet.simulation.oracle import Oracle
-from diloco_fleet.simulation.rpc import Rpc
-from diloco_fleet.simulation.store import SimulatedStore
-from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
 from learner_client import ModuleParameters
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.train.model import build_model
 from synchronizer_server.core import events as ev
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.node.restore import LATEST, choose
+from tests.simulation.harness.environment import Environment, observe
+from tests.simulation.harness.lease_store import LeaseStore
+from tests.simulation.harness.oracle import Oracle
+from tests.simulation.harness.rpc import Rpc
+from tests.simulation.harness.store import SimulatedStore
+from tests.simulation.harness.synchronizer import SimulatedSynchronizer
 from tests.support.scripted.environment import InstantNetwork, run_in_virtual_time, settle
 from tests.support.scripted.learner import FleetSpec, ScriptedLearner
 from tests.support.scripted.schedule import (

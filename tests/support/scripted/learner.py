@@ -14,9 +14,6 @@ from typing import Final
 import torch
 
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.environment import Environment
-from diloco_fleet.simulation.loop import Process
-from diloco_fleet.simulation.rpc import Channel
 from learner_client import Change, Learner, OptimizerState, Runtime
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.training_state import (
@@ -27,6 +24,9 @@ from learner_client.checkpoint.training_state import (
 from learner_client.data.mixture import Mixture
 from learner_client.train.model import Model, ModelConfig, build_model, token_loss
 from learner_client.transport import GrpcTransport
+from tests.simulation.harness.environment import Environment
+from tests.simulation.harness.loop import Process
+from tests.simulation.harness.rpc import Channel
 from tests.support.learner.one_thread import TrainingThread
 
 SMALL_MODEL: Final = ModelConfig(

@@ -6,9 +6,9 @@ from functools import partial
 from pathlib import Path
 
 from decoupled_diloco.storage.fragment_log import FileId
-from diloco_fleet.simulation.memory_volume import MemoryVolume
 from synchronizer_server.store import DiskStore
 from synchronizer_server.store.logs import at_once
+from tests.simulation.harness.memory_volume import MemoryVolume
 
 
 class StoreInMemory(DiskStore):

@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from diloco_fleet.simulation.memory_volume import MemoryVolume
 from synchronizer_server.store import DiskStore
+from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.synchronizer.store_scenario import RUN
 
 Reopen = Callable[[], DiskStore]

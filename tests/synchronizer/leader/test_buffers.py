@@ -16,10 +16,10 @@ from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferReceiv
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import buffers_pb2 as pb
 from decoupled_diloco.values.versions import digest_of
-from diloco_fleet.simulation.memory_volume import MemoryVolume
 from learner_client.model.buffer_payloads import decode_buffers, encode_buffers
 from synchronizer_server.node.restore import restore_snapshot
 from synchronizer_server.store import DiskStore, Manifest
+from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.synchronizer import store_scenario
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, refusal, serving
 from tests.support.synchronizer.replication_kit import Lineage, Standby, hello, leading, raw_stream

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from diloco_fleet.simulation.loop import Process, Scheduler
 from synchronizer_server.leader.clock import AwakeClock
+from tests.simulation.harness.loop import Process, Scheduler
 
 
 def test_a_pause_counts_for_half_a_second_at_most_even_before_the_clock_has_ticked():

@@ -16,8 +16,6 @@ from decoupled_diloco.outer import GatedAdam, OuterStep
 from decoupled_diloco.rpc.wire import held_to
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.values.versions import digest_of
-from diloco_fleet.simulation.machine import kind_of
-from diloco_fleet.simulation.memory_volume import MemoryVolume
 from synchronizer_server.compat.peers import StandbySupport
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.replication.messages import GRADIENT, TENSOR_NAMES
@@ -27,6 +25,8 @@ from synchronizer_server.replication.shipping import Shipper
 from synchronizer_server.replication.staging import RecordStager
 from synchronizer_server.replication.trail import LogTrail
 from synchronizer_server.store.record_json import record_from_json
+from tests.simulation.harness.machine import kind_of
+from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.synchronizer.inline_runner import InlineRunner
 from tests.support.synchronizer.replication_kit import (
     LAYOUT,

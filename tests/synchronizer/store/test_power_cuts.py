@@ -14,11 +14,11 @@ import pytest
 
 from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.snapshots import SnapshotName
-from diloco_fleet.simulation.memory_volume import MemoryVolume
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.shards.folder import ShardFolder
 from synchronizer_server.store import DiskStore, Manifest
 from synchronizer_server.store.positions import Positions
+from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.synchronizer.store_faults import Crash, open_disk
 from tests.support.synchronizer.store_lineage import differing
 from tests.support.synchronizer.store_scenario import (

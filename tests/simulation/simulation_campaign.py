@@ -4,7 +4,7 @@ Each seed is a fleet of shipped synchronizers and learners in virtual time, whos
 oracle checks (CONTRIBUTING.md). Prints the faults by kind and what became of
 the rounds. If any seed fails, prints it and exits with code 1.
 
-Each seed that passes is noted in simulation.json beside this file; --recipe, --shards and --relays
+Each seed that passes is noted in benchmarks/proofs/simulation.json. --recipe, --shards and --relays
 add to that name. A second call with the same code, Python and torch runs only the other seeds.
 
     make proof-simulation                                # 20,000 seeds, about 1 s each
@@ -35,20 +35,20 @@ import click
 import torch
 
 from decoupled_diloco.recipes import RECIPES
-from diloco_fleet.simulation.faults import Profile
-from diloco_fleet.simulation.run import SimulationOutcome, run_seed
+from tests.simulation.harness.faults import Profile
+from tests.simulation.harness.run import SimulationOutcome, run_seed
 
 PROGRESS_EVERY = 100
 MOST_FAILURES = 20
 
 ROOT = Path(__file__).parents[2]
-STATE = Path(__file__).with_suffix(".json")
+STATE = ROOT / "benchmarks/proofs/simulation.json"
 CODE = (
     "decoupled_diloco",
     "synchronizer_server",
     "learner_client",
     "diloco_fleet/relay",
-    "diloco_fleet/simulation",
+    "tests/simulation/harness",
 )
 """The sources of the simulated fleets. Any change to them starts a new proof."""
 

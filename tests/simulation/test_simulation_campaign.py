@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.proofs import simulation
-from diloco_fleet.simulation.run import run_seed
+from tests.simulation import simulation_campaign as simulation
+from tests.simulation.harness.run import run_seed
 
 pytestmark = pytest.mark.release
 

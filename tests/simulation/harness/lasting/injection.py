@@ -9,10 +9,10 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.fleet import SimulatedFleet
-from diloco_fleet.simulation.lasting.cases import Case, Fault, Harm, Party
-from diloco_fleet.simulation.loop import Process
-from diloco_fleet.simulation.machine import Machine
+from tests.simulation.harness.fleet import SimulatedFleet
+from tests.simulation.harness.lasting.cases import Case, Fault, Harm, Party
+from tests.simulation.harness.loop import Process
+from tests.simulation.harness.machine import Machine
 
 STEP_S: Final = 1.0
 """The duration of an inner step, and so of a round in a healthy fleet."""

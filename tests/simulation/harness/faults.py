@@ -16,14 +16,14 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.values.versions import Version
-from diloco_fleet.simulation.fleet import SimulatedFleet
-from diloco_fleet.simulation.learner import Push, SimulatedLearner
-from diloco_fleet.simulation.loop import Process
-from diloco_fleet.simulation.machine import Machine
-from diloco_fleet.simulation.redis_replicas import Snapshot
-from diloco_fleet.simulation.rpc import stream_of
-from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
 from learner_client.transport.grpc import GrpcTransport
+from tests.simulation.harness.fleet import SimulatedFleet
+from tests.simulation.harness.learner import Push, SimulatedLearner
+from tests.simulation.harness.loop import Process
+from tests.simulation.harness.machine import Machine
+from tests.simulation.harness.redis_replicas import Snapshot
+from tests.simulation.harness.rpc import stream_of
+from tests.simulation.harness.synchronizer import SimulatedSynchronizer
 
 
 def around(*names: str) -> tuple[str, ...]:
@@ -95,7 +95,7 @@ class Profile(StrEnum):
     REDIS_FAILOVER = "redis_failover"
     """Overlapping faults, and the lease store fails over to replicas that lag."""
     LOST_HUB = "lost_hub"
-    """See `diloco_fleet.simulation.lost_hub`."""
+    """See `tests.simulation.harness.lost_hub`."""
 
 
 class Faults(Process):

@@ -11,11 +11,11 @@ from typing import Any
 
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.lease_store import LeaseStore
-from diloco_fleet.simulation.loop import ProcessLoop, Scheduler
-from diloco_fleet.simulation.oracle import Oracle
-from diloco_fleet.simulation.rpc import Rpc
 from synchronizer_server.store import Durability
+from tests.simulation.harness.lease_store import LeaseStore
+from tests.simulation.harness.loop import ProcessLoop, Scheduler
+from tests.simulation.harness.oracle import Oracle
+from tests.simulation.harness.rpc import Rpc
 
 
 @dataclass(slots=True, kw_only=True)
@@ -67,7 +67,7 @@ def observe(
     """
     assert isinstance(method, MethodType), f"{method} is not bound to an object"
 
-    def observed(*args: Any, **options: Any) -> object:  # noqa: ANN401
+    def observed(*args: Any, **options: Any) -> object:
         result = method(*args, **options)
         if loop.is_alive:
             try:

@@ -17,10 +17,6 @@ from decoupled_diloco.kernels import Floats
 from decoupled_diloco.layout import Fragment, Layout, TensorSpec
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from diloco_fleet.simulation.environment import Environment, observe
-from diloco_fleet.simulation.lineages import Stretch
-from diloco_fleet.simulation.loop import Process
-from diloco_fleet.simulation.rpc import stream_of
 from learner_client import Learner, Runtime
 from learner_client.core.learner_core import PullRequest, Stamp
 from learner_client.data.leased_data import LeasedData
@@ -28,6 +24,10 @@ from learner_client.model.captures import HostCapture, PushWork
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Update
 from learner_client.transport.grpc import GrpcTransport
+from tests.simulation.harness.environment import Environment, observe
+from tests.simulation.harness.lineages import Stretch
+from tests.simulation.harness.loop import Process
+from tests.simulation.harness.rpc import stream_of
 
 Push = Sequence[pb.PushRequest]
 """The messages of one push: its header, then its chunks."""
@@ -126,7 +126,7 @@ class SimulatedLearner(Process):
                     environment.oracle.on_learner_stopped(self.learner_id, loop, incarnation, error)
                 self.kill()
 
-    def new_learner(self, model: FlatModel, **options: Any) -> Learner:  # noqa: ANN401
+    def new_learner(self, model: FlatModel, **options: Any) -> Learner:
         """Returns the learner of the current run. A subclass may add arguments."""
         return Learner(
             model,

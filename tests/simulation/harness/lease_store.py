@@ -13,13 +13,13 @@ from types import MethodType
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.simulation.loop import Process, ProcessLoop, complete
-from diloco_fleet.simulation.network import Network
-from diloco_fleet.simulation.redis_replicas import Primary, Snapshot, restore, snapshot_of
 from synchronizer_server.membership.lease_base import NotReplicatedError
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.membership.memory_lease import MemoryLease
 from synchronizer_server.membership.memory_server import MemoryLeaseServer
+from tests.simulation.harness.loop import Process, ProcessLoop, complete
+from tests.simulation.harness.network import Network
+from tests.simulation.harness.redis_replicas import Primary, Snapshot, restore, snapshot_of
 
 _Command = Callable[[MemoryLeaseServer], Coroutine[Any, Any, object]]
 

@@ -8,11 +8,11 @@ from collections.abc import Callable, Sequence
 from enum import StrEnum, auto
 from typing import Final
 
-from diloco_fleet.simulation.faults import Faults, Profile, poll
-from diloco_fleet.simulation.fleet import SimulatedFleet
-from diloco_fleet.simulation.loop import Process
-from diloco_fleet.simulation.relay import SimulatedRelay
-from diloco_fleet.simulation.shard_faults import ShardFaults
+from tests.simulation.harness.faults import Faults, Profile, poll
+from tests.simulation.harness.fleet import SimulatedFleet
+from tests.simulation.harness.loop import Process
+from tests.simulation.harness.relay import SimulatedRelay
+from tests.simulation.harness.shard_faults import ShardFaults
 
 SUM_POINTS: Final = (
     # The pushes.

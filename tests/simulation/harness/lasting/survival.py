@@ -17,7 +17,7 @@ from collections.abc import Collection
 from enum import StrEnum
 from typing import Final
 
-from diloco_fleet.simulation.lasting.cases import SITES, SLOWING, Case, Harm, Party
+from tests.simulation.harness.lasting.cases import SITES, SLOWING, Case, Harm, Party
 
 _SHARDS: Final = {
     Party.LEADER: (Party.LEADER_SHARD, Party.OTHER_SHARD),

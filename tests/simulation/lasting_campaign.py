@@ -22,8 +22,8 @@ from statistics import median
 
 import click
 
-from diloco_fleet.simulation.lasting.cases import Case, all_cases
-from diloco_fleet.simulation.lasting.run import Outcome, run_case
+from tests.simulation.harness.lasting.cases import Case, all_cases
+from tests.simulation.harness.lasting.run import Outcome, run_case
 
 
 def run_one(case: Case, seed: int) -> tuple[Outcome | str, float]:
@@ -73,7 +73,7 @@ def main(seed: int, only: str, processes: int | None) -> None:
     print(f"\n{len(cases)} cases, {cpu_s:.0f} s of one core")
     summarize(outcomes)
     if num_failed := len(cases) - sum(not x.problems for x in outcomes):
-        repeat = "python -m diloco_fleet.simulation --lasting CASE SEED"
+        repeat = "python -m tests.simulation.harness --lasting CASE SEED"
         raise SystemExit(f"{num_failed} cases failed; repeat one with `{repeat}`")
     print("every fleet merged if it safely could, and otherwise named the cause")
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from diloco_fleet.simulation.network import Network
 from synchronizer_server.membership.memory_server import MemoryLeaseServer
+from tests.simulation.harness.network import Network
 
 Snapshot = dict[str, Any]
 """All data of one node."""

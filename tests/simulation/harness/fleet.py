@@ -9,18 +9,18 @@ from collections.abc import Sequence
 
 from decoupled_diloco.layout import Role, TensorSpec, layout_in
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.environment import Environment
-from diloco_fleet.simulation.learner import SimulatedLearner
-from diloco_fleet.simulation.lease_store import LeaseStore
-from diloco_fleet.simulation.lineages import Key
-from diloco_fleet.simulation.loop import Process, Scheduler
-from diloco_fleet.simulation.network import Network
-from diloco_fleet.simulation.oracle import Oracle
-from diloco_fleet.simulation.relay import SimulatedRelay
-from diloco_fleet.simulation.rpc import Rpc
-from diloco_fleet.simulation.slabs import SMALL_SLAB
-from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
 from synchronizer_server.store import Durability
+from tests.simulation.harness.environment import Environment
+from tests.simulation.harness.learner import SimulatedLearner
+from tests.simulation.harness.lease_store import LeaseStore
+from tests.simulation.harness.lineages import Key
+from tests.simulation.harness.loop import Process, Scheduler
+from tests.simulation.harness.network import Network
+from tests.simulation.harness.oracle import Oracle
+from tests.simulation.harness.relay import SimulatedRelay
+from tests.simulation.harness.rpc import Rpc
+from tests.simulation.harness.slabs import SMALL_SLAB
+from tests.simulation.harness.synchronizer import SimulatedSynchronizer
 
 
 class SimulatedFleet:

@@ -13,12 +13,12 @@ from typing import Any, Final, TypeVar
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.range_files import RangeFile
 from decoupled_diloco.storage.store_format import ENTRY_NAME, FRAGMENT_NAME, RECORD_NAME, TERM_NAME
-from diloco_fleet.simulation.environment import Environment
-from diloco_fleet.simulation.loop import Process, ProcessLoop, complete
-from diloco_fleet.simulation.memory_volume import MemoryVolume, os_error
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.files import TEMPORARY_SUFFIX
 from synchronizer_server.store.volume import Pause
+from tests.simulation.harness.environment import Environment
+from tests.simulation.harness.loop import Process, ProcessLoop, complete
+from tests.simulation.harness.memory_volume import MemoryVolume, os_error
 
 T = TypeVar("T")
 

@@ -17,14 +17,14 @@ import grpc.aio
 from decoupled_diloco.rpc.channel import ADMIN_DEADLINE_S
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
-from diloco_fleet.simulation.convergence import run_until
-from diloco_fleet.simulation.fleet import SimulatedFleet
-from diloco_fleet.simulation.lasting.cases import SITES, SLOWING, Case, Harm, Party
-from diloco_fleet.simulation.lasting.injection import STEP_S, cast_of, inject, new_fleet
-from diloco_fleet.simulation.lasting.survival import Need, can_call, unmet_needs
-from diloco_fleet.simulation.learner import SimulatedLearner
-from diloco_fleet.simulation.loop import Process
-from diloco_fleet.simulation.run import running
+from tests.simulation.harness.convergence import run_until
+from tests.simulation.harness.fleet import SimulatedFleet
+from tests.simulation.harness.lasting.cases import SITES, SLOWING, Case, Harm, Party
+from tests.simulation.harness.lasting.injection import STEP_S, cast_of, inject, new_fleet
+from tests.simulation.harness.lasting.survival import Need, can_call, unmet_needs
+from tests.simulation.harness.learner import SimulatedLearner
+from tests.simulation.harness.loop import Process
+from tests.simulation.harness.run import running
 
 MAX_PAUSE_S: Final = 20.0
 """The longest time without a round in a fleet that could merge, and until a status says why not."""
@@ -116,7 +116,7 @@ def run_case(case: Case, seed: int = 0) -> Outcome:
                 errors = loop.unretrieved_errors() if loop.is_alive else []
                 assert not errors, f"tasks of {loop.process.name} failed unnoticed: {errors}"
         except Exception as error:
-            command = f"python -m diloco_fleet.simulation --lasting {case} {seed}"
+            command = f"python -m tests.simulation.harness --lasting {case} {seed}"
             error.add_note(f"repeat with `{command}`\n{fleet.describe()}")
             raise
         return outcome

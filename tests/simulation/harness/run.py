@@ -14,16 +14,16 @@ from typing import Any, Final
 
 from decoupled_diloco.recipes import CLASSIC, FAST
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.convergence import StoreLostError, check_convergence, run_until
-from diloco_fleet.simulation.faults import Faults, Profile
-from diloco_fleet.simulation.fleet import SimulatedFleet
-from diloco_fleet.simulation.loop import Scheduler
-from diloco_fleet.simulation.lost_hub import LostHub
-from diloco_fleet.simulation.oracle import BeyondGuaranteesError
-from diloco_fleet.simulation.relay_faults import RelayAndShardFaults, RelayFaults
-from diloco_fleet.simulation.shard_faults import ShardFaults
-from diloco_fleet.simulation.slabs import small_slabs
 from synchronizer_server.store import Durability
+from tests.simulation.harness.convergence import StoreLostError, check_convergence, run_until
+from tests.simulation.harness.faults import Faults, Profile
+from tests.simulation.harness.fleet import SimulatedFleet
+from tests.simulation.harness.loop import Scheduler
+from tests.simulation.harness.lost_hub import LostHub
+from tests.simulation.harness.oracle import BeyondGuaranteesError
+from tests.simulation.harness.relay_faults import RelayAndShardFaults, RelayFaults
+from tests.simulation.harness.shard_faults import ShardFaults
+from tests.simulation.harness.slabs import small_slabs
 
 _PROFILE_WEIGHTS: Final = {
     Profile.CALM: 3,
@@ -88,7 +88,7 @@ def run_seed(
     has_shards: bool = False,
     has_relays: bool = False,
     durability: Durability = "disk",
-    **settings: Any,  # noqa: ANN401
+    **settings: Any,
 ) -> SimulationOutcome:
     """Runs one simulation; the same arguments give the same outcome.
 
@@ -133,7 +133,7 @@ def run_seed(
             )
             if durability != "disk":
                 options += f"--durability {durability} "
-            command = f"python -m diloco_fleet.simulation --recipe {recipe} {options}{seed}"
+            command = f"python -m tests.simulation.harness --recipe {recipe} {options}{seed}"
             error.add_note(f"seed {seed} ({profile}): repeat with `{command}`\n{fleet.describe()}")
             raise
         return _outcome(seed, profile, fleet, len(lost))

@@ -28,11 +28,6 @@ from decoupled_diloco.storage.fragment_log import FragmentLog
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Incarnation, Version
-from diloco_fleet.simulation.lease_store import LeaseStore
-from diloco_fleet.simulation.lineages import Key, Lineages, Stretch
-from diloco_fleet.simulation.merge_oracle import check_flattening, check_round, unit_sizes
-from diloco_fleet.simulation.relay_oracle import SiteSum, SumOracle, Weighted
-from diloco_fleet.simulation.shard_oracle import ShardOracle
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
@@ -45,6 +40,11 @@ from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
 from synchronizer_server.merge.units import Granularity, units_of
 from synchronizer_server.store import Durability
 from synchronizer_server.store.logs import Cut
+from tests.simulation.harness.lease_store import LeaseStore
+from tests.simulation.harness.lineages import Key, Lineages, Stretch
+from tests.simulation.harness.merge_oracle import check_flattening, check_round, unit_sizes
+from tests.simulation.harness.relay_oracle import SiteSum, SumOracle, Weighted
+from tests.simulation.harness.shard_oracle import ShardOracle
 
 _NO_RECORD: Final[Key] = (0, 0)
 """Lies before every record, since terms count from 1."""

@@ -28,9 +28,9 @@ from google.protobuf.message import Message
 from decoupled_diloco.rpc.channel import CONNECT_TIMEOUT_S, Options, channel_options, server_options
 from decoupled_diloco.v1.shard_pb2 import ReadResponse
 from decoupled_diloco.v1.synchronizer_pb2 import PushRequest, WatchResponse
-from diloco_fleet.simulation.context import MemoryContext, Metadata
-from diloco_fleet.simulation.loop import Handle, ProcessLoop
-from diloco_fleet.simulation.network import Network
+from tests.simulation.harness.context import MemoryContext, Metadata
+from tests.simulation.harness.loop import Handle, ProcessLoop
+from tests.simulation.harness.network import Network
 
 M = TypeVar("M", bound=Message)
 
@@ -428,7 +428,7 @@ class Call:
         loop.on_kill[self] = lambda: self._down.send(_RESET, loop.sends_at)
         self._handler = loop.create_task(self._serve(loop, server.handlers[self._method]))
 
-    async def _serve(self, loop: ProcessLoop, handler: Any) -> None:  # noqa: ANN401
+    async def _serve(self, loop: ProcessLoop, handler: Any) -> None:
         CALLER.set(self._client)
         context = MemoryContext()
         requests = _Requests(loop, self._requests, handler.request_deserializer)

@@ -25,11 +25,11 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from decoupled_diloco.values.versions import Version
-from diloco_fleet.simulation.faults import POINTS, Faults, Profile, around, poll
-from diloco_fleet.simulation.fleet import SimulatedFleet
-from diloco_fleet.simulation.loop import Process
-from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
 from synchronizer_server.core.election import TERM_GAP
+from tests.simulation.harness.faults import POINTS, Faults, Profile, around, poll
+from tests.simulation.harness.fleet import SimulatedFleet
+from tests.simulation.harness.loop import Process
+from tests.simulation.harness.synchronizer import SimulatedSynchronizer
 
 PROMOTION_POINTS: Final = (
     *around("write_promotion", "load", "begin_term", "write_identity", "commit"),

@@ -10,7 +10,7 @@ import numpy as np
 
 from decoupled_diloco.kernels import Doubles, Floats
 from decoupled_diloco.layout import Fragment
-from diloco_fleet.simulation.relay_oracle import SiteSum, Weighted
+from tests.simulation.harness.relay_oracle import SiteSum, Weighted
 
 _ROUNDING: Final = {"fp32": 0.0, "bf16": 2.0**-8, "int4": 1.01 / 14}
 """By codec, the most that rounding changes an element, relative to the largest one."""

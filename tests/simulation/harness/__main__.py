@@ -1,4 +1,4 @@
-"""Runs fault simulations: ``python -m diloco_fleet.simulation [OPTIONS] SEED [SEED ...]``."""
+"""Runs fault simulations: ``python -m tests.simulation.harness [OPTIONS] SEED [SEED ...]``."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import get_args
 import click
 
 from decoupled_diloco.recipes import RECIPES
-from diloco_fleet.simulation.lasting.cases import Case
-from diloco_fleet.simulation.lasting.run import run_case
-from diloco_fleet.simulation.run import run_seed
 from synchronizer_server.store import Durability
+from tests.simulation.harness.lasting.cases import Case
+from tests.simulation.harness.lasting.run import run_case
+from tests.simulation.harness.run import run_seed
 
 
 @click.command()

@@ -10,10 +10,10 @@ import numpy as np
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.security.identity import relay_id
 from decoupled_diloco.values.versions import Version
-from diloco_fleet.simulation.fleet import SimulatedFleet
-from diloco_fleet.simulation.lineages import bits_of
-from diloco_fleet.simulation.oracle import BeyondGuaranteesError
-from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
+from tests.simulation.harness.fleet import SimulatedFleet
+from tests.simulation.harness.lineages import bits_of
+from tests.simulation.harness.oracle import BeyondGuaranteesError
+from tests.simulation.harness.synchronizer import SimulatedSynchronizer
 
 _RECOVERY_S: Final = 60.0
 _ROUNDS_AFTER_RECOVERY: Final = 3

@@ -10,16 +10,16 @@ from typing import Any
 
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import shard_pb2_grpc, synchronizer_pb2_grpc
-from diloco_fleet.simulation.environment import Environment
-from diloco_fleet.simulation.machine import CHECKPOINT_EVERY, Disk, Machine, SimulatedRunner
-from diloco_fleet.simulation.rpc import Server
-from diloco_fleet.simulation.shard_oracle import ShardVolume
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.shard import RangeService, ShardService
 from synchronizer_server.shards.folder import ShardFolder
 from synchronizer_server.shards.ranges import Ranges, Workers
 from synchronizer_server.shards.session import Shard
 from synchronizer_server.shards.store import RangeStore
+from tests.simulation.harness.environment import Environment
+from tests.simulation.harness.machine import CHECKPOINT_EVERY, Disk, Machine, SimulatedRunner
+from tests.simulation.harness.rpc import Server
+from tests.simulation.harness.shard_oracle import ShardVolume
 
 
 class SimulatedShard(Machine):

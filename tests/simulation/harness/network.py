@@ -8,7 +8,7 @@ import random
 from collections import defaultdict
 from dataclasses import dataclass
 
-from diloco_fleet.simulation.loop import Scheduler
+from tests.simulation.harness.loop import Scheduler
 
 
 @dataclass(slots=True)

@@ -12,10 +12,10 @@ from decoupled_diloco.rpc.wire import held_from
 from decoupled_diloco.storage.range_files import Position, RangeFile
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.values.versions import Version
-from diloco_fleet.simulation.lineages import Lineages, bits_of
-from diloco_fleet.simulation.memory_volume import MemoryVolume
 from synchronizer_server.shards.folder import ShardFolder
 from synchronizer_server.shards.store import RangeStore
+from tests.simulation.harness.lineages import Lineages, bits_of
+from tests.simulation.harness.memory_volume import MemoryVolume
 
 
 class ShardVolume:

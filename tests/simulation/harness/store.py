@@ -11,8 +11,6 @@ from pathlib import Path
 
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.snapshots import SnapshotName
-from diloco_fleet.simulation.lineages import Key
-from diloco_fleet.simulation.machine import CHECKPOINT_EVERY, Disk, Machine, kind_of
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import NO_ENTRIES, Entries, RunDescription
 from synchronizer_server.store.disk import DiskStore
@@ -21,6 +19,8 @@ from synchronizer_server.store.identity import Flags, StoreIdentity
 from synchronizer_server.store.lineage import load_lineage
 from synchronizer_server.store.logs import Cut
 from synchronizer_server.store.paths import StorePaths
+from tests.simulation.harness.lineages import Key
+from tests.simulation.harness.machine import CHECKPOINT_EVERY, Disk, Machine, kind_of
 
 
 class StoreDisk(Disk):

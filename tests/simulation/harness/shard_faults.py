@@ -8,11 +8,11 @@ from collections.abc import Callable, Sequence
 from enum import StrEnum, auto
 from typing import Final
 
-from diloco_fleet.simulation.faults import Faults, Profile, around, poll
-from diloco_fleet.simulation.fleet import SimulatedFleet
-from diloco_fleet.simulation.loop import Process
-from diloco_fleet.simulation.shard import SimulatedShard
-from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
+from tests.simulation.harness.faults import Faults, Profile, around, poll
+from tests.simulation.harness.fleet import SimulatedFleet
+from tests.simulation.harness.loop import Process
+from tests.simulation.harness.shard import SimulatedShard
+from tests.simulation.harness.synchronizer import SimulatedSynchronizer
 
 
 class Actor(StrEnum):

@@ -9,14 +9,14 @@ from decoupled_diloco.v1 import shard_pb2, synchronizer_pb2_grpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from diloco_fleet.relay.relay import Relay
 from diloco_fleet.relay.session import Session
-from diloco_fleet.simulation.environment import Environment, observe
-from diloco_fleet.simulation.loop import Process
-from diloco_fleet.simulation.machine import SimulatedRunner
-from diloco_fleet.simulation.rpc import Server
 from learner_client.sync.push_messages import RangePayload
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.shard import RangeService
+from tests.simulation.harness.environment import Environment, observe
+from tests.simulation.harness.loop import Process
+from tests.simulation.harness.machine import SimulatedRunner
+from tests.simulation.harness.rpc import Server
 
 
 class SimulatedRelay(Process):

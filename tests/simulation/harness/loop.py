@@ -182,7 +182,7 @@ class Scheduler:
 class _Task(asyncio.Task[Any]):
     """Hashed by creation order instead of address, so sets of tasks iterate alike in every run."""
 
-    def __init__(self, work: Coroutine[Any, Any, Any], loop: ProcessLoop, **options: Any) -> None:  # noqa: ANN401
+    def __init__(self, work: Coroutine[Any, Any, Any], loop: ProcessLoop, **options: Any) -> None:
         self._serial = next(loop.scheduler.serial)
         super().__init__(work, loop=loop, **options)
 
@@ -278,7 +278,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         """Returns a future of this loop."""
         return asyncio.Future(loop=self)
 
-    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         """Starts a task."""
         task = _Task(coro, self, **options)
         self.tasks.append(task)

@@ -11,12 +11,6 @@ from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.v1 import admin_pb2_grpc, replication_pb2_grpc, synchronizer_pb2_grpc
 from decoupled_diloco.values.versions import Incarnation
-from diloco_fleet.simulation.environment import Environment, observe
-from diloco_fleet.simulation.lease_store import LeaseStoreClient
-from diloco_fleet.simulation.machine import Machine, SimulatedRunner
-from diloco_fleet.simulation.rpc import CALLER, Server
-from diloco_fleet.simulation.shard import SimulatedShard
-from diloco_fleet.simulation.store import SimulatedIdentity, SimulatedStore, StoreDisk
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import election as lease_values
 from synchronizer_server.core import events as ev
@@ -37,6 +31,12 @@ from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, 
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import Group, Shards
 from synchronizer_server.shards.syncing import DeferredSync
+from tests.simulation.harness.environment import Environment, observe
+from tests.simulation.harness.lease_store import LeaseStoreClient
+from tests.simulation.harness.machine import Machine, SimulatedRunner
+from tests.simulation.harness.rpc import CALLER, Server
+from tests.simulation.harness.shard import SimulatedShard
+from tests.simulation.harness.store import SimulatedIdentity, SimulatedStore, StoreDisk
 
 _KEY: Final = b"the key of the simulated synchronizers"
 _SERVER_SETTINGS: Final = ServerSettings()
