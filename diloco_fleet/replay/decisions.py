@@ -1,4 +1,7 @@
-"""Feeds a recorded tape to the synchronizer's core in virtual time and compares its effects."""
+"""Feeds a recorded tape to the synchronizer's core in virtual time and compares its effects.
+
+The core holds only today's decisions, so it replays only the tapes of its own release.
+"""
 
 from __future__ import annotations
 
@@ -7,31 +10,20 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import zip_longest
-from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.telemetry.metrics import version
 from decoupled_diloco.v1.tape_pb2 import TapeRecord, TapeTerm
-from diloco_fleet.compat.tapes import unrecorded_events
 from synchronizer_server.core.effects import Effect, PublishRound
 from synchronizer_server.core.events import Event
-from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
-from synchronizer_server.tape.inputs import from_json, to_json
-from synchronizer_server.tape.reader import rules_in, settings_in
-
-_TEXT_FIELDS: Final = {
-    "AnswerPush": ("message",),
-    "CountersCut": ("detail",),
-    "DropDonor": ("message",),
-    "EndRecovery": ("message",),
-    "EndSnapshot": ("left_out", "failure"),
-    "KeepSnapshot": ("left_out",),
-    "LearnerChanged": ("reason",),
-    "QuarantineChanged": ("reason",),
-    "RollBackFailed": ("message",),
-    "WaitChanged": ("detail",),
-}
-"""By effect, the fields that hold human-readable text, or a map with such text as its values."""
+from synchronizer_server.tape.inputs import (
+    Start,
+    effects_to_json,
+    input_from_json,
+    release_that_reads,
+)
+from synchronizer_server.tape.reader import settings_in
 
 
 @dataclass(slots=True)
@@ -48,11 +40,10 @@ class Decided:
 def replay_decisions(tape: Iterable[TapeRecord]) -> Decided:
     """Feeds each recorded event to a new core and checks that the effects match the tape.
 
-    The wording of human-readable messages is ignored, because it may change between versions.
-
     Raises:
         DilocoError: REPLAY_DIVERGED at the first effect that differs; NOT_REPLAYABLE if the tape is
-            not of level full or has a gap; any error from reading the tape.
+            not of level full, has a gap or is from another release;
+            any error from reading the tape.
     """
     decided = Decided()
     _feed(tape, decided)
@@ -77,21 +68,18 @@ def _feed(tape: Iterable[TapeRecord], decided: Decided) -> None:
             continue
         given = _given(record, term, number)
         number += 1
-        if given is None or isinstance(given, Restored):
+        if isinstance(given, Start):
             core = SynchronizerCore(
                 settings_in(term),
                 term=term.term,
                 num_fragments=record.input.num_fragments,
-                restored=given,
+                restored=given.restored,
                 now=record.at,
             )
-            core.state.rules = rules_in(term)
             decided.num_terms += 1
             continue
         assert core is not None, "input 0 starts it"
         decided.virtual_s += record.at - core.state.now
-        for event in unrecorded_events(core.state, record.input):
-            core.handle(event, record.at)
         # Use the recorded time, because a sum of delays would differ in the last bit.
         effects = core.handle(given, record.at)
         _compare(core, record, effects)
@@ -100,32 +88,39 @@ def _feed(tape: Iterable[TapeRecord], decided: Decided) -> None:
         decided.num_rounds += sum(isinstance(x, PublishRound) for x in effects)
 
 
-def _given(record: TapeRecord, term: TapeTerm, number: int) -> Event | Restored | None:
+def _given(record: TapeRecord, term: TapeTerm, number: int) -> Event | Start:
+    """Returns the input of a record, which must have this number in its term."""
+    text = record.input.event_json
     refusal = DilocoError(
         Reason.NOT_REPLAYABLE,
-        f"input {number} of term {term.term} is missing or from another version; replay all files "
-        "of the term with the version that wrote them",
+        f"input {number} of term {term.term} is missing or damaged; replay all files of the term",
     )
+    if record.input.number != number or not math.isfinite(record.at):
+        raise refusal
     try:
-        given = from_json(record.input.event_json)
+        if number == 0 and (release := release_that_reads(text)) != version():
+            raise DilocoError(
+                Reason.NOT_REPLAYABLE,
+                f"another release made the decisions of term {term.term}, and this is "
+                f"{version()}; compare them with release {release}, or replay the training "
+                "without --decisions",
+            )
+        given = input_from_json(text)
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise refusal from error
-    if record.input.number == number and math.isfinite(record.at):
-        if number and isinstance(given, Event):
-            return given
-        if not number and isinstance(given, Restored | None):
-            return given
-    raise refusal
+    if isinstance(given, Start) != (number == 0):
+        raise refusal
+    return given
 
 
 def _compare(core: SynchronizerCore, record: TapeRecord, effects: list[Effect]) -> None:
-    ours = to_json(effects)
+    ours = effects_to_json(effects)
     theirs = record.input.effects_json
     if ours == theirs:
         return
     pairs = zip_longest(json.loads(ours), json.loads(theirs), fillvalue="nothing")
     for here, there in pairs:
-        if _without_wording(here) != _without_wording(there):
+        if json.dumps(here) != json.dumps(there):  # A NaN equals itself only as text.
             raise DilocoError(
                 Reason.REPLAY_DIVERGED,
                 f"input {record.input.number} of term {core.state.term}, after round "
@@ -133,27 +128,3 @@ def _compare(core: SynchronizerCore, record: TapeRecord, effects: list[Effect]) 
                 f"tape {there}; replay with the version that recorded it",
                 global_step=core.state.committed,
             )
-
-
-def _without_wording(effect: Any) -> str:  # noqa: ANN401 - any JSON value
-    """An effect as JSON, with each human-readable text reduced to whether it is empty.
-
-    Emptiness has a meaning: an empty ``failure``, for example, marks a complete snapshot.
-    """
-
-    def reduce(text: object) -> object:
-        match text:
-            case str():
-                return "text" if text else ""
-            case {"map": list(items)}:
-                return [[x[0], reduce(x[1])] if isinstance(x, list) and x[1:] else x for x in items]
-        return text
-
-    if isinstance(effect, dict):
-        effect = {
-            kind: {k: reduce(v) if k in _TEXT_FIELDS[kind] else v for k, v in fields.items()}
-            if kind in _TEXT_FIELDS and isinstance(fields, dict)
-            else fields
-            for kind, fields in effect.items()
-        }
-    return json.dumps(effect)

@@ -9,9 +9,9 @@ An inner step trains every fragment. In each fragment, the step ends up in one o
 - *discarded*: it was lost to a longer delay, a missed round or a crash.
 
 Each round *settles* the learners' work on its fragment, which means that it assigns these states.
-Later work is pending. The account needs only step reports and push headers. Learners of every
-release send both to the leader, even if their tensors go to shards or a relay. A report costs
-constant time, and a round costs constant time per learner.
+Later work is pending. The account needs only step reports and push headers. Learners send both to
+the leader, even if their tensors go to shards or a relay. A report costs constant time, and a round
+costs constant time per learner.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.records import AccountRecord, ContributionRecord
 from synchronizer_server.core.roster import Roster
 from synchronizer_server.core.rounds import Round
-from synchronizer_server.core.rules import Rules
 
 _AVERAGED_SYNCS: Final = 4
 
@@ -134,14 +133,14 @@ class Account:
         """Tokens merged from all learners; each counts once per fragment."""
         return _countable(sum(x.merged for x in self._learners.values()))
 
-    def on_joined(self, event: LearnerJoined, rules: Rules) -> None:
+    def on_joined(self, event: LearnerJoined) -> None:
         """Registers a new incarnation. The next rounds settle its predecessor's pending work."""
         own = self._learners.setdefault(event.learner_id, LearnerAccount())
         # The steps that a restore has undone are no longer part of the run.
         is_rejoin = event.previous is not None and event.previous.term >= self.restored_term
         own.continues = is_rejoin and (own.has_reported or own.continues)
         own.has_reported = False
-        if not ((event.claims or event.sources) and rules.returns_discarded_data):
+        if not (event.claims or event.sources):
             own.coverage = Coverage()
             own.marks = ()
             own.covered_since = event.incarnation
@@ -166,7 +165,7 @@ class Account:
         own.trained = _countable(own.trained + num_tokens)
         self.num_trained = _countable(self.num_trained + num_tokens)
 
-    def on_commit(self, round_: Round, rules: Rules) -> None:
+    def on_commit(self, round_: Round) -> None:
         """Settles every learner's work on the fragment of a round whose record is due."""
         pushes = round_.accepted
         usual_steps = statistics.median_high([x.num_steps for x in pushes.values()] or [1])
@@ -177,7 +176,7 @@ class Account:
             else:
                 own.settle(round_.fragment)
             if has_leases:
-                self._cover(learner_id, round_, rules)
+                self._cover(learner_id, round_)
 
     def _credit(
         self, own: LearnerAccount, push: ContributionRecord, fragment: int, usual_steps: int
@@ -203,14 +202,14 @@ class Account:
         own.num_averaged = min(own.num_averaged + 1, _AVERAGED_SYNCS * self._pace.num_fragments)
         own.tokens_per_sync += (per_sync - own.tokens_per_sync) / own.num_averaged
 
-    def _cover(self, learner_id: str, round_: Round, rules: Rules) -> None:
+    def _cover(self, learner_id: str, round_: Round) -> None:
         own = self._learners[learner_id]
         push = round_.accepted.get(learner_id)
         if push is not None:
             if own.covered_since is None or push.incarnation >= own.covered_since:
-                start = push.local_step - push.num_steps if rules.returns_discarded_data else 0
+                start = push.local_step - push.num_steps
                 own.coverage.on_merged(round_.fragment, start, push.local_step)
-        elif own.has_reported and rules.returns_discarded_data:
+        elif own.has_reported:
             learner = self._roster.find(learner_id)
             assert learner is not None, "the roster forgets no learner"
             own.coverage.on_missed(
@@ -254,10 +253,7 @@ class Account:
             num_left -= num_pending
 
     def _estimate(self, trained: int, merged: int, local_step: int) -> AccountRecord:
-        """Completes a record of release 0.4.0 or earlier, assuming half a sync of pending work.
-
-        Tapes hold such records as they were read, so their replay needs this rule in the core.
-        """
+        """Estimates an account that the record lacks, assuming half a sync of pending work."""
         settings = self._pace.settings
         per_sync = settings.sync_interval * trained // max(local_step, 1)
         num_settled = self._pace.num_fragments * max(trained - per_sync // 2, 0)

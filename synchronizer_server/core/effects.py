@@ -2,9 +2,6 @@
 
 The order guarantees that an accepted push is accumulated before its round is merged, and that a
 round is persisted before it is published. Every later request sees the whole published round.
-
-Tapes of level ``full`` store the class and field names, so they must not change. A new field with
-human-readable text must be listed in `diloco_fleet.replay.decisions`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Events: the inputs that the shell passes to `SynchronizerCore.handle`.
 
 Events from a learner name its incarnation, so that messages from earlier incarnations are fenced.
-Tapes of level ``full`` store the class and field names, so they must not change.
 """
 
 from __future__ import annotations

@@ -17,7 +17,6 @@ RECENT_STEPS: Final = 5
 SLOWER: Final = 1.1
 """A learner counts as slower if its steps take over this many times as long as the fleet's."""
 
-_MOST_ABOVE_LOW: Final = 1.1
 _FEWEST_TO_COMPARE: Final = 3
 _FASTEST: Final = 32.0
 
@@ -32,11 +31,8 @@ def fleet_step_s(own_steps_s: Iterable[float]) -> float | None:
     return sorted_fleet_step_s(sorted(own_steps_s))
 
 
-def sorted_fleet_step_s(steps: Sequence[float], *, has_spans: bool = True) -> float | None:
-    """`fleet_step_s` for step times in ascending order, in constant time.
-
-    ``has_spans`` is `Rules.steps_span_rounds`. Without it, a slower learner adds up to a tenth.
-    """
+def sorted_fleet_step_s(steps: Sequence[float]) -> float | None:
+    """`fleet_step_s` for step times in ascending order, in constant time."""
     if not steps:
         return None
     low = steps[(len(steps) - 1) // 2]
@@ -45,9 +41,7 @@ def sorted_fleet_step_s(steps: Sequence[float], *, has_spans: bool = True) -> fl
         return low
     if len(steps) >= _FEWEST_TO_COMPARE:
         low = max(low, (low + high) / 2 / _FASTEST)
-    if has_spans:
-        return low if high > SLOWER * low else (low + high) / 2
-    return min((low + high) / 2, _MOST_ABOVE_LOW * low)
+    return low if high > SLOWER * low else (low + high) / 2
 
 
 @dataclass(slots=True)

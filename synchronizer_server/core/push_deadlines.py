@@ -48,8 +48,6 @@ class PushDeadlines:
 
     def of_round(self, round_: Round) -> dict[str, Deadline]:
         """Returns the deadline of each pending push, by learner id."""
-        if not self.state.rules.deadlines_by_progress:
-            return {k: _after(x, x.limit_s) for k, x in round_.pending.items()}
         times_s = round_.transfers_s[: self.state.quorum]
         quorum_s = max(times_s) if len(times_s) == self.state.quorum else None
         found = {k: self._of_push(x, quorum_s) for k, x in round_.pending.items()}

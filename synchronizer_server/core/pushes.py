@@ -101,14 +101,11 @@ class PushHandler:
             # The staged bytes could belong to either push, so neither is merged.
             message = "another push of the same round is open; send one and wait for its answer"
             # A learner that was pulled twice sends two pushes through no fault of its own.
-            is_excused = pending.is_pulled_again and self.state.rules.deadlines_by_progress
-            remove = self._take_out if is_excused else self.drop
+            remove = self._take_out if pending.is_pulled_again else self.drop
             remove(round_, key.learner_id, _refused(Reason.MALFORMED, message))
             return False
         if pending.header is None:
             pending.progressed_at = pending.staging_since = self.state.now
-        elif not self.state.rules.deadlines_by_progress:
-            pending.staged_bytes = 0
         pending.header = event
         self.state.effects.append(StagePush(key))
         return True
@@ -162,12 +159,9 @@ class PushHandler:
                 f"{key.fragment}; look at the learner's loss and inner learning rate, or raise "
                 "norm_bound_factor"
             )
-            if self.state.rules.norm_bound_follows:
-                # The others may be about to jump too. `review_norms` decides if this is a failure.
-                round_.above_bound.add(key.learner_id)
-                self._take_out(round_, key.learner_id, _refused(Reason.NORM_BOUND, message))
-            else:
-                self.drop(round_, key.learner_id, _refused(Reason.NORM_BOUND, message))
+            # The others may be about to jump too. `review_norms` decides if this is a failure.
+            round_.above_bound.add(key.learner_id)
+            self._take_out(round_, key.learner_id, _refused(Reason.NORM_BOUND, message))
             return False
         header = self._clamp_counters(pending.header, sender, now)
         if type(event) is PushRelayed:
@@ -217,11 +211,8 @@ class PushHandler:
         return num_excused if len(able) < state.quorum else 0
 
     def _is_shared(self, round_: Round, learner_id: str) -> bool:
-        state = self.state
-        if not state.rules.norm_bound_follows:
-            return False
         voters = {*self._voters(), *round_.accepted}
-        return state.scale.is_shared(round_.fragment, learner_id, voters)
+        return self.state.scale.is_shared(round_.fragment, learner_id, voters)
 
     def _voters(self) -> list[str]:
         """Participating learners that still step. A stalled one must not hold the bound down."""
@@ -266,7 +257,7 @@ class PushHandler:
         for round_ in self.state.rounds:
             if not round_.is_overdue and all(now < x.late_at for x in round_.pending.values()):
                 continue
-            round_.is_overdue = self.state.rules.deadlines_by_progress
+            round_.is_overdue = True
             has_turn_ended = False
             for learner_id, deadline in deadlines.of_round(round_).items():
                 if now < deadline.at:
@@ -284,13 +275,10 @@ class PushHandler:
         pending = round_.pending[learner_id]
         has_progressed = pending.staged_bytes > 0 or pending.was_preparing
         learner = self.state.roster.current(learner_id, pending.incarnation)
-        if learner is not None:
-            may_be_preparing = pending.header is None and not learner.reports_preparing
-            if has_progressed or may_be_preparing:
-                # Allow more time in the next round. Otherwise a slow learner could never complete
-                # a push and be measured.
-                learner.transfer_s = max(learner.transfer_s or 0.0, pending.limit_s)
-            is_excused |= may_be_preparing and pending.limit_s < self.state.settings.push_timeout_s
+        if learner is not None and has_progressed:
+            # Allow more time in the next round. Otherwise a slow learner could never complete a
+            # push and be measured.
+            learner.transfer_s = max(learner.transfer_s or 0.0, pending.limit_s)
         if len(round_.accepted) >= self.state.quorum:
             self.state.links.on_late(learner_id, pending, self.state.now)
         reason = Reason.TOO_LATE if has_progressed else Reason.NO_PROGRESS

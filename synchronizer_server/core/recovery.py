@@ -46,7 +46,6 @@ class Recovery:
         learner_id: the recipient.
         incarnation: the recipient's incarnation.
         known: global step by fragment that the recipient has: the donor must have them too.
-        committed: the committed global step when it began.
         began_at: start time, seconds.
         site: the site in which a donor is preferred; empty for none.
         phase: its current phase.
@@ -63,7 +62,6 @@ class Recovery:
     learner_id: str
     incarnation: Incarnation
     known: tuple[int, ...]
-    committed: int
     began_at: float
     site: str = ""
     phase: Phase = Phase.CHOOSING
@@ -161,7 +159,6 @@ class RecoveryTracker:
             incarnation=event.incarnation,
             site=event.site,
             known=event.known_global_steps,
-            committed=self._state.committed,
             began_at=now,
         )
         self._recoveries[event.recovery_id] = recovery
@@ -197,16 +194,8 @@ class RecoveryTracker:
         refusal = state.roster.why_not_current(
             recovery.learner_id, recovery.incarnation, state.term
         )
-        num_passed = state.committed - recovery.committed
         if refusal is not None:
             self._end(recovery, *refusal)
-        elif not state.rules.recovery_by_progress and num_passed > state.settings.sync_interval:
-            self._end(
-                recovery,
-                Reason.RECOVERY_VOID,
-                f"{num_passed} global steps have passed, and the limit is "
-                f"{state.settings.sync_interval}; ask again",
-            )
         elif recovery.donor is not None and recovery.is_blocked and now >= recovery.due_at:
             self._end(recovery, Reason.NO_PROGRESS, f"{recovery.learner_id} stopped reading")
         else:
@@ -253,7 +242,7 @@ class RecoveryTracker:
 
     def _coming_neighbour(self, site: str) -> str:
         """Returns a site's learner that is receiving a state, or has one and has yet to step."""
-        if not site or not self._state.rules.sites_share_recovery:
+        if not site:
             return ""
         for other in self._recoveries.values():
             if other.site == site and other.donor is not None:
@@ -301,8 +290,6 @@ class RecoveryTracker:
         step_s = (donor.step_s if donor is not None else None) or 0.0
         state = self._state
         limit_s = state.pace.push_limit_s(transfer_s) + state.settings.overlap * step_s
-        if not state.rules.recovery_by_progress:
-            return limit_s
         return max(limit_s, min(state.settings.heartbeat_timeout_s, state.settings.push_timeout_s))
 
     def _why_none(self, recovery: Recovery) -> str:

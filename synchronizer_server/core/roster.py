@@ -429,12 +429,12 @@ class Roster:
             self._least_rate = min((x.most_tokens_per_step for x in learners), default=0.0)
         return self._least_rate
 
-    def median_step_s(self, *, has_spans: bool = True) -> float | None:
+    def median_step_s(self) -> float | None:
         """`fleet_step_s` of the learners that take part, seconds; None before any has one."""
         learners = self.taking_part()
         if self._steps_s is None:
             self._steps_s = sorted([x.pace_s for x in learners if x.pace_s is not None])
-        return sorted_fleet_step_s(self._steps_s, has_spans=has_spans)
+        return sorted_fleet_step_s(self._steps_s)
 
 
 def _duration_of(report: StepReported, elapsed_s: float, usual_step_s: float | None) -> float:

@@ -84,7 +84,7 @@ class Scheduler:
         """Builds the summary to persist, and settles the learners' work and data."""
         state = self.state
         if round_.persisted_as is None:  # not again after a failure to persist
-            state.account.on_commit(round_, state.rules)
+            state.account.on_commit(round_)
         if state.data is not None:
             round_.merged_data += state.data.settle(
                 lambda learner_id: state.account.of(learner_id).coverage, state.num_fragments
@@ -178,24 +178,17 @@ class Scheduler:
             if not x.can_serve(round_.global_step) and x.learner_id not in round_.accepted
         ]
 
-    def awaits_joining(self, round_: Round) -> bool:
-        """Whether the grace window waits for learners that have not yet stepped.
-
-        Only a startup round does. Otherwise a learner that is still fetching its state would make
-        every round wait out the whole window.
-        """
-        return round_.startup or not self.state.rules.spares_slow_links
-
     def _is_any_absent(self, round_: Round) -> bool:
         # Called after every report. Resuming the search makes a round cost M instead of M^2.
         learners = self.state.roster.taking_part()
         at = self._absent_at
         count = len(learners)
-        awaits_joining = self.awaits_joining(round_)
         for _ in learners:
             x = learners[at % count]
             is_absent = not x.can_serve(round_.global_step) and x.learner_id not in round_.accepted
-            if is_absent and (x.stepped or awaits_joining):
+            # Only a startup round waits for a learner that has not stepped yet. Otherwise one that
+            # is still fetching its state would make every round wait out the whole window.
+            if is_absent and (x.stepped or round_.startup):
                 self._absent_at = at % count
                 return True
             at += 1
@@ -240,7 +233,7 @@ class Scheduler:
     def _spared(self, round_: Round) -> set[str]:
         """Ids of the learners with slow links, unless the others have kept this round waiting."""
         state = self.state
-        if not (state.links.slow and state.rules.spares_slow_links):
+        if not state.links.slow:
             return set()
         at = round_.quorum_at if round_.state is RoundState.GRACE else None
         if (at or state.now) - round_.opened_at > state.pace.push_limit_s(None):

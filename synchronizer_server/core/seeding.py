@@ -80,7 +80,7 @@ class Seeding:
             state.effects.append(PersistSeed())
         at = self.deadline()
         if state.seeder is not None and not state.seed_persisting and at is not None and now >= at:
-            self._num_stalled += state.rules.deadlines_by_progress
+            self._num_stalled += 1
             self.on_lost(*state.seeder)
         if state.seeder is not None or state.draining or state.seed_forbidden:
             return
@@ -144,7 +144,7 @@ class Seeding:
         state = self.state
         if self.refusal(event.learner_id, event.incarnation, event.fragment) is not None:
             return
-        if event.fragment not in state.seeded_fragments or not state.rules.deadlines_by_progress:
+        if event.fragment not in state.seeded_fragments:
             state.seed_progress_at = now
         state.seeded_fragments.add(event.fragment)
         if len(state.seeded_fragments) == state.num_fragments:

@@ -100,7 +100,7 @@ class Snapshots:
     def is_at_rest(self) -> bool:
         """Whether the training is over, because the run is complete or its learners have left."""
         state = self._state
-        if not (state.rules.snapshots_at_rest and state.committed):
+        if not state.committed:
             return False
         states = {x.state for x in state.roster}
         have_left = LearnerState.LEFT in states and not states & _PRESENT
@@ -163,10 +163,6 @@ class Snapshots:
                 del pending.recorded[learner_id]
                 pending.left_out[learner_id] = "it lost its data leases before the snapshot ended"
         if pending.awaited:
-            return
-        if not pending.recorded and not self._state.rules.snapshots_need_no_learner:
-            reasons = "; ".join(f"{k}: {v}" for k, v in sorted(pending.left_out.items()))
-            self._end(pending.global_step, f"no learner is in it ({reasons or 'none was live'})")
             return
         pending.keeping = True
         self._state.effects.append(

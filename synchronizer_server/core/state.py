@@ -25,7 +25,6 @@ from synchronizer_server.core.quarantine import Quarantine
 from synchronizer_server.core.records import AccountRecord, DrainRecord
 from synchronizer_server.core.roster import Roster
 from synchronizer_server.core.rounds import Round
-from synchronizer_server.core.rules import Rules
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,7 +121,6 @@ class CoreState:
         scale: usual norms of outer gradients.
         quarantine: failure counts and quarantines.
         links: the learners whose links are slow, and their turns.
-        rules: all are on, except in the replay of an earlier release's tape.
         now: time of the current event, seconds.
         rounds: rounds in flight, oldest first.
         last_opened: t of the newest round.
@@ -166,7 +164,6 @@ class CoreState:
     scale: NormScale
     quarantine: Quarantine
     links: SlowLinks
-    rules: Rules = field(default_factory=Rules)
     now: float = 0.0
     rounds: list[Round] = field(default_factory=list)
     last_opened: int = 0

@@ -101,7 +101,7 @@ class SynchronizerCore:
             is_calm = self.snapshots.pending is None
         elif type(event) is ev.LayoutFixed:
             self._on_layout_fixed(event)
-            return []  # It has no effects, so a replay can insert it into a tape that lacks it.
+            return []  # Nothing can advance until the learner that brought the layout has joined.
         else:
             self._take_rare(event, now)
             is_calm = False
@@ -290,7 +290,6 @@ class SynchronizerCore:
                     self._data.on_stream_opening(now)
                     self.state.roster.opened(learner, now)
                     self.state.account.on_stream_opened(event.learner_id)
-                    learner.reports_preparing = event.reports_preparing
                     self._changed(learner, "report stream open")
                     self._send_drain(learner)
             case ev.StreamClosed():
@@ -304,7 +303,7 @@ class SynchronizerCore:
             return
         learner = self.state.roster.join(event, now)
         learner.is_late = self.state.finished and event.previous is None
-        self.state.account.on_joined(event, self.state.rules)
+        self.state.account.on_joined(event)
         if before is not None:
             self._pushes.drop_learner(event.learner_id, Reason.FENCED, "a later incarnation joined")
             self._seeding.on_lost(event.learner_id, before.incarnation)
@@ -324,15 +323,14 @@ class SynchronizerCore:
             return
         self.state.account.on_reported(trusted)
         self._data.on_reported(trusted)
-        has_spans = self.state.rules.steps_span_rounds
-        median = self.state.roster.median_step_s(has_spans=has_spans)
+        median = self.state.roster.median_step_s()
         if median is not None and median != self.state.pace.step_s:
             self.state.pace.observe_step(median)
             self.next_deadline = min(self.next_deadline, self._wait_log.first_news_at(now))
-        if has_spans:
-            is_needed = self.state.needs_every_learner
-            last_s = learner.last_step_s if self.state.rules.spans_cover_stalls else 0.0
-            self._spans.on_reported(learner.span, learner.step_s, last_s, is_needed=is_needed)
+        is_needed = self.state.needs_every_learner
+        self._spans.on_reported(
+            learner.span, learner.step_s, learner.last_step_s, is_needed=is_needed
+        )
 
     def _on_drained(self, event: ev.LearnerDrained) -> None:
         learner = self.state.roster.find(event.learner_id)

@@ -166,8 +166,7 @@ class Waits:
         return "the record is being persisted"
 
     def _grace_detail(self, round_: Round) -> str:
-        awaits_joining = self.scheduler.awaits_joining(round_)
-        names = [x.learner_id for x in self.scheduler.absent(round_) if x.stepped or awaits_joining]
+        names = [x.learner_id for x in self.scheduler.absent(round_) if x.stepped or round_.startup]
         missing = self.scheduler.missing_at_start(round_)
         if missing:
             names.append(self._missing_text(missing))

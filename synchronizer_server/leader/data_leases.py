@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.data_sources import source_to
 from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.data_sources import DataSource, check_num_sources, is_nameless
-from synchronizer_server.compat.learners import (
-    check_default_suffices,
-    check_plain_orders,
-    second_source_error,
-)
+from decoupled_diloco.values.data_sources import DataSource, check_num_sources
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.data.records import DataLease, LeaseWish
-from synchronizer_server.core.roster import LearnerState
+from synchronizer_server.core.data.records import DataLease
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.core.waits import claimants_text
 from synchronizer_server.leader.engine import Engine
@@ -28,7 +22,9 @@ from synchronizer_server.rpc.convert import check_id, source_claims_from, wishes
 
 
 def lease_data(
-    engine: Engine, request: pb.LeaseDataRequest, older_ids: Collection[str]
+    engine: Engine,
+    request: pb.LeaseDataRequest,
+    older_ids: Collection[str] = (),
 ) -> pb.LeaseDataResponse:
     """Leases the next range of each wanted source. A repeated request gets the same ones again.
 
@@ -58,13 +54,10 @@ def lease_data(
     if request.returned:
         return _take_back(engine, request)
     wishes = wishes_from(request.wishes)
-    check_sources(state, (x.source for x in wishes), knows_sources=bool(wishes))
+    check_sources(state, (x.source for x in wishes))
     _check_claims_ended(state, engine.deps.clock())
-    _check_further_data(state, wishes, older_ids)
     sources = state.data.sources
     before = [sources[x.source.name].source for x in wishes if x.source.name in sources]
-    if not request.knows_orders:
-        check_plain_orders(before if wishes else [state.data.default.source])
     effects = engine.handle(
         ev.DataRequested(
             learner_id=request.learner_id,
@@ -111,23 +104,6 @@ def _check_claims_ended(state: CoreState, now: float) -> None:
         )
 
 
-def _check_further_data(
-    state: CoreState, wishes: Sequence[LeaseWish], older_ids: Collection[str]
-) -> None:
-    """Refuses a new nameless source while a learner from before release 0.7.0 trains.
-
-    That learner's script has a single dataset. If another site states a different length, the site
-    must have a wrong copy of the dataset.
-    """
-    assert state.data is not None, "checked"
-    for source in (x.source for x in wishes):
-        if source.name in state.data.sources or not is_nameless(source.name):
-            continue
-        for learner in filter(None, map(state.roster.find, sorted(older_ids))):
-            if not (learner.state.has_left or learner.state is LearnerState.GONE):
-                raise second_source_error(source, state.data.length, learner.learner_id)
-
-
 def _warn_of_new_order(
     engine: Engine, learner_id: str, before: DataSource, now: DataSource
 ) -> None:
@@ -172,7 +148,9 @@ def _grant_message(source: DataSource, lease: DataLease | None) -> pb.SourceLeas
     return message
 
 
-def check_sources(state: CoreState, stated: Iterable[DataSource], *, knows_sources: bool) -> None:
+def check_sources(
+    state: CoreState, stated: Iterable[DataSource], *, knows_sources: bool = True
+) -> None:
     """Checks that a learner fits the run's sources, and that the run has room for the stated ones.
 
     Raises:
@@ -181,8 +159,6 @@ def check_sources(state: CoreState, stated: Iterable[DataSource], *, knows_sourc
     """
     if state.data is None:
         return
-    if not knows_sources:
-        check_default_suffices(state.data.default.source, state.data.sources)
     if new := [x.name for x in stated if x.name not in state.data.sources]:
         check_num_sources([*state.data.sources, *new])
 

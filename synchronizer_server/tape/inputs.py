@@ -1,72 +1,74 @@
-"""Events and effects of the core as JSON, for tapes of level ``full``."""
+"""Events and effects of the core as JSON, for tapes of level ``full``.
+
+Each is an object whose only key is the name of its class. Names, fields and decisions may change
+with any release, so a term's first input names the release that wrote it, and only that release
+reads the others.
+"""
 
 from __future__ import annotations
 
-import dataclasses
 import json
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
 
-from decoupled_diloco.errors import Reason
-from decoupled_diloco.values import versions
-from synchronizer_server.core import events, records
-from synchronizer_server.core.data import records as data_records
-from synchronizer_server.core.data import source_record
+import msgspec
+
+from synchronizer_server.core import events
+from synchronizer_server.core.effects import Effect
 from synchronizer_server.core.state import Restored
 
-_VALUES: Final[dict[str, type]] = {
-    name: value
-    for module in (events, records, data_records, source_record, versions)
-    for name, value in vars(module).items()
-    if isinstance(value, type) and (dataclasses.is_dataclass(value) or issubclass(value, tuple))
-} | {"Restored": Restored}
-"""The only classes that `from_json` may construct."""
-
-_SCALARS: Final = frozenset({int, float, str, bool, type(None)})
+_LAST_UNNAMED_RELEASE: Final = "0.8.0"
+"""The last release whose tapes do not name it. It also reads the inputs of all earlier ones."""
 
 
-def to_json(value: object) -> str:
-    """An event, a list of effects or a `Restored` as JSON; floats keep every bit."""
-    return json.dumps(_plain(value), separators=(",", ":"))
+@dataclass(frozen=True, slots=True)
+class Start:
+    """The first input of a term. Every later release must find ``release`` in its JSON."""
+
+    release: str
+    restored: Restored | None
 
 
-def from_json(text: str) -> object:
-    """Reads an event or a `Restored`.
+_INPUTS: Final[dict[str, type[events.Event | Start]]] = {
+    name: kind
+    for name, kind in vars(events).items()
+    if isinstance(kind, type) and issubclass(kind, events.Event)
+} | {"Start": Start}
+
+
+def input_to_json(given: events.Event | Start) -> str:
+    """Returns an input as JSON. Floats keep every bit."""
+    return _to_json(_named(given))
+
+
+def effects_to_json(effects: Iterable[Effect]) -> str:
+    """Returns effects as a JSON list."""
+    return _to_json([_named(effect) for effect in effects])
+
+
+def input_from_json(text: str) -> events.Event | Start:
+    """Reads what `input_to_json` wrote.
 
     Raises:
-        ValueError, KeyError, TypeError: if the text is neither.
+        ValueError, KeyError, TypeError: the text is no input of this release.
     """
-    return _value(json.loads(text))
+    [(name, fields)] = dict(json.loads(text)).items()
+    return msgspec.convert(fields, _INPUTS[name])
 
 
-def _plain(value: object) -> object:
-    if type(value) in _SCALARS:  # Most values are, and checks against abstract classes are slow.
-        return value
-    if isinstance(value, Reason):
-        return {"Reason": str(value)}
-    if isinstance(value, bytes):
-        return {"bytes": value.hex()}
-    if isinstance(value, Mapping):
-        return {"map": [[key, _plain(item)] for key, item in value.items()]}
-    if isinstance(value, events.PushKey | versions.Incarnation | records.AccountRecord):
-        return {type(value).__name__: {k: _plain(v) for k, v in value._asdict().items()}}
-    if isinstance(value, Sequence) and not isinstance(value, str):
-        return [_plain(item) for item in value]
-    if dataclasses.is_dataclass(value):
-        fields = {x.name: _plain(getattr(value, x.name)) for x in dataclasses.fields(value)}
-        return {type(value).__name__: fields}
-    return value
+def release_that_reads(first_input: str) -> str:
+    """Returns the release that reads a term's inputs. Raises ``ValueError`` if it is no JSON."""
+    match json.loads(first_input):
+        case {"Start": {"release": str(release)}}:
+            return release
+    return _LAST_UNNAMED_RELEASE
 
 
-def _value(plain: Any) -> object:  # noqa: ANN401 - any JSON value
-    if isinstance(plain, list):
-        return tuple(_value(item) for item in plain)
-    if not isinstance(plain, dict):
-        return plain
-    [(kind, content)] = plain.items()
-    if kind == "Reason":
-        return Reason(content)
-    if kind == "bytes":
-        return bytes.fromhex(content)
-    fields = {key: _value(item) for key, item in dict(content).items()}
-    return fields if kind == "map" else _VALUES[kind](**fields)
+def _named(value: object) -> dict[str, object]:
+    return {type(value).__name__: msgspec.to_builtins(value)}
+
+
+def _to_json(values: object) -> str:
+    # msgspec would write null for a NaN, which a learner may report as its loss.
+    return json.dumps(values, separators=(",", ":"))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
-from dataclasses import fields
 from itertools import pairwise
 from pathlib import Path
 
@@ -14,7 +13,6 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.tape_pb2 import TapeRecord, TapeTerm
-from synchronizer_server.core.rules import Rules
 from synchronizer_server.tape.frames import SUFFIX, read_file
 
 
@@ -129,11 +127,6 @@ def settings_in(term: TapeTerm) -> RunSettings:
             Reason.TAPE_CORRUPT,
             f"the settings of term {term.term} cannot be read ({error}); take another copy",
         ) from error
-
-
-def rules_in(term: TapeTerm) -> Rules:
-    """Returns the rules by which the leader of a term decided."""
-    return Rules(**{x.name: getattr(term, x.name) for x in fields(Rules)})
 
 
 def _check_follows(before: TapeTerm | None, term: TapeTerm, path: Path) -> None:

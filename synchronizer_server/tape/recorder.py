@@ -41,7 +41,6 @@ def term_record(state: CoreState) -> TapeRecord:
         quorum=state.quorum,
         logs_gradients=True,
         warms_up_vocabulary=True,
-        **dataclasses.asdict(state.rules),
     )
     return TapeRecord(at=state.now, term=term)
 

@@ -19,6 +19,7 @@ from typing import Final
 from decoupled_diloco.layout import AUTO
 from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.spool import Spool
+from decoupled_diloco.telemetry.metrics import version
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeInput
 from decoupled_diloco.v1.trace_pb2 import Platform, Trace, Traced
@@ -28,7 +29,7 @@ from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.state import CoreState, Restored
 from synchronizer_server.runner import Runner
-from synchronizer_server.tape.inputs import to_json
+from synchronizer_server.tape.inputs import Start, effects_to_json, input_to_json
 from synchronizer_server.tape.recorder import Recorder, settings_json, term_record
 from synchronizer_server.tape.writer import TapeWriter
 
@@ -124,7 +125,7 @@ class TapeSession:
         """Process, entries and local step of each learner's trace, as recorded."""
         self._owed: dict[str, Incarnation] = {}
         if self.is_full:
-            self._input(restored, ())
+            self._input(Start(version(), restored), ())
 
     def observe(self, event: ev.Event, effects: Sequence[fx.Effect]) -> None:
         """Records an event that the core has just handled, with its effects. Never raises."""
@@ -141,12 +142,12 @@ class TapeSession:
             logger.exception("recording failed; this term's tape ends here, and training continues")
             self._is_over = True
 
-    def _input(self, event: ev.Event | Restored | None, effects: Sequence[fx.Effect]) -> None:
+    def _input(self, event: ev.Event | Start, effects: Sequence[fx.Effect]) -> None:
         given = TapeInput(
             number=self._num_inputs,
-            event_json=to_json(event),
+            event_json=input_to_json(event),
             num_fragments=self._state.num_fragments,
-            effects_json=to_json(effects),
+            effects_json=effects_to_json(effects),
         )
         self._recorder.frame.records.add(at=self._state.now, input=given)
         self._num_inputs += 1

@@ -6,10 +6,11 @@ from collections import Counter
 
 import pytest
 
+from decoupled_diloco.errors import DilocoError
+from diloco_fleet.replay.decisions import replay_decisions
 from synchronizer_server.tape.reader import Tape
 from tests.compatibility import stored
 from tests.compatibility.versions import NEWEST, TODAY, in_ci, recorded, unpack
-from tests.support.fleet.command_line import output_of
 
 pytestmark = pytest.mark.parametrize("release", in_ci(NEWEST, first="0.4.0"))
 
@@ -22,9 +23,11 @@ def tape_of(release, name, folder) -> Tape:
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_full_tape_gives_the_same_decisions(release, name, tmp_path):
-    unpack(recorded(release) / f"{name}.tar.xz", tmp_path)
-    assert "the same decisions" in output_of("replay", tmp_path, "--decisions")
+def test_the_decisions_of_a_full_tape_are_left_to_the_release_that_reads_them(
+    release, name, tmp_path
+):
+    with pytest.raises(DilocoError, match=r"NOT_REPLAYABLE.*with release 0\.8\.0"):
+        replay_decisions(tape_of(release, name, tmp_path))
 
 
 @pytest.mark.integration

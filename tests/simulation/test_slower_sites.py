@@ -18,7 +18,7 @@ from diloco_fleet.planning.ranks import Hosts, size_rank
 from diloco_fleet.planning.simulate import make_timelines
 from diloco_fleet.planning.timeline import on_grid
 from synchronizer_server.core.health.shares import Cause, ShareJudge
-from synchronizer_server.core.rules import Rules
+from synchronizer_server.core.spans import SpanPlanner
 
 EQUAL = FleetModel(mtbi=math.inf, duration=400.0, params=1e9, step_jitter=0.03)
 UNEQUAL = replace(EQUAL, stragglers=1, slowdown=3.0)
@@ -26,10 +26,9 @@ RUN = RunSettings(num_learners=2)
 FAST = replace(RUN, recipe="fast", **RECIPES["fast"])
 
 
-def play(model, run, steps=(), **rules):
+def play(model, run, steps=()):
     """``steps`` replaces the first learners' step times. Each list is in steps, and repeats."""
     hub = Hub(Kernel(), model, run, None)
-    hub.core.state.rules = Rules(**rules)
     for index, timeline in enumerate(make_timelines(model, run.num_learners)):
         if index < len(steps):
             ends = np.resize(steps[index], len(timeline.ends)).cumsum() * model.step
@@ -100,10 +99,11 @@ def test_pauses_that_outlast_any_span_are_named_as_the_cause_of_lost_work(monkey
 
 
 @pytest.mark.parametrize("quorum", [1, 4])
-def test_spans_change_nothing_in_an_equal_fleet(quorum):
+def test_spans_change_nothing_in_an_equal_fleet(quorum, monkeypatch):
     run = RunSettings(num_learners=4, quorum=quorum)
-    hub, earlier = (play(EQUAL, run, steps_span_rounds=x) for x in (True, False))
-    assert hub.rounds == earlier.rounds
+    hub = play(EQUAL, run)
+    monkeypatch.setattr(SpanPlanner, "on_reported", lambda *_, **__: None)
+    assert hub.rounds == play(EQUAL, run).rounds
     assert {x.span.planned for x in hub.core.state.roster} == {1}
 
 

@@ -87,7 +87,6 @@ class DataDispatcher:
             event.incarnation,
             event.previous,
             event.claims,
-            keeps_marks=state.rules.returns_discarded_data,
             sources=event.sources,
         )
         self._stop_awaiting(event.learner_id, now)
@@ -168,7 +167,7 @@ class DataDispatcher:
         silent_at = learner.last_seen_at + state.settings.heartbeat_timeout_s
         # Silence does not count during the claim period, while learners are still rejoining.
         until = max(silent_at, state.claims_until)
-        if not state.rules.silence_needs_witness or learner.incarnation.term < state.term:
+        if learner.incarnation.term < state.term:
             return until
         if now >= until and self._have_all_fallen_silent(learner):
             return math.inf  # The leader may be cut off, and has no use for the data anyway.

@@ -412,13 +412,12 @@ class DataLeases:
         previous: Incarnation | None,
         claims: Sequence[DataLease],
         *,
-        keeps_marks: bool = True,
         sources: Sequence[SourceClaims] = (),
     ) -> int:
         """Gives a new incarnation the leases that it claims. Check ``why_lost`` first.
 
         The learner's other leases are reclaimed. Used-up leases older than the newest claim stay
-        with it and need not be claimed. With ``keeps_marks``, its reported positions stay too.
+        with it and need not be claimed. Its reported positions stay too.
 
         Returns:
             The number of samples reclaimed.
@@ -442,7 +441,7 @@ class DataLeases:
         before = self._marks.pop(learner_id, None)
         if any(x.has_leases(learner_id) for x in self.sources.values()):
             marks = self._marks[learner_id] = Marks(incarnation)
-            if keeps_marks and before is not None and before.incarnation == previous:
+            if before is not None and before.incarnation == previous:
                 marks.unsettled = before.unsettled
         return num_returned
 

@@ -26,7 +26,6 @@ from diloco_fleet.replay.traces import ProcessId, put_together
 from learner_client.checkpoint.tracing import MOST_ENTRIES, Tracer
 from synchronizer_server.core.codec_choice import CodecChoice
 from synchronizer_server.core.pacing import Pace
-from synchronizer_server.core.rules import Rules
 from synchronizer_server.leader.operators import OperatorHandler
 from synchronizer_server.tape.frames import PREAMBLE, Framer
 from synchronizer_server.tape.reader import Tape
@@ -51,27 +50,6 @@ def records(recorded):
 
 def round_of(records, step):
     return next(x for x in records if x.round.global_step == step)
-
-
-def test_decisions_are_replayed_under_the_norm_rule_of_their_tape(tmp_path):
-    async def record():
-        async with bench_in(tmp_path, is_full=True) as bench:
-            bench.engine.core.state.rules = Rules(norm_bound_follows=False)
-            await bench.run(24)
-            for toy in bench.toys.values():
-                toy.optimizer.register_step_pre_hook(
-                    lambda optimizer, *_: optimizer.param_groups[0].update(lr=30.0)
-                )
-            await bench.run(4)
-
-    asyncio.run(record())
-    records = list(Tape(tmp_path))
-    assert records[0].term.norm_bound_follows
-    assert records[0].term.recovery_by_progress
-    with pytest.raises(DilocoError, match="NORM_BOUND"):
-        replay_decisions(records)
-    records[0].term.ClearField("norm_bound_follows")
-    assert replay_decisions(records).num_rounds > 16
 
 
 def test_a_disturbed_fleet_is_replayed_bit_for_bit(recorded):

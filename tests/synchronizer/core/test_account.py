@@ -14,7 +14,7 @@ from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRange, DataRecord, WentBack
 from synchronizer_server.stats.totals import restored_from
 from synchronizer_server.store.record_json import record_from_json, record_to_dict, record_to_json
-from synchronizer_server.tape.inputs import from_json, to_json
+from synchronizer_server.tape.inputs import Start, input_from_json, input_to_json
 from tests.support.core.leases_kit import ONE, TWO, grant
 from tests.support.core.script import TOKENS, Script, settings
 from tests.support.core.states import record_of
@@ -31,7 +31,7 @@ def work_of(script: Script) -> Work:
 
 def successor(script: Script, **changes) -> Script:
     record = record_from_json(record_to_json(dataclasses.replace(record_of(script), **changes)))
-    restored = from_json(to_json(restored_from(record, None, 1)))
+    restored = input_from_json(input_to_json(Start("", restored_from(record, None, 1)))).restored
     return Script(script.settings, restored=restored, term=2)
 
 

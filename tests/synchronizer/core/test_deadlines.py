@@ -7,7 +7,6 @@ import pytest
 from decoupled_diloco.errors import Reason
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.rules import Rules
 from tests.support.core.script import Script, answers, only, pulls, settings
 
 NAMES = ("a", "b", "c")
@@ -138,18 +137,6 @@ def test_staging_room_is_taken_in_turns_that_double():
     assert s.core.state.quarantine.is_empty, "no push has shown that the model is small"
 
 
-def test_a_learner_that_cannot_report_progress_gets_more_time_before_silence_counts():
-    s = asked("a", quarantine_after=1)
-    s.feed(ev.StreamOpened(learner_id="a", incarnation=s.lives["a"], reports_preparing=False))
-    limits_s = []
-    while not s.core.state.roster.find("a").quarantine:
-        limits_s.append(pending(s)["a"].limit_s)
-        assert answers(s.advance(limits_s[-1] + 0.01)) == ["a dropped NO_PROGRESS"]
-        s.report("a")
-        s.advance(0.2)
-    assert limits_s == [1.0, 4.0, TIMEOUT_S]
-
-
 def test_two_answers_to_two_pulls_of_one_round_are_no_failure():
     s = asked("a")
     s.decline("a", 7)
@@ -158,13 +145,6 @@ def test_two_answers_to_two_pulls_of_one_round_are_no_failure():
     s.push_open("a", local_step=7)
     assert answers(s.push_open("a", local_step=8)) == ["a refused MALFORMED"]
     assert s.core.state.quarantine.is_empty
-
-
-def test_tapes_of_earlier_versions_keep_their_fixed_limit():
-    s = asked("a")
-    s.core.state.rules = Rules(deadlines_by_progress=False)
-    s.report("b")
-    assert answers(keep(s, trickle, "a", 1.5)) == ["a dropped TOO_LATE"]
 
 
 # -- the seed -----------------------------------------------------------------------------------

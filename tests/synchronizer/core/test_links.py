@@ -7,7 +7,6 @@ import pytest
 from decoupled_diloco.errors import Reason
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.rules import Rules
 from tests.support.core.script import only, pulls
 from tests.support.core.site import FRAGMENTS, STEP_S, SYNC_S, Site
 
@@ -29,12 +28,6 @@ def test_a_congested_site_costs_little_pace_and_returns_soon(near, far, push_s):
     site.push_s = 0.05
     site.run(2 * SYNC_S)
     assert set(site.run(SYNC_S).shares.values()) == {1.0}
-
-
-def test_tapes_of_earlier_versions_keep_waiting_for_it():
-    site = congested("a", "xy", 0.5)
-    site.core.state.rules = Rules(spares_slow_links=False)
-    assert site.run(10 * SYNC_S).pace < 0.3
 
 
 @pytest.mark.parametrize(("push_s", "least_share"), [(0.4, 0.3), (1.5, 0.005)])

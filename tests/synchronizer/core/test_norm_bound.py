@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core.norm_bound import NormScale
-from synchronizer_server.core.rules import Rules
 from tests.support.core.script import Script, answers, only, settings
 
 FACTOR = 50.0
@@ -267,14 +266,6 @@ def test_round_keeps_its_quorum_where_another_learner_can_fill_it():
     assert s.core.state.committed == before
     assert train(s, {"c": 1.0, "a": 1e6}, 2)[0] == "c accepted"
     assert s.core.state.committed == before + 1
-
-
-def test_rule_of_old_tapes_refuses_a_jump_and_quarantines_at_once():
-    s = fleet("ab")
-    s.core.state.rules = Rules(norm_bound_follows=False)
-    seen = train(s, dict.fromkeys("ab", 1e3), 2 * s.P)
-    assert seen == ["a refused NORM_BOUND", "b refused NORM_BOUND"] * 5
-    assert quarantined(s) == {"a", "b"}
 
 
 @given(a=honest, b=honest, norm=st.floats(0, 5 * FACTOR), num_steps=st.integers(1, 4))

@@ -11,7 +11,6 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.recovery import MAX_DONORS
-from synchronizer_server.core.rules import Rules
 from tests.support.core.script import ACTIONS, Script, only, settings, trace_line
 
 P = 4
@@ -173,10 +172,9 @@ def test_a_neighbour_whose_recovery_breaks_is_not_awaited() -> None:
     assert bench.waiting() == {"recovery of d": "donor_copy"}
 
 
-@pytest.mark.parametrize(("site", "is_shared"), [("", True), ("west", True), ("east", False)])
-def test_other_sites_and_earlier_tapes_wait_for_no_neighbour(site: str, is_shared: bool) -> None:
+@pytest.mark.parametrize("site", ["", "west"])
+def test_other_sites_wait_for_no_neighbour(site: str) -> None:
     bench = joining_site()
-    bench.core.state.rules = Rules(sites_share_recovery=is_shared)
     bench.ask("d", site=site)
     assert bench.waiting()["recovery of d"] == "donor_copy"
 
@@ -283,18 +281,6 @@ def test_copying_donor_is_kept_until_its_notices_stop() -> None:
         assert bench.pass_time(bench.settings.heartbeat_interval_s) == []
     assert bench.waiting() == {"recovery of x": "donor_copy"}
     assert bench.pass_time(5.0) == ["take no more from a: NO_PROGRESS", "ask b to give to x"]
-
-
-def test_rule_of_old_tapes_voids_a_recovery_after_more_than_h_global_steps() -> None:
-    bench = Bench("a", "b")
-    bench.core.state.rules = Rules(recovery_by_progress=False)
-    bench.up("x")
-    bench.ask("x")
-    step = bench.settings.sync_interval
-    for _ in range(step):
-        assert bench.pass_steps(1, "a", "b") == []
-        bench.progress("for x", "a")
-    assert bench.pass_steps(1, "a", "b") == ["end recovery for x: RECOVERY_VOID"]
 
 
 def test_a_recipient_that_does_not_read_ends_it_and_no_donor_is_blamed() -> None:

@@ -11,10 +11,8 @@ from hypothesis import strategies as st
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.rules import Rules
 from synchronizer_server.core.snapshots import NO_DIRECTORY
 from tests.support.core.script import ACTIONS, Script, only, settings
-from tests.support.messages import mentions
 from tests.support.properties import examples
 
 NAMES = ("a", "b", "c")
@@ -110,15 +108,13 @@ def test_a_complete_run_takes_its_last_snapshot_once_the_learners_have_left():
     assert only(s.feed(ev.SnapshotKept(global_step=40)) + s.advance(1.0), ef.BeginSnapshot) == []
 
 
-@pytest.mark.parametrize("has_rule", [True, False])
-def test_a_request_takes_the_last_round_once_all_learners_have_left(has_rule):
+def test_a_request_takes_the_last_round_once_all_learners_have_left():
     s = fleet()
-    s.core.state.rules = Rules(snapshots_at_rest=has_rule)
     commit(s)
     assert only(leave(s, *NAMES), ef.BeginSnapshot) == []
     for _ in range(2):  # An operator may repeat one that has failed.
         begun = only(s.feed(ev.SnapshotWanted()), ef.BeginSnapshot)
-        assert [x.global_step for x in begun] == [s.core.state.committed] * has_rule
+        assert [x.global_step for x in begun] == [s.core.state.committed]
         s.feed(ev.SnapshotFailed(global_step=s.core.state.committed, message="no room"))
 
 
@@ -217,17 +213,6 @@ def test_snapshot_without_any_checkpoint_is_kept():
     assert (keep.global_step, keep.recorded, list(keep.left_out)) == (cut, {}, ["a", "b", "c"])
     (end,) = only(s.feed(ev.SnapshotKept(global_step=cut)), ef.EndSnapshot)
     assert (end.failure, end.participants) == ("", ())
-
-
-def test_snapshot_without_any_checkpoint_fails_in_the_replay_of_an_old_tape():
-    s = fleet()
-    s.core.state.rules = Rules(snapshots_need_no_learner=False)
-    cut = begin(s)
-    effects = s.leave("a") + s.leave("b") + s.leave("c")
-    (end,) = only(effects, ef.EndSnapshot)
-    assert end.global_step == cut
-    assert mentions(end.failure, "no learner", "a", "b", "c")
-    assert only(effects, ef.KeepSnapshot) == []
 
 
 def test_store_failure_fails_the_snapshot_and_the_next_request_starts_a_new_one():

@@ -6,7 +6,6 @@ import pytest
 
 from decoupled_diloco.errors import Reason
 from synchronizer_server.core import effects as ef
-from synchronizer_server.core.rules import Rules
 from tests.support.core.script import Script, only, pulls, settings
 
 STEP_S = 0.25
@@ -46,12 +45,6 @@ def settled(slowdown=3, **changes):
 @pytest.mark.parametrize("slowdown", [2, 3, 6])
 def test_a_slower_learner_is_in_every_round_at_the_pace_of_the_faster(slowdown, quorum):
     assert settled(slowdown, quorum=quorum).run(24) == [2] * 24
-
-
-def test_a_step_serves_one_round_on_the_tapes_of_earlier_releases():
-    pair = Pair(quorum=2)
-    pair.core.state.rules = Rules(steps_span_rounds=False)
-    assert pair.run(24) == [2] * 8
 
 
 def test_a_span_begins_only_after_a_schedule_has_asked_for_its_copies():
@@ -111,12 +104,6 @@ def test_a_span_covers_stalls_only_while_they_recur():
     assert pair.run(24, stepping=["fast"]).count(2) == 2
     pair.run(66)
     assert pair.span.planned == 1
-
-
-def test_stalls_get_no_span_on_the_tapes_of_earlier_releases():
-    pair = settled(1)
-    pair.core.state.rules = Rules(spans_cover_stalls=False)
-    assert all(1 in pause(pair) for _ in range(4))
 
 
 @pytest.mark.parametrize(("quorum", "stepping"), [(1, []), (2, ["fast"])])

@@ -23,7 +23,7 @@ from synchronizer_server.store.record_json import (
     record_to_dict,
     record_to_json,
 )
-from synchronizer_server.tape.inputs import from_json, to_json
+from synchronizer_server.tape.inputs import Start, input_from_json, input_to_json
 from tests.support.core.leased_script import lease, trained
 from tests.support.core.leases_kit import ONE
 from tests.support.core.script import Script, settings
@@ -51,7 +51,9 @@ def train(script: Script, held: DataLease, last: int, lost: set[int]) -> None:
 
 
 def continued(script: Script, held: DataLease, record: RoundRecord) -> Script:
-    restored = from_json(to_json(restored_from(record_from_json(record_to_json(record)), None, 1)))
+    restored = input_from_json(
+        input_to_json(Start("", restored_from(record_from_json(record_to_json(record)), None, 1)))
+    ).restored
     later = Script(script.settings, restored=restored, term=2)
     later.steps, later.lives["a"] = dict(script.steps), Incarnation(2, 2)
     joined = {"learner_id": "a", "incarnation": later.lives["a"], "shard": 0}

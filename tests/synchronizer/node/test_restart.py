@@ -15,7 +15,6 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import version_to
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.core.rules import Rules
 from synchronizer_server.fragments.commits import Committer
 from synchronizer_server.membership import MembershipState, MemoryMembership
 from synchronizer_server.store import DiskStore
@@ -56,11 +55,12 @@ async def back(fleet: LoopbackLeader, learner_id: str) -> FakeLearner:
 
 async def turns(fleet: LoopbackLeader, learners: list[FakeLearner], num_rounds: int) -> None:
     """Rounds with one contributor each, in turn, with pushes that depend on the round alone."""
-    # After two slow turns on a busy machine, the leader would also pull the other learner.
-    fleet.engine.core.state.rules = Rules(steps_span_rounds=False)
     for _ in range(num_rounds):
         step = fleet.committed + 1
         learner = learners[step % len(learners)]
+        # After two slow turns on a busy machine, a span would also pull the other learner.
+        for known in fleet.engine.core.state.roster:
+            known.span.end()
         await learner.step()
         pull = await learner.expect("pull")
         generator = torch.Generator().manual_seed(step)

@@ -176,60 +176,23 @@ async def test_the_number_of_learner_ids_is_bounded(fleet, monkeypatch):
     await fleet.learner("a")
 
 
-async def test_named_sources_are_leased_idempotently_and_keep_earlier_learners_out(fleet):
-    new, old = await fleet.learner("a"), await fleet.learner("b")
+async def test_named_sources_are_leased_idempotently(fleet):
+    new = await fleet.learner("a")
     for _ in range(2):
         response = await fleet.stub.LeaseData(wish_for(new, WEB), timeout=PATIENCE_S)
         assert list(response.granted) == [
             pb.SourceLeases(source=WEB, leases=[pb.DataLease(lease_id=1, stop=3)])
         ]
-    for error in (
-        await refused(fleet, request_of(old, "1")),
-        await refusal(FakeLearner(fleet, "c").join(knows_sources=False)),
-    ):
-        assert error.reason is Reason.PROTOCOL_MISMATCH
-        assert "named data sources" in error.message
 
 
-async def test_only_a_learner_that_knows_the_order_of_a_source_gets_its_leases(fleet):
-    new, old = await fleet.learner("a"), await fleet.learner("b")
+async def test_a_source_keeps_the_order_that_was_declared_first(fleet):
+    new = await fleet.learner("a")
     blocks = pb.DataSource(name="web", length=50, seed="7", block_size=5, open_blocks=2)
     for request_id, declared in (("1", blocks), ("2", WEB)):
         request = wish_for(new, declared)
-        request.MergeFrom(pb.LeaseDataRequest(request_id=request_id, knows_orders=True))
+        request.request_id = request_id
         [granted] = (await fleet.stub.LeaseData(request, timeout=PATIENCE_S)).granted
         assert (granted.source, len(granted.leases)) == (blocks, 1)
-    error = await refused(fleet, wish_for(old, WEB))
-    assert error.reason is Reason.PROTOCOL_MISMATCH
-    assert "does not know the order of source 'web'" in error.message
-
-
-SHORT = pb.DataSource(name="unnamed-39", length=39, seed="0")
-
-
-async def test_a_site_with_short_data_is_refused_while_an_earlier_learner_trains(fleet):
-    new, old = await fleet.learner("a"), await fleet.learner("b", knows_sources=False)
-    error = await refused(fleet, wish_for(new, SHORT))
-    assert error.reason is Reason.CONFIG_CONFLICT
-    assert "the run leases 40 samples, the data has 39, and the release of b" in error.message
-    assert await lease(fleet, old, "1") == (1, 0, 0, 10)
-    await FakeLearner(fleet, "b").join(request_id="upgraded")
-    response = await fleet.stub.LeaseData(wish_for(new, SHORT), timeout=PATIENCE_S)
-    assert response.granted[0].leases
-
-
-async def test_short_data_keeps_no_earlier_learner_out_that_was_away(fleet):
-    new = await fleet.learner("a")
-    await fleet.stub.LeaseData(wish_for(new, SHORT), timeout=PATIENCE_S)
-    old = await fleet.learner("b", knows_sources=False)
-    assert await lease(fleet, old, "1") == (1, 0, 0, 10)
-
-
-async def test_an_earlier_learner_is_kept_out_if_its_data_has_become_another_source(fleet):
-    same = pb.DataSource(name="unnamed-40", length=40)
-    await fleet.stub.LeaseData(wish_for(await fleet.learner("a"), same), timeout=PATIENCE_S)
-    error = await refusal(FakeLearner(fleet, "b").join(knows_sources=False))
-    assert error.reason is Reason.PROTOCOL_MISMATCH
 
 
 async def test_invalid_sources_are_refused_and_not_recorded(fleet):

@@ -20,7 +20,7 @@ from synchronizer_server.store.record_json import (
     record_to_dict,
     record_to_json,
 )
-from synchronizer_server.tape.inputs import from_json, to_json
+from synchronizer_server.tape.inputs import Start, input_from_json, input_to_json
 from tests.support.synchronizer.example_record import EXAMPLE, refused
 
 STORED = Path(__file__).with_name("record_of_format_4.json")
@@ -47,7 +47,7 @@ def test_the_stored_record_is_read_whole_and_written_alike():
     assert PLACES.find("web") == (4, 27)
     assert count_merged(EXTENDED) == EXAMPLE.data.num_merged + 27
     restored = restored_from(EXTENDED, None, 1)
-    assert from_json(to_json(restored)) == restored
+    assert input_from_json(input_to_json(Start("", restored))).restored == restored
 
 
 def test_a_run_keeps_format_3_until_it_has_a_named_source():
