@@ -6,9 +6,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.core.compat.single_source import drop_default_source
 from synchronizer_server.core.data.leases import DataLeases
+from synchronizer_server.core.data.records import DataRecord
 from synchronizer_server.core.data.source import SourceLeases
 from synchronizer_server.core.data.source_record import SourceRecord
+from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.records import RoundRecord
 
 
@@ -58,6 +61,15 @@ def skip_trained(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
             further.skip(free.without(behind.find_free(free)))
         restored.sources[name] = further
     return _store(restored, cut)
+
+
+def drop_data(record: RoundRecord, *, keep_named: bool) -> RoundRecord:
+    """Returns a record without the unnamed source, and without the others unless they are kept."""
+    extensions = Extensions(unknown=record.extensions.unknown)
+    if keep_named:
+        extensions = drop_default_source(record.extensions)
+    data = DataRecord(went_back=record.data.went_back)
+    return replace(record, data=data, leases=(), extensions=extensions)
 
 
 def count_sources(record: RoundRecord) -> int:
