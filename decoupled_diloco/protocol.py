@@ -4,17 +4,13 @@ Every process supports its newest version and the one before, so a fleet can be 
 at a time, in any order. The caller sends its oldest and newest version. The responder replies with
 the newest version that both support, or refuses the caller if there is none.
 
-Version 1 has no negotiation: such a peer sends one number and accepts no other. That field
-therefore carries the oldest version of a range, so a version 1 peer accepts the range 1 to 2.
-
 Changes by version:
 
-- 1: the first release.
-- 2: versions are negotiated (Join, GetRun, Replicate). A standby ignores the settings that only a
-  newer leader knows, instead of reporting a conflict. Adds `error_feedback`, which a version 1
-  learner ignores. Payloads may be checked by XXH3-128. Adds blockwise codecs and `auto`; a version
-  1 learner refuses a run that uses them. Adds `outer_optimizer`; a version 1 standby refuses a run
-  that sets it.
+- 1: release 0.1.0, which is no longer spoken to.
+- 2: releases 0.2.0 to 0.8.0, of which only the last is spoken to; see `compat.wire`. Versions are
+  negotiated (Join, GetRun, Replicate), and payloads are checked by XXH3-128.
+- 3: no capability flag is read. A leader sends all settings to its standbys, and one of version 2
+  ignores those that it does not know.
 """
 
 from __future__ import annotations
@@ -24,7 +20,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 
-PROTOCOL_VERSION: Final = 2
+PROTOCOL_VERSION: Final = 3
 """The newest supported version. The one before it is also supported."""
 
 UNNEGOTIATED: Final = 1
@@ -62,7 +58,7 @@ class ProtocolRange:
 
 def ours() -> ProtocolRange:
     """Returns the versions that this process supports."""
-    return ProtocolRange(max(PROTOCOL_VERSION - 1, 1), PROTOCOL_VERSION)
+    return ProtocolRange(PROTOCOL_VERSION - 1, PROTOCOL_VERSION)
 
 
 def protocol_range(oldest: int, newest: int, *, fallback: int = 0) -> ProtocolRange:

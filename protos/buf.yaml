@@ -5,4 +5,5 @@ lint:
     - COMMENTS
 breaking:
   use:
-    - FILE
+    - WIRE_JSON
+    - RPC_NO_DELETE

@@ -13,9 +13,7 @@ import xxhash
 from decoupled_diloco import kernels, memory
 from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.protocol import UNNEGOTIATED
 from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.values.versions import digest_of
 
 CHUNK_BYTES: Final = 1024 * 1024
 """Bytes per chunk, unless the receiver has said that it accepts more."""
@@ -28,14 +26,13 @@ _BYTES_PER_GAP: Final = 64 * 1024
 """A payload may have one gap per this many bytes, which bounds the memory that tracks them."""
 
 
-def payload_digest(payload: Payload, protocol: int = UNNEGOTIATED) -> bytes:
-    """Returns the payload digest for a receiver that uses version ``protocol``.
+def payload_digest(payload: Payload, _protocol: int = 0) -> bytes:
+    """Returns a payload's XXH3-128.
 
-    The digest is XXH3-128, or SHA-256 for version 1. It detects accidental corruption only. An
-    attacker who can forge a payload can also forge its header, so a cryptographic hash would cost
-    time and add no protection.
+    It detects accidental corruption only. An attacker who can forge a payload can also forge its
+    header, so a cryptographic hash would cost time and add no protection.
     """
-    return digest_of(payload) if protocol == UNNEGOTIATED else xxhash.xxh3_128_digest(payload)
+    return xxhash.xxh3_128_digest(payload)
 
 
 def agreed_chunk_bytes(offered: int) -> int:
@@ -91,7 +88,7 @@ class Stager:
 
     Args:
         expected_bytes: size that the header claims.
-        digest: `payload_digest` that the header claims; its length selects the algorithm.
+        digest: the `payload_digest` that the header claims, or the longer SHA-256 of model buffers.
         max_bytes: the most that may be claimed (the codec's upper bound); checked before the buffer
             is allocated.
         adopts: whether a read-only chunk that holds the whole payload is kept instead of copied.

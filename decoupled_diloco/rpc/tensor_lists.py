@@ -13,7 +13,6 @@ from typing import Any, Final, TypeVar
 import zstandard
 from google.protobuf.message import DecodeError
 
-from decoupled_diloco.compat.wire import MAX_PLAIN_TENSORS
 from decoupled_diloco.layout.parts import check_num_tensors, impossible
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
 from decoupled_diloco.rpc.wire import malformed
@@ -22,6 +21,9 @@ from decoupled_diloco.v1.synchronizer_pb2 import JoinRequest, JoinResponse
 
 MAX_UNPACKED_BYTES: Final = 64 << 20
 """Limit on the lists of one message, which bounds the memory that a sender can claim."""
+
+MAX_PLAIN_TENSORS: Final = 20_000
+"""The most tensors that are listed without compression."""
 
 _ROOM_BYTES: Final = MAX_MESSAGE_BYTES - (1 << 19)
 """For the lists, beside the settings and versions in the same message."""

@@ -344,6 +344,7 @@ class ShardInfo(_message.Message):
     HAS_C_KERNELS_FIELD_NUMBER: _builtins.int
     NUM_LOADED_FIELD_NUMBER: _builtins.int
     CAN_SPARE_TABLES_FIELD_NUMBER: _builtins.int
+    PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     advertise: _builtins.str
     """host:port that learners connect to; empty for the address that the synchronizer uses."""
     has_rounds: _builtins.bool
@@ -386,6 +387,8 @@ class ShardInfo(_message.Message):
     """Ranges that it has loaded or restored on this control stream before it began to serve."""
     can_spare_tables: _builtins.bool
     """True if it knows isoloco-dense and the recipe finetune; false before release 0.7.0."""
+    protocol_version: _builtins.int
+    """The newest protocol version that it supports; 0 up to release 0.8.0."""
     def __init__(
         self,
         *,
@@ -410,10 +413,11 @@ class ShardInfo(_message.Message):
         has_c_kernels: _builtins.bool = ...,
         num_loaded: _builtins.int = ...,
         can_spare_tables: _builtins.bool = ...,
+        protocol_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "disk_free_bytes", b"disk_free_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "can_damp", b"can_damp", "can_freeze", b"can_freeze", "can_skip_flattening", b"can_skip_flattening", "can_spare_tables", b"can_spare_tables", "cores", b"cores", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "handles_snapshots", b"handles_snapshots", "has_c_kernels", b"has_c_kernels", "has_rounds", b"has_rounds", "keeps_cuts", b"keeps_cuts", "max_parts", b"max_parts", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "num_loaded", b"num_loaded", "serves_relays", b"serves_relays", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "can_damp", b"can_damp", "can_freeze", b"can_freeze", "can_skip_flattening", b"can_skip_flattening", "can_spare_tables", b"can_spare_tables", "cores", b"cores", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "handles_snapshots", b"handles_snapshots", "has_c_kernels", b"has_c_kernels", "has_rounds", b"has_rounds", "keeps_cuts", b"keeps_cuts", "max_parts", b"max_parts", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "num_loaded", b"num_loaded", "protocol_version", b"protocol_version", "serves_relays", b"serves_relays", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_bytes: _TypeAlias = _typing.Literal["disk_free_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_bytes: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes"]  # noqa: Y015

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import groupby, islice
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import Reason, UsageError
@@ -94,10 +94,6 @@ class Curves:
         most = min(per_name, total // max(len(self.evaluations), 1))
         thin = {name: sampled(curve, most) for name, curve in self.evaluations.items()}
         return replace(self, evaluations=thin)
-
-    def with_first_names(self, count: int) -> Curves:
-        """Keeps only the evaluations that were recorded first."""
-        return replace(self, evaluations=dict(islice(self.evaluations.items(), count)))
 
     def until(self, global_step: int) -> Curves:
         """Cuts off the points after a global step."""

@@ -29,7 +29,7 @@ class DigestKind(Enum):
     XXH3 = auto()
     """XXH3-128 of the XXH3-128s of all slabs, followed by a fixed mark of 16 bytes."""
     SHA256 = auto()
-    """Ten times slower, and the only kind in protocol 1 and store format 1."""
+    """Never computed for a new version. It names a version that was read from store format 1."""
 
     @staticmethod
     def of(digest: bytes) -> DigestKind:
@@ -99,13 +99,6 @@ class Version:
     def is_guess(self) -> bool:
         """Whether no leader has numbered it."""
         return self.term == 0
-
-    def may_equal(self, other: Version | None) -> bool:
-        """Whether the versions are equal, or have equal numbers and digests of different kinds."""
-        if other is None or (self.term, self.global_step) != (other.term, other.global_step):
-            return False
-        is_comparable = DigestKind.of(self.digest) is DigestKind.of(other.digest)
-        return self.digest == other.digest or not is_comparable
 
     def __str__(self) -> str:
         return f"{self.term}/{self.global_step}#{self.digest[:4].hex()}"

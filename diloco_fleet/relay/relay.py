@@ -9,7 +9,6 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, Final
 
-from decoupled_diloco.compat.wire import RELAYS_SINCE
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.rpc.rotating import RotatingConnection
@@ -94,8 +93,6 @@ class Relay:
 
     def _report(self, address: str, error: DilocoError) -> None:
         text = error.message
-        if error.reason is Reason.UNIMPLEMENTED:
-            text = f"it is not a synchronizer of release {RELAYS_SINCE} or later, which relays need"
         is_ordinary = error.reason in _ORDINARY
         text += (
             "; retrying" if is_ordinary else "; retrying, but check --synchronizer if this lasts"

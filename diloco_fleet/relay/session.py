@@ -236,7 +236,7 @@ def _updates_in(fetched: RangeUpdate, fragment: int) -> list[Update]:
             codec=header.encoding.codec,
             num_elements=fetched.part.num_elements,
             payload=payload,
-            digests={PROTOCOL_VERSION: header.encoding.digest},
+            known_digest=header.encoding.digest,
             range_digest=header.range_digest,
         )
         for header, payload in fetched.payloads()

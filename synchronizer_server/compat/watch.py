@@ -14,7 +14,6 @@ from decoupled_diloco.codecs import agreed_chunk_bytes
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import FragmentVersion, UpdateName
-from synchronizer_server.compat.peers import WatcherSupport
 
 
 class Subscription(NamedTuple):
@@ -23,14 +22,20 @@ class Subscription(NamedTuple):
     Attributes:
         held: the versions that it has.
         candidates: the digests of values that it has of other fragments, which may be published.
-        support: its abilities.
+        fetches_ranges: whether it fetches updates from shards or relays itself.
+        fetches_parts: whether it is an island that fetches them in parts, also from the leader.
+        wants_one_caught_up: whether it needs only the first `CaughtUp`.
+        max_chunk_bytes: the largest chunk that both sides accept.
         transfer_id: the number by which its stripes find this stream; 0 without stripes.
         num_stripes: the stripes that it is opening now.
     """
 
     held: Sequence[FragmentVersion]
     candidates: Sequence[FragmentVersion]
-    support: WatcherSupport
+    fetches_ranges: bool
+    fetches_parts: bool
+    wants_one_caught_up: bool
+    max_chunk_bytes: int
     transfer_id: int
     num_stripes: int
 
@@ -136,7 +141,10 @@ def decode_watch(request: pb.WatchRequest, *, lends_cuts: bool) -> Operation:
     return Subscription(
         held=request.held,
         candidates=request.guessed,
-        support=WatcherSupport.of(request),
+        fetches_ranges=request.fetches_ranges,
+        fetches_parts=request.fetches_parts,
+        wants_one_caught_up=request.wants_one_caught_up,
+        max_chunk_bytes=agreed_chunk_bytes(request.max_chunk_bytes),
         transfer_id=request.transfer_id,
         num_stripes=request.num_stripes,
     )

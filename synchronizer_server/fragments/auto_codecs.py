@@ -19,9 +19,11 @@ from decoupled_diloco.codecs import (
     get_codec,
     zstd,
 )
-from decoupled_diloco.compat.wire import basic_name
 from synchronizer_server.core.codec_choice import CodecChoice, CodecCost
 from synchronizer_server.core.state import CoreState
+
+_UNMEASURED_CODEC: Final = "int4+zstd"
+"""The choice of ``auto`` until a push has shown a link's speed."""
 
 _PROBE_ELEMENTS: Final = 1 << 17
 _CHUNK_S: Final = 0.1
@@ -40,7 +42,6 @@ def measure_cost(name: str) -> CodecCost:
         codec=name,
         num_bytes=len(codec.encode(probe)) / len(probe),
         cpu_s=min(timer.repeat(repeat=3, number=1)) / len(probe),
-        is_basic=basic_name(name) == name,
     )
 
 
@@ -61,10 +62,6 @@ class AutoCodecs:
     def observe(self, learner_id: str, num_bytes: int, seconds: float) -> None:
         """See `CodecChoice.observe`."""
         self._choice.observe(learner_id, num_bytes, seconds)
-
-    def record_support(self, learner_id: str, *, knows_all: bool) -> None:
-        """See `CodecChoice.record_support`."""
-        self._choice.record_support(learner_id, knows_all=knows_all)
 
     def up(self, learner_id: str, fragment: int) -> str:
         """Returns the codec for a push, chosen for that learner's link."""
@@ -98,5 +95,8 @@ class AutoCodecs:
     def _choose(self, setting: str, learner_ids: Iterable[str], fragment: int) -> str:
         if setting != AUTO:
             return ""
+        learner_ids = list(learner_ids)
+        if self._choice.byte_s(learner_ids) is None:
+            return _UNMEASURED_CODEC
         interval_s = self._state.pace.opening_interval_s()
-        return self._choice.choose(list(learner_ids), self._size_of(fragment), interval_s)
+        return self._choice.choose(learner_ids, self._size_of(fragment), interval_s)

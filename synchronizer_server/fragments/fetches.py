@@ -74,7 +74,7 @@ async def cut_to(
 ) -> list[Update]:
     """Returns the requested elements of updates of ``own``, with the digests of their payloads."""
     start, stop = check_elements(wanted, own)
-    if stop - start < own.num_elements or not all(update.digests for update in plan):
+    if stop - start < own.num_elements or not all(update.known_digest for update in plan):
         return await runner.submit(partial(_parts_of, plan, start - own.start, stop - own.start))
     return plan
 
@@ -112,7 +112,7 @@ def _part_of(update: Update, start: int, stop: int) -> Update:
     is_compressed = len(update.payload) < codec.payload_bounds(update.num_elements)[1]
     vector = _unpacked(update) if codec.is_packed else update.vector()
     payload = cut_payload(codec, vector.within(start, stop), compress=is_compressed)
-    return replace(update, num_elements=stop - start, payload=payload, digests={})
+    return replace(update, num_elements=stop - start, payload=payload, known_digest=b"")
 
 
 @lru_cache(maxsize=2)

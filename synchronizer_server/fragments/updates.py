@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 
 import numpy as np
 
 from decoupled_diloco.codecs import Payload, get_codec, payload_digest
 from decoupled_diloco.kernels import Coded, Floats, bytes_of
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import DigestKind, Version
 
@@ -19,7 +18,7 @@ FULL_CODEC = "fp32"
 """Full fragments are lossless."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+@dataclass(slots=True, kw_only=True, eq=False)
 class Update:
     """One update of a fragment, shared by all watchers.
 
@@ -30,7 +29,7 @@ class Update:
         codec: name of the payload's codec.
         num_elements: elements of the fragment.
         payload: the encoded change, or the published copy itself.
-        digests: the digests of the payload that have been computed so far, by protocol version.
+        known_digest: the digest of the payload; empty until `digest` has computed it.
         range_digest: the digest of the resulting values, if they are only a range of the fragment.
     """
 
@@ -40,7 +39,7 @@ class Update:
     codec: str
     num_elements: int
     payload: Payload
-    digests: dict[int, bytes] = field(default_factory=dict)
+    known_digest: bytes = b""
     range_digest: bytes = b""
 
     @classmethod
@@ -55,11 +54,11 @@ class Update:
             payload=bytes_of(published),
         )
 
-    def digest(self, protocol: int = PROTOCOL_VERSION) -> bytes:
-        """Returns the `payload_digest`. The first call for a protocol reads the whole payload."""
-        if protocol not in self.digests:
-            self.digests[protocol] = payload_digest(self.payload, protocol)
-        return self.digests[protocol]
+    def digest(self) -> bytes:
+        """Returns the `payload_digest`. The first call reads the whole payload."""
+        if not self.known_digest:
+            self.known_digest = payload_digest(self.payload)
+        return self.known_digest
 
     def vector(self) -> Coded:
         """Returns the contents of the payload."""
@@ -79,8 +78,6 @@ class _FragmentHistory:
     state: FragmentState
     full: Update
     chain: deque[Update]
-    # The recent versions, each with the `FragmentState.digests` of its state.
-    digests: deque[tuple[Version, dict[DigestKind, bytes]]]
 
 
 class UpdateHistory:
@@ -113,7 +110,6 @@ class UpdateHistory:
             state,
             Update.full(fragment, version, state.published),
             chain=deque(maxlen=self._num_retained),
-            digests=deque([(version, state.digests)], maxlen=self._num_retained + 1),
         )
 
     @property
@@ -154,7 +150,6 @@ class UpdateHistory:
         history.version = update.result
         history.state = state
         history.full = Update.full(fragment, update.result, state.published)
-        history.digests.append((update.result, state.digests))
         history.chain.append(update)
         while len(history.chain) > 1 and not saves_bytes(history.chain):
             history.chain.popleft()
@@ -186,24 +181,6 @@ class UpdateHistory:
         """Returns the payload of a retained update, or nothing if it is not retained."""
         chain = self._histories[name.fragment].chain if name.fragment < self.num_fragments else ()
         return next((x.payload for x in chain if x.digest() == name.digest), b"")
-
-    # -- peers that know another kind of digest ----------------------------------------------------
-
-    def translate(self, fragment: int, version: Version, kind: DigestKind) -> Version | None:
-        """Returns a retained version with a digest of the given kind, if that has been computed."""
-        for known, digests in self._histories[fragment].digests:
-            if known == version and kind in digests:
-                return replace(version, digest=digests[kind])
-        return version if DigestKind.of(version.digest) is kind else None
-
-    def resolve(self, fragment: int, version: Version) -> Version:
-        """Undoes `translate`. Any other version is returned as it is."""
-        if fragment < self.num_fragments:
-            for known, digests in reversed(self._histories[fragment].digests):
-                is_same = (known.term, known.global_step) == (version.term, version.global_step)
-                if is_same and version.digest in digests.values():
-                    return known
-        return version
 
 
 def saves_bytes(chain: Sequence[Update]) -> bool:

@@ -19,7 +19,6 @@ from decoupled_diloco.telemetry.waits import PAUSED
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.compat.peers import ReporterSupport
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.pushes import SUM_LOST
@@ -344,23 +343,15 @@ class Engine:
             # Deferred, so that the core does not get an event in the middle of its effects.
             asyncio.get_running_loop().call_soon(self.stream_ended, stream)
 
-    def open_stream(
-        self, learner_id: str, incarnation: Incarnation, support: ReporterSupport
-    ) -> ReportStream:
+    def open_stream(self, learner_id: str, incarnation: Incarnation) -> ReportStream:
         """Opens or replaces a learner's report stream, and queues the state of the run on it."""
         before = self.streams.pop(learner_id, None)
         if before is not None:
             before.close()
-        stream = ReportStream(learner_id, incarnation, support)
+        stream = ReportStream(learner_id, incarnation)
         self.streams[learner_id] = stream
         state = self.core.state
-        self.handle(
-            ev.StreamOpened(
-                learner_id=learner_id,
-                incarnation=incarnation,
-                reports_preparing=support.reports_preparing,
-            )
-        )
+        self.handle(ev.StreamOpened(learner_id=learner_id, incarnation=incarnation))
         if state.seeded:
             self._send_schedule([stream], state.committed, state.due_fragments())
         learner = state.roster.find(learner_id)

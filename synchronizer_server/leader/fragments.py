@@ -8,9 +8,8 @@ from typing import Final, Protocol
 
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.versions import DigestKind, Version
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.capacity.flattening import Hub
-from synchronizer_server.compat.peers import ShardSupport
 from synchronizer_server.compat.watch import RangeFetch
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
@@ -53,10 +52,6 @@ class Fragments(Protocol):
     @property
     def hub(self) -> Hub:
         """The cores and memory that are available for flattening."""
-
-    @property
-    def support(self) -> ShardSupport:
-        """The features that all shards support. Shards from before release 0.5.0 lack some."""
 
     @property
     def max_parts(self) -> int:
@@ -164,19 +159,8 @@ class Fragments(Protocol):
 
     # -- readers ----------------------------------------------------------------------------------
 
-    async def updates_for(
-        self, fragment: int, held: Version | None, kind: DigestKind
-    ) -> Sequence[tuple[Update, Version]]:
-        """Returns the updates that bring a watcher to the published version, or none for now.
-
-        Args:
-            fragment: the fragment.
-            held: the version that the watcher holds, as the watcher names it.
-            kind: the kind of digest that the watcher checks.
-
-        Returns:
-            Each update, with its result under the kind of digest that the watcher checks.
-        """
+    async def updates_for(self, fragment: int, held: Version | None) -> Sequence[Update]:
+        """Returns the updates from ``held`` to the published version, or none for now."""
 
     def fetch_range(
         self, fetch: RangeFetch, stripes: WatchStripes

@@ -8,9 +8,10 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from decoupled_diloco.compat.wire import negotiate
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
 from decoupled_diloco.layout import Layout, TensorSpec, first_difference
-from decoupled_diloco.protocol import PROTOCOL_VERSION, agree, protocol_range
+from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.frozen import FrozenTensor, frozen_from
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
@@ -144,7 +145,7 @@ class JoinHandler:
         check_count(request.data_length, "data_length")
         if request.site:
             check_site(request.site)
-        protocol = self._agree(request)
+        protocol = negotiate(request, us="the synchronizer", them="the learner")
         self._check_run(request)
         if request.relays_claim:
             # The learner only relays a claim. A new incarnation would fence the one it uses.
@@ -235,11 +236,6 @@ class JoinHandler:
         while len(self._granted) > _MAX_REMEMBERED:
             self._granted.popitem(last=False)
 
-    def _agree(self, request: pb.JoinRequest) -> int:
-        """Returns the protocol version to use with a learner."""
-        theirs = protocol_range(request.protocol_version, request.newest_protocol_version)
-        return agree(theirs, us="the synchronizer", them="the learner")
-
     def _check_run(self, request: pb.JoinRequest) -> None:
         run_id = self._engine.deps.settings.run_id
         if request.run_id and request.run_id != run_id:
@@ -325,10 +321,6 @@ class JoinHandler:
         tensors = trainable + shared
         if engine.layout is None:
             settings = engine.deps.settings
-            replicas = engine.deps.replicas
-            if replicas is not None and not replicas.leader.allows_auto_strategy:
-                # A standby computes the layout from its settings, which the handshake has compared.
-                settings = settings.resolved()
             first = await runner.submit(
                 lambda: first_layout(settings, tensors, request.layout_fingerprint, self._has_room)
             )

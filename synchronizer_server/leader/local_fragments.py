@@ -16,9 +16,8 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.versions import DigestKind, Version
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.capacity.flattening import Hub
-from synchronizer_server.compat.peers import ShardSupport
 from synchronizer_server.compat.watch import RangeFetch
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
@@ -48,7 +47,6 @@ class LocalFragments:
     """The `Fragments` of a synchronizer without shards. Their files are in its own store."""
 
     addresses: Final = ()
-    support: Final = ShardSupport.common_to(())
     is_serving: Final = True
     shard_pushes: Final = None
 
@@ -244,31 +242,9 @@ class LocalFragments:
 
     # -- readers ----------------------------------------------------------------------------------
 
-    async def updates_for(
-        self, fragment: int, held: Version | None, kind: DigestKind
-    ) -> Sequence[tuple[Update, Version]]:
-        """See `Fragments`. SHA-256 is computed only for the watchers that need it."""
-        updates = self._updates
-        if held is not None:
-            if updates.version(fragment).may_equal(held):
-                await self._compute_digest(fragment, DigestKind.of(held.digest))
-            held = updates.resolve(fragment, held)
-        plan = updates.plan(fragment, held)
-        full = updates.full(fragment)
-        if kind is DigestKind.XXH3 or not plan:
-            return [(x, x.result) for x in plan]
-        digest = await self._compute_digest(fragment, kind)
-        newest = Version(full.result.term, full.result.global_step, digest)
-        results = [updates.translate(fragment, x.result, kind) for x in plan[:-1]]
-        known = [x for x in (*results, newest) if x is not None]
-        return list(zip(plan, known, strict=True)) if len(known) == len(plan) else [(full, newest)]
-
-    async def _compute_digest(self, fragment: int, kind: DigestKind) -> bytes:
-        """Returns a digest of the version that is published now."""
-        state = self._updates.state(fragment)
-        if kind not in state.digests:
-            await self._committer.digest_runner.submit(partial(state.digest, kind))
-        return state.digests[kind]
+    async def updates_for(self, fragment: int, held: Version | None) -> Sequence[Update]:
+        """See `Fragments`."""
+        return self._updates.plan(fragment, held)
 
     async def fetch_range(
         self, fetch: RangeFetch, stripes: WatchStripes

@@ -126,7 +126,7 @@ def _opened(engine: Engine, key: PushKey, header: pb.PushHeader) -> ev.PushOpene
     return ev.PushOpened(
         key=key,
         term=header.term,
-        base=engine.updates.resolve(key.fragment, version_from(header.base)),
+        base=version_from(header.base),
         local_step=check_count(header.local_step, "a local step"),
         num_tokens=header.num_tokens,
         num_steps=header.num_steps,

@@ -83,7 +83,6 @@ class RoundWork:
         self._fragments = fragments
         self._handle = handle
         self._quiet_until = 0  # a series of damped rounds is logged once
-        self._has_warned = False
         self._budget: FlatteningBudget | None = None
         self.codecs = codecs
         self.frozen = FrozenPieces()
@@ -156,34 +155,22 @@ class RoundWork:
     def _frozen_in(self, global_step: int) -> list[int]:
         """Returns the indices of the frozen pieces, which a round must not change."""
         round_ = self._deps.core.state.round(global_step)
-        frozen = [] if round_ is None else self.frozen.of(round_, self._deps.core.state.roster)
-        if not frozen or self._fragments.support.can_freeze:
-            return frozen
-        if not self._has_warned:
-            logger.warning(
-                "frozen layers may move, as a synchronizer shard is too old; upgrade the shards"
-            )
-        self._has_warned = True
-        return []
+        return [] if round_ is None else self.frozen.of(round_, self._deps.core.state.roster)
 
     def _damping(self, global_step: int) -> float:
         """Returns the factor of a round's merged gradient, and reports one below 1."""
         round_ = self._deps.core.state.round(global_step)
         if round_ is None or round_.damping == 1:
             return 1.0
-        if self._fragments.support.can_damp:
-            self._deps.journal.write("damped", global_step=global_step, factor=round_.damping)
-            action = f"its outer gradient is scaled by {round_.damping:.2f}"
-        else:
-            # A fragment is damped as a whole or not at all, or its tape would not replay.
-            self._handle(ev.DampingSkipped(global_step=global_step))
-            action = (
-                "the loss may rise, because a synchronizer shard is too old to damp it; "
-                "upgrade the shards"
-            )
+        self._deps.journal.write("damped", global_step=global_step, factor=round_.damping)
         if global_step > self._quiet_until:
             log = logger.info if round_.damping < 1 else logger.warning
-            log("round %d has unusually long pushes or few learners: %s", global_step, action)
+            log(
+                "round %d has unusually long pushes or few learners: its outer gradient is scaled "
+                "by %.2f",
+                global_step,
+                round_.damping,
+            )
         self._quiet_until = global_step + self._deps.core.state.num_fragments
         return round_.damping
 

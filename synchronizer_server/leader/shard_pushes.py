@@ -14,7 +14,6 @@ from functools import partial
 from decoupled_diloco.codecs import Payload, cut_payload, get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Range
-from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.raw_chunks import raw_messages
 from decoupled_diloco.rpc.wire import incarnation_to, malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -186,7 +185,7 @@ def _cut(name: str, payload: Payload, ranges: Sequence[Range]) -> Parts:
             codec=name,
             num_elements=part.num_elements,
             payload_bytes=len(data),
-            digest=payload_digest(data, PROTOCOL_VERSION),
+            digest=payload_digest(data),
         )
         encodings.append(encoding)
         payloads.append(data)

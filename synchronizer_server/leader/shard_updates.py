@@ -14,7 +14,7 @@ from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.kernels import Coded
 from decoupled_diloco.rpc.range_updates import RangeUpdate, range_request
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.versions import DigestKind, Version, copy_digest
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.commits import Committer
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
@@ -36,13 +36,9 @@ async def whole_update(
     committer: Committer,
     codecs: AutoCodecs,
     fragment: int,
-    *,
     held: Version | None,
-    kind: DigestKind,
-) -> tuple[Update, Version]:
+) -> Update:
     """Assembles one update from the shards' ranges, for `Fragments.updates_for`.
-
-    SHA-256 needs the whole published copy, so it costs 4 bytes per parameter in every round.
 
     Raises:
         DilocoError: a shard is missing or has moved on.
@@ -51,19 +47,11 @@ async def whole_update(
     gather = partial(_gather, group, committer.tensors_runner, codecs)
     version = updates.version(fragment)
     newest = updates.newest_update(fragment)
-    digests = updates.state(fragment).digests
-    delta = full = None
-    if newest is not None and held is not None and newest.base == updates.resolve(fragment, held):
-        delta = await gather(newest)
-    if delta is None or kind not in digests:
-        full = await gather(_full(fragment, version, group))
-        assert full is not None, "a shard sends the whole range to a watcher without any"
-    if full is not None and kind not in digests:
-        hashing = partial(copy_digest, memoryview(full.payload), kind)
-        digests[kind] = await committer.digest_runner.submit(hashing)
-    update = delta or full
-    assert update is not None, "one of them was gathered"
-    return update, replace(version, digest=digests[kind])
+    if newest is not None and newest.base == held and (delta := await gather(newest)):
+        return delta
+    full = await gather(_full(fragment, version, group))
+    assert full is not None, "a shard sends the whole range to a watcher without any"
+    return full
 
 
 def _full(fragment: int, version: Version, group: Group) -> Update:
@@ -98,7 +86,7 @@ async def _gather(
             return None
     compress = codecs.compresses(update.codec)
     payload = await runner.submit(partial(codec.pack, plain, size, compress=compress))
-    return replace(update, payload=payload, digests={})
+    return replace(update, payload=payload, known_digest=b"")
 
 
 def _put(received: RangeUpdate, whole: Coded) -> bool:

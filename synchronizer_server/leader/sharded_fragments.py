@@ -30,9 +30,8 @@ from decoupled_diloco.v1.synchronizer_pb2 import (
     PushResponse,
     WatchResponse,
 )
-from decoupled_diloco.values.versions import DigestKind, Version
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.capacity.flattening import NO_KERNELS, Hub
-from synchronizer_server.compat.peers import ShardSupport, knows_flattening
 from synchronizer_server.compat.watch import RangeFetch
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
@@ -113,17 +112,9 @@ class ShardedFragments:
     def hub(self) -> Hub:
         """See `Fragments`."""
         infos = [view.info for view in self._shards.views]
-        if not all(knows_flattening(x, self._deps.settings) for x in infos):
-            obstacle = "a synchronizer shard is too old for it; upgrade the shards"
-        else:
-            obstacle = self._apart if all(x.has_c_kernels for x in infos) else NO_KERNELS
+        obstacle = self._apart if all(x.has_c_kernels for x in infos) else NO_KERNELS
         memory = tuple(x.memory_limit_bytes or math.inf for x in infos)
         return Hub(min(x.cores for x in infos), memory, obstacle)
-
-    @property
-    def support(self) -> ShardSupport:
-        """See `Fragments`."""
-        return ShardSupport.common_to([view.support for view in self._shards.views])
 
     @property
     def max_parts(self) -> int:
@@ -226,9 +217,7 @@ class ShardedFragments:
 
         Otherwise each attempt to flatten would end the group, and no round would ever be merged.
         """
-        settings = self._deps.settings
-        is_needed = may_skip_flattening(settings) and group.can_flatten(settings)
-        if is_needed and group is not self._checked:
+        if may_skip_flattening(self._deps.settings) and group is not self._checked:
             self._apart = await group.reach_peers()
             self._checked = group
             if self._apart:
@@ -429,19 +418,12 @@ class ShardedFragments:
 
     # -- readers ----------------------------------------------------------------------------------
 
-    async def updates_for(
-        self, fragment: int, held: Version | None, kind: DigestKind
-    ) -> Sequence[tuple[Update, Version]]:
+    async def updates_for(self, fragment: int, held: Version | None) -> Sequence[Update]:
         """See `Fragments`. Returns none, after a pause, if a shard is missing or has moved on."""
         try:
             async with self._relaying:
                 update = await whole_update(
-                    self.connected(),
-                    self._deps.committer,
-                    self._codecs,
-                    fragment,
-                    held=held,
-                    kind=kind,
+                    self.connected(), self._deps.committer, self._codecs, fragment, held
                 )
         except DilocoError:
             await asyncio.sleep(RETRY_S)
@@ -457,8 +439,7 @@ class ShardedFragments:
 
     async def keep_only(self, versions: Collection[FragmentVersion]) -> None:
         """See `Fragments`."""
-        if self.support.keeps_cuts:  # A shard may have returned with a release before 0.5.0.
-            await self.connected().keep_only(versions)
+        await self.connected().keep_only(versions)
 
     def update_bytes(self, newest: Update) -> int:
         """See `Fragments`."""

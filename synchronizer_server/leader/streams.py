@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.compat.peers import ReporterSupport
 
 _MAX_QUEUED = 1024
 
@@ -20,16 +19,14 @@ class ReportStream:
     Args:
         learner_id: the learner.
         incarnation: the incarnation that opened the stream.
-        support: the learner's abilities.
 
     Attributes:
         closed: whether the stream has stopped sending and receiving.
     """
 
-    def __init__(self, learner_id: str, incarnation: Incarnation, support: ReporterSupport) -> None:
+    def __init__(self, learner_id: str, incarnation: Incarnation) -> None:
         self.learner_id = learner_id
         self.incarnation = incarnation
-        self._support = support
         self._queue: deque[pb.ReportResponse] = deque()
         self._changed = asyncio.Event()
         self._error: Exception | None = None
@@ -48,7 +45,7 @@ class ReportStream:
         if self._queue and self._queue[-1].HasField("schedule"):
             if message.HasField("schedule"):
                 self._queue.pop()
-            elif message.HasField("pull") and self._support.reads_pull_schedule:
+            elif message.HasField("pull"):
                 message.pull.schedule.CopyFrom(self._queue.pop().schedule)
         if len(self._queue) < _MAX_QUEUED:
             self._queue.append(message)

@@ -12,7 +12,6 @@ from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.rpc.wire import held_from, incarnation_from, version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.values.versions import Version
 from synchronizer_server.compat.watch import (
     CutLoan,
     PayloadFetch,
@@ -43,7 +42,7 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
     check_id(request.watcher_id, "watcher_id")
     learner_id = _learner(engine, request)
     is_seeded = engine.core.state.seeded
-    lends_cuts = is_seeded and engine.fragments.support.keeps_cuts and not engine.closed
+    lends_cuts = is_seeded and not engine.closed
     operation = decode_watch(request, lends_cuts=lends_cuts)
     _check_run(engine, request)
     match operation:
@@ -157,7 +156,7 @@ async def _serve_updates(
                 if sent and engine.closed and not engine.fragments.is_serving:
                     raise engine.close_error  # or it would wait for the shards for ever
                 if not sent and wants_caught_up:
-                    wants_caught_up = not watcher.support.wants_one_caught_up
+                    wants_caught_up = not subscription.wants_one_caught_up
                     yield pb.WatchResponse(caught_up=pb.CaughtUp(clock=engine.clock_message()))
             if not sent:
                 if not engine.closed:  # or it was closed while this watcher was being served
@@ -173,11 +172,7 @@ def _hold_watch(engine: Engine, learner_id: str | None) -> contextlib.AbstractCo
 
 
 class _Watcher:
-    """The versions that one watcher holds, under the digests that it knows them by.
-
-    The watcher's digests may be of another `DigestKind` than the leader's, because it supports only
-    that kind or has read them from a checkpoint.
-    """
+    """The versions that one watcher holds."""
 
     def __init__(
         self,
@@ -190,20 +185,18 @@ class _Watcher:
         self._stripes = stripes
         self._learner_id = learner_id
         self._yielder = Yielder(engine.core.state, engine.deps.clock)
-        self.support = subscription.support
+        self._subscription = subscription
         self._announces = False
         self._candidates = held_from(subscription.candidates, engine.updates.num_fragments)
         self._held = self._candidates | held_from(subscription.held, engine.updates.num_fragments)
-        if learner_id is not None:
-            engine.rounds.codecs.record_support(learner_id, knows_all=self.support.knows_all_codecs)
 
     def stale_fragments(self) -> list[int]:
         """Returns the fragments that differ at the watcher, least recently updated first."""
         versions = self._engine.updates.versions()
         stale = [
-            i
-            for i, x in enumerate(versions)
-            if x is not self._held.get(i) and x != self._resolved(i)
+            fragment
+            for fragment, version in enumerate(versions)
+            if version is not (held := self._held.get(fragment)) and version != held
         ]
         return sorted(stale, key=lambda i: versions[i].global_step)
 
@@ -211,7 +204,7 @@ class _Watcher:
         """Yields a fragment's new updates, once the watcher is below its limit of bytes."""
         engine = self._engine
         name = self._learner_id or ""
-        held = self._resolved(fragment)
+        held = self._held.get(fragment)
         lineage = engine.core.state.lineage
         if held is None or not lineage.retains(fragment, lineage.own(fragment, held)):
             # Throttle whole fragments, but only so much that the first one can still be brought up
@@ -221,20 +214,17 @@ class _Watcher:
             yield pb.WatchResponse(header=announcement)
             return
         await engine.outflow.room(name, _most_bytes(engine, self._learner_id))
-        kind = self.support.digest_kind
-        planned = await engine.fragments.updates_for(fragment, self._held.get(fragment), kind)
-        with engine.outflow.sending(name, sum(len(update.payload) for update, _ in planned)):
-            for update, result in planned:
-                if self.support.protocol not in update.digests:
-                    await engine.deps.committer.digest_runner.submit(
-                        partial(update.digest, self.support.protocol)
-                    )
-                header = self._header(update, result)
+        planned = await engine.fragments.updates_for(fragment, held)
+        with engine.outflow.sending(name, sum(len(update.payload) for update in planned)):
+            for update in planned:
+                if not update.known_digest:
+                    await engine.deps.committer.digest_runner.submit(update.digest)
+                header = self._header(update)
                 async for message in self._stripes.send(
                     header, update.payload, self._chunk_bytes()
                 ):
                     yield message
-                self._held[fragment] = result
+                self._held[fragment] = update.result
                 self._count(len(update.payload), update.codec, is_relayed=False)
 
     def _count(self, num_bytes: int, codec: str, *, is_relayed: bool) -> None:
@@ -245,13 +235,13 @@ class _Watcher:
     def _announce(self, fragment: int) -> pb.UpdateHeader | None:
         """Returns a header without a payload, if the watcher has the values or fetches them."""
         engine = self._engine
-        support = self.support
-        route = engine.sites.route(self._learner_id) if support.fetches_ranges else None
+        wanted = self._subscription
+        route = engine.sites.route(self._learner_id) if wanted.fetches_ranges else None
         addresses, max_parts = route or (engine.fragments.addresses, engine.fragments.max_parts)
-        max_parts *= support.fetches_parts
+        max_parts *= wanted.fetches_parts
         # The watcher may skip an announced version, so we no longer know which base it holds. Once
         # one version has been announced, announce all later versions too.
-        self._announces |= bool(max_parts or (support.fetches_ranges and addresses))
+        self._announces |= bool(max_parts or (wanted.fetches_ranges and addresses))
         version = engine.updates.version(fragment)
         candidate = self._candidates.pop(fragment, None)
         if candidate is None or candidate.digest != version.digest:
@@ -282,23 +272,19 @@ class _Watcher:
 
     def _chunk_bytes(self) -> int:
         carried = self._engine.rounds.codecs.chunk_bytes(self._learner_id or "")
-        return min(carried, self.support.max_chunk_bytes)
+        return min(carried, self._subscription.max_chunk_bytes)
 
-    def _resolved(self, fragment: int) -> Version | None:
-        held = self._held.get(fragment)
-        return None if held is None else self._engine.updates.resolve(fragment, held)
-
-    def _header(self, update: Update, result: Version) -> pb.UpdateHeader:
+    def _header(self, update: Update) -> pb.UpdateHeader:
         return pb.UpdateHeader(
             kind=pb.UPDATE_KIND_FULL if update.base is None else pb.UPDATE_KIND_DELTA,
             fragment=update.fragment,
             base=None if update.base is None else version_to(self._held[update.fragment]),
-            result=version_to(result),
+            result=version_to(update.result),
             encoding=types_pb2.Encoding(
-                codec=self.support.codec_name(update.codec),
+                codec=update.codec,
                 num_elements=update.num_elements,
                 payload_bytes=len(update.payload),
-                digest=update.digest(self.support.protocol),
+                digest=update.digest(),
             ),
             clock=self._engine.clock_message(),
         )

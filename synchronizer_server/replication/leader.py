@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Final
 
+from decoupled_diloco.compat.wire import negotiate
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.wire import held_from, malformed
@@ -20,7 +21,6 @@ from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1.synchronizer_pb2 import WatchRequest
 from decoupled_diloco.values.curves import Curves
-from synchronizer_server.compat.peers import StandbySupport
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.commit_barrier import CommitBarrier
@@ -100,8 +100,6 @@ class ReplicationLeader:
         self._changes = ChangeLogger(logger)
         self.num_unproven = 0
         self.num_callers_needed: int | None = None
-        self.allows_auto_strategy = True
-        """Whether every standby that has connected in this term knows the strategy ``auto``."""
         self.protocols: dict[str, int] = {}
         self.stripes = StripedWatches()
 
@@ -141,19 +139,19 @@ class ReplicationLeader:
         return 2 if self._outboxes else 1
 
     def send_buffers(self, buffers: BufferSet) -> None:
-        """Queues the newest buffers for every standby that keeps them; never waits."""
+        """Queues the newest buffers for every standby; never waits."""
         self._buffers = buffers
         for outbox in self._outboxes.values():
             outbox.wake()
 
     def send_positions(self, positions: Positions) -> None:
-        """Queues the newest data positions for every standby that keeps them; never waits."""
+        """Queues the newest data positions for every standby; never waits."""
         self._positions = positions
         for outbox in self._outboxes.values():
             outbox.wake()
 
     def send_curves(self, curves: Curves) -> None:
-        """Queues the newest curves for every standby that keeps them; never waits."""
+        """Queues the newest curves for every standby; never waits."""
         self._curves = curves
         for outbox in self._outboxes.values():
             outbox.wake()
@@ -187,11 +185,11 @@ class ReplicationLeader:
         yield challenge_message(self._claim, nonce)
         hello = (await self._limits.opening("replicate", requests, "a replication stream")).hello
         handshake = self._authenticate(hello, nonce)
-        support = StandbySupport.of(hello)
-        outbox = self._open(hello, support)
+        protocol = negotiate(hello, us="the leader", them=f"standby {hello.standby_id}")
+        outbox = self._open(hello, protocol)
         reader = asyncio.ensure_future(self._read(outbox, requests))
         try:
-            messages = self._messages(outbox, handshake, support)
+            messages = self._messages(outbox, handshake, protocol)
             named = WatchRequest(transfer_id=hello.transfer_id)
             messages = self.stripes.spread(None, named, pb.ReplicateResponse, messages)
             async with contextlib.aclosing(messages):
@@ -229,9 +227,8 @@ class ReplicationLeader:
             )
         return handshake
 
-    def _open(self, hello: pb.ReplicateHello, support: StandbySupport) -> Outbox:
+    def _open(self, hello: pb.ReplicateHello, protocol: int) -> Outbox:
         standby_id = hello.standby_id
-        protocol = support.protocol
         self._changes.log(standby_id, "protocol", f"{standby_id}: protocol {protocol}")
         self._check_claim(claim_from(hello.claim))
         if self._error is not None:
@@ -250,12 +247,9 @@ class ReplicationLeader:
             )
         num_fragments = len(self._newest.record.versions) if self._newest is not None else 0
         held = held_from(hello.held, num_fragments)
-        outbox = Outbox(
-            standby_id, held, behind=self._newest is not None, applies_log=support.applies_log
-        )
+        outbox = Outbox(standby_id, held, behind=self._newest is not None)
         self._outboxes[standby_id] = outbox
         self.protocols[standby_id] = protocol
-        self.allows_auto_strategy &= support.knows_auto_strategy
         self._events.connected(standby_id)
         return outbox
 
@@ -304,7 +298,7 @@ class ReplicationLeader:
                 raise malformed("expected an acknowledgement")
 
     async def _messages(
-        self, outbox: Outbox, handshake: Handshake, support: StandbySupport
+        self, outbox: Outbox, handshake: Handshake, protocol: int
     ) -> AsyncGenerator[pb.ReplicateResponse, None]:
         described = self._description
         describe_run = functools.partial(
@@ -312,18 +306,11 @@ class ReplicationLeader:
             self._claim,
             settings=self._settings,
             proof=handshake.leader_signature(self._key),
-            protocol=support.protocol,
+            protocol=protocol,
             shard_addresses=self._shard_addresses,
         )
         yield describe_run(description=described)
-        shipper = Shipper(
-            self._claim,
-            self._runner,
-            self._known,
-            self._damaged,
-            trail=self._trail,
-            support=support,
-        )
+        shipper = Shipper(self._claim, self._runner, self._known, self._damaged, trail=self._trail)
         sent_buffers = None
         sent_files: dict[str, object] = {}
         while not outbox.closed:
@@ -333,17 +320,13 @@ class ReplicationLeader:
             if (in_sync := outbox.take_state()) is not None:
                 yield self._notice(in_sync=in_sync)
             # Buffers go first, so that a standby with the seed also has the initial buffers.
-            if (
-                support.keeps_buffers
-                and self._buffers is not None
-                and self._buffers is not sent_buffers
-            ):
+            if self._buffers is not None and self._buffers is not sent_buffers:
                 sent_buffers = self._buffers
                 for part in sent_buffers.messages():
                     yield pb.ReplicateResponse(buffers=part)
                     if (in_sync := outbox.take_state()) is not None:
                         yield self._notice(in_sync=in_sync)
-            async for message in self._with_notices(outbox, self._new_files(support, sent_files)):
+            async for message in self._with_notices(outbox, self._new_files(sent_files)):
                 yield message
             shipment = outbox.take(None if self._newest is None else self._newest.cut)
             if shipment is None:
@@ -355,18 +338,17 @@ class ReplicationLeader:
                 async for message in sent:
                     yield message
 
-    async def _new_files(self, support: StandbySupport, sent: dict[str, object]) -> Messages:
+    async def _new_files(self, sent: dict[str, object]) -> Messages:
         """Yields the data positions and the curves, unless ``sent`` has them by their field."""
-        positions = self._positions if support.keeps_positions else None
+        positions = self._positions
         if positions is not None and positions is not sent.get("positions"):
             sent["positions"] = positions
             for part in await _parts_of(positions.encode):
                 yield pb.ReplicateResponse(positions=part)
-        curves = self._curves if support.keeps_curves else None
+        curves = self._curves
         if curves is not None and curves is not sent.get("curves"):
             sent["curves"] = curves
-            readable = curves.with_first_names(support.max_curve_names)
-            for part in await _parts_of(partial(encode_curves, readable)):
+            for part in await _parts_of(partial(encode_curves, curves)):
                 yield pb.ReplicateResponse(curves=part)
 
     async def _with_notices(self, outbox: Outbox, messages: Messages) -> Messages:

@@ -8,15 +8,17 @@ Each of these is a header and chunks of at most 1 MiB.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Final
 
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.codecs.chunks import payload_digest
+from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.kernels import Floats, bytes_of
 from decoupled_diloco.layout import AUTO
-from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED, ProtocolRange, ours
+from decoupled_diloco.outer.state import MAX_EXTRA
+from decoupled_diloco.protocol import PROTOCOL_VERSION, ProtocolRange, ours
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.rpc.raw_chunks import raw_messages
 from decoupled_diloco.rpc.wire import malformed
@@ -25,7 +27,6 @@ from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.canonical import canonical_json
-from synchronizer_server.compat.peers import comparable_settings, settings_as_text
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.strict_json import strict_json
 from synchronizer_server.store.base import RunDescription
@@ -35,6 +36,9 @@ from synchronizer_server.store.run_layout import settings_for
 
 TENSOR_NAMES: Final = ("published", "residual", "momentum")
 GRADIENT: Final = "gradient"
+
+MAX_ENTRIES: Final = 4 * (len(TENSOR_NAMES) + MAX_EXTRA)
+"""More log entries of a fragment would be larger than its state, under any outer optimizer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -92,16 +96,12 @@ def run_message(
     run = pb.ReplicateRun(
         claim=claim.to_proto(),
         description_json="" if description is None else _description_json(description),
-        settings_json=canonical_json(
-            settings_as_text(settings_for(description, settings), protocol)
-        ),
+        settings_json=canonical_json(_as_text(settings_for(description, settings))),
         proof=proof,
         protocol_version=protocol,
-        takes_progress=True,
-        offers_stripes=True,
         shard_addresses=shard_addresses,
     )
-    return pb.ReplicateResponse(run=run)
+    return pb.ReplicateResponse(run=with_flags(run))
 
 
 def state_message(*, in_sync: bool, num_callers_needed: int | None = None) -> pb.ReplicateResponse:
@@ -110,9 +110,7 @@ def state_message(*, in_sync: bool, num_callers_needed: int | None = None) -> pb
     return pb.ReplicateResponse(state=state)
 
 
-def record_message(
-    claim: Claim, record: RoundRecord, num_tensors: int, *, is_compact: bool = False
-) -> pb.ReplicateResponse:
+def record_message(claim: Claim, record: RoundRecord, num_tensors: int) -> pb.ReplicateResponse:
     """Announces a record, and the number of tensors and log entries that follow it."""
     message = pb.ReplicateRecord(
         claim=claim.to_proto(),
@@ -120,18 +118,12 @@ def record_message(
         global_step=record.global_step,
         record_json=record_to_json(record),
         num_tensors=num_tensors,
-        is_compact=is_compact,
     )
-    return pb.ReplicateResponse(record=message)
+    return pb.ReplicateResponse(record=with_flags(message))
 
 
 def encode_tensor(
-    fragment: int,
-    name: str,
-    vector: Floats,
-    protocol: int = UNNEGOTIATED,
-    *,
-    is_fresh: bool = False,
+    fragment: int, name: str, vector: Floats, *, is_fresh: bool = False
 ) -> EncodedTensor:
     """Encodes a vector of a state, fp32 [n], without a copy. Call it off the event loop."""
     payload = bytes_of(vector).toreadonly()
@@ -139,7 +131,7 @@ def encode_tensor(
         codec="fp32",
         num_elements=len(vector),
         payload_bytes=len(payload),
-        digest=payload_digest(payload, protocol),
+        digest=payload_digest(payload),
     )
     header = pb.ReplicateTensor(fragment=fragment, name=name, encoding=encoding, is_fresh=is_fresh)
     return EncodedTensor(header=pb.ReplicateResponse(tensor=header), payload=payload)
@@ -165,6 +157,9 @@ def encode_entry(fragment: int, entry: LogEntry) -> EncodedTensor:
 def check_settings(text: str, settings: RunSettings, leader: ProtocolRange) -> None:
     """Compares the leader's settings with ours.
 
+    A setting that only a newer leader knows is ignored. One that the leader leaves out counts as
+    its default, because any other value would change the run at a failover.
+
     Args:
         text: the leader's settings, a JSON object.
         settings: the standby's settings.
@@ -173,20 +168,27 @@ def check_settings(text: str, settings: RunSettings, leader: ProtocolRange) -> N
     Raises:
         DilocoError: MALFORMED; UsageError CONFIG_CONFLICT, naming the settings that differ.
     """
-    mine, theirs = comparable_settings(settings, _json_object(text, "settings of the run"), leader)
-    if settings.strategy == AUTO and "strategy" in theirs:
+    mine = _as_text(settings)
+    theirs = _as_text(RunSettings()) | _json_object(text, "settings of the run")
+    if leader.newest > PROTOCOL_VERSION:
+        theirs = {name: theirs[name] for name in mine}
+    if settings.strategy == AUTO:
         mine["strategy"] = theirs["strategy"]
     different = [
-        f"{name} is {mine.get(name, 'not known')} here and {theirs.get(name, 'not known')} at the "
-        "leader"
-        for name in sorted({*mine, *theirs})
-        if name not in mine or name not in theirs or mine[name] != theirs[name]
+        f"{name} is {mine.get(name, 'not known')} here and {theirs[name]} at the leader"
+        for name in sorted(theirs)
+        if name not in mine or mine[name] != theirs[name]
     ]
     if different:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"{'; '.join(different)}: start all synchronizers of a run with the same settings",
         )
+
+
+def _as_text(settings: RunSettings) -> dict[str, object]:
+    """Returns the settings as they travel. They are text, because JSON has no infinity."""
+    return {name: str(value) for name, value in asdict(settings).items()}
 
 
 def check_num_shards(of_leader: int, of_standby: int) -> None:

@@ -49,16 +49,12 @@ class Outbox:
         standby_id: the standby's id.
         held: version that the standby holds of each fragment.
         behind: whether it begins with the newest cut.
-        applies_log: whether the standby accepts log entries instead of states.
 
     Attributes:
         acked_step: the global step of the last record that it acknowledged; -1 before the first.
     """
 
-    def __init__(
-        self, standby_id: str, held: Mapping[int, Version], *, behind: bool, applies_log: bool
-    ) -> None:
-        self.applies_log = applies_log
+    def __init__(self, standby_id: str, held: Mapping[int, Version], *, behind: bool) -> None:
         self.standby_id = standby_id
         self.acked_step = -1
         self._held = dict(held)
@@ -104,7 +100,7 @@ class Outbox:
         if self._behind or self._closed:
             return
         if len(self._waiting) < MAX_RECORDS:
-            entries = persisted.entries if self.applies_log else {}
+            entries = persisted.entries
             states = {p: x for p, x in persisted.fragments.items() if p not in entries}
             fragments = tuple(sorted(persisted.fragments))
             self._waiting.append(
@@ -126,7 +122,7 @@ class Outbox:
             self._catch_up = (newest.record.term, newest.record.global_step)
             # The standby's shards fetch what the leader's shards hold.
             versions = enumerate(() if newest.num_shards > 1 else newest.record.versions)
-            lacks = tuple(p for p, x in versions if not x.may_equal(self._held.get(p)))
+            lacks = tuple(p for p, x in versions if x != self._held.get(p))
             shipment = Shipment(cut=newest, fragments=lacks, held=self._held)
             self._behind = False
         elif self._catch_up in self._unacked and self._waiting[0].cut.num_shards > 1:

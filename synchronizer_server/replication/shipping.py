@@ -15,10 +15,9 @@ from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.fragment_log import FileId
 from decoupled_diloco.v1 import replication_pb2 as pb
-from decoupled_diloco.values.versions import DigestKind, Version
-from synchronizer_server.compat.peers import StandbySupport
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.messages import (
+    MAX_ENTRIES,
     TENSOR_NAMES,
     EncodedTensor,
     encode_entry,
@@ -54,7 +53,6 @@ class Shipper:
         damaged: the fragments whose files could not be read in this term, shared by all streams.
             They are sent from memory.
         trail: the log entries that are kept for standbys, up to the newest record.
-        support: the standby's abilities.
     """
 
     def __init__(
@@ -65,16 +63,12 @@ class Shipper:
         damaged: set[int],
         *,
         trail: LogTrail,
-        support: StandbySupport,
     ) -> None:
         self._claim = claim
         self._runner = runner
         self._newest = newest
         self._damaged = damaged
         self._trail = trail
-        self._support = support
-        self._protocol = support.protocol
-        self._translated: dict[int, Version] = {}
 
     def messages(self, shipment: Shipment) -> Messages:
         """Yields a record and its tensors. Call it right after `Outbox.take`, without awaiting.
@@ -83,12 +77,10 @@ class Shipper:
             DilocoError: UNAVAILABLE if a file cannot be read. The next stream sends that fragment
                 from memory.
         """
-        states = shipment.states if shipment.held is None else self._newest().fragments
-        if not self._support.applies_log:
-            return self._with_states(shipment, dict(states))
         if shipment.held is None:
             return self._with_log(shipment, LogTrail())
-        states = {p: states[p] for p in self._damaged.intersection(shipment.fragments)}
+        newest = self._newest().fragments
+        states = {p: newest[p] for p in self._damaged.intersection(shipment.fragments)}
         return self._with_log(dataclasses.replace(shipment, states=states), self._trail.copy())
 
     async def _with_log(self, shipment: Shipment, trail: LogTrail) -> Messages:
@@ -105,7 +97,7 @@ class Shipper:
                 sum(len(plan.entries) for plan in plans),
                 sum(bool(plan.names) for plan in plans),
             )
-        yield record_message(self._claim, shipment.cut.record, count, is_compact=True)
+        yield record_message(self._claim, shipment.cut.record, count)
         reach(FaultPoint.MID_REPLICATE)
         for fragment, plan in zip(shipment.fragments, plans, strict=True):
             for job in await self._jobs(shipment, fragment, plan):
@@ -133,7 +125,7 @@ class Shipper:
             most = max_catch_up_bytes(self._newest().fragments[fragment])
             find = partial(shipment.cut.entries_since, fragment, held, most, kept)
             entries = await self._read(fragment, find)
-            if 0 < len(entries) <= self._support.max_entries:
+            if 0 < len(entries) <= MAX_ENTRIES:
                 return _Plan(entries=entries)
         state = self._in_memory(shipment, fragment)
         return _Plan(names=TENSOR_NAMES[:1] if state and state.is_fresh else TENSOR_NAMES)
@@ -160,23 +152,6 @@ class Shipper:
         is_fresh = plan.names != TENSOR_NAMES
         names = [*plan.names[:-1], *state.extra, plan.names[-1]]
         return [
-            partial(encode_tensor, fragment, name, vectors[name], self._protocol, is_fresh=is_fresh)
+            partial(encode_tensor, fragment, name, vectors[name], is_fresh=is_fresh)
             for name in names
         ]
-
-    async def _with_states(self, shipment: Shipment, states: dict[int, FragmentState]) -> Messages:
-        record = shipment.cut.record
-        for fragment in list(states):
-            state = states[fragment] if fragment in shipment.fragments else states.pop(fragment)
-            digest = await self._runner.submit(partial(state.digest, DigestKind.SHA256))
-            version = record.versions[fragment]
-            self._translated[fragment] = dataclasses.replace(version, digest=digest)
-        versions = tuple(self._translated[fragment] for fragment in range(len(record.versions)))
-        record = dataclasses.replace(record, versions=versions)
-        yield record_message(self._claim, record, 3 * len(shipment.fragments))
-        reach(FaultPoint.MID_REPLICATE)
-        for fragment in shipment.fragments:
-            for name, vector in states.pop(fragment).named().items():
-                job = partial(encode_tensor, fragment, name, vector, self._protocol)
-                for message in (await self._runner.submit(job)).messages():
-                    yield message

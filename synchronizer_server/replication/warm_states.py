@@ -46,7 +46,7 @@ class WarmStates:
     def get(self, fragment: int, version: Version) -> FragmentState:
         """Returns a version of a fragment. Raises as `DiskStore.state_at` if it is not here."""
         held = self._states.get(fragment)
-        if held is None or not version.may_equal(held[0]):
+        if held is None or version != held[0]:
             self._states.pop(fragment, None)  # frees its memory before the read
             held = self._states[fragment] = (version, self._read(fragment, version))
         return held[1]

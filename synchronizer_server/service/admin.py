@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-from decoupled_diloco.compat.wire import MAX_PLAIN_TENSORS
+from decoupled_diloco.compat.wire import negotiate
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.protocol import agree, protocol_range
 from decoupled_diloco.rpc.curves import curves_to
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
-from decoupled_diloco.rpc.tensor_lists import packed
+from decoupled_diloco.rpc.tensor_lists import MAX_PLAIN_TENSORS, packed
 from decoupled_diloco.rpc.wire import tensors_to
 from decoupled_diloco.storage.store_format import export_names, unshared_parameters
 from decoupled_diloco.v1 import admin_pb2 as pb
@@ -113,8 +112,7 @@ class AdminService(rpc.AdminServiceServicer):
         return pb.TakeSnapshotResponse(snapshot_id=str(name))
 
     async def _get_run(self, request: pb.GetRunRequest) -> pb.GetRunResponse:
-        theirs = protocol_range(request.protocol_version, request.newest_protocol_version)
-        protocol = agree(theirs, us="the synchronizer", them="the caller")
+        protocol = negotiate(request, us="the synchronizer", them="the caller")
         engine = self._engine
         listing = await self._listing(is_full=request.lists_unshared)
         response = pb.GetRunResponse(

@@ -10,7 +10,6 @@ from decoupled_diloco.errors import DilocoError, Reason, reason_of
 from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.compat.peers import ReporterSupport
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
@@ -33,7 +32,7 @@ async def report(
         # The join checks that its data shard is still its own.
         raise DilocoError(Reason.UNKNOWN_LEARNER, f"{hello.learner_id} was retired; join again")
     with engine.limits.hold("report", hello.learner_id):
-        stream = engine.open_stream(hello.learner_id, incarnation, ReporterSupport.of(hello))
+        stream = engine.open_stream(hello.learner_id, incarnation)
         engine.snapshots.on_clock(hello.learner_id, incarnation, hello.clock)
         if hello.HasField("usual_loss"):
             engine.health.peers.inherit(hello.learner_id, hello.usual_loss)

@@ -22,7 +22,6 @@ from decoupled_diloco.kernels import Floats, bytes_of
 from decoupled_diloco.layout import Range
 from decoupled_diloco.outer.bands import Band, choose_workers
 from decoupled_diloco.outer.matrices import MatrixWork
-from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import CONNECT_TIMEOUT_S
 from decoupled_diloco.rpc.raw_chunks import raw_message
 from decoupled_diloco.rpc.reachability import while_reachable
@@ -219,7 +218,7 @@ class MatrixExchange:
             self._changed.clear()
             await self._changed.wait()
         payload = bytes_of(self._offers.pop(key, np.empty(0, np.float32)))
-        hash_payload = partial(payload_digest, payload, PROTOCOL_VERSION)
+        hash_payload = partial(payload_digest, payload)
         if wanted.is_probe:  # If it waited for a busy worker, the caller would give this shard up.
             digest = hash_payload()
         else:

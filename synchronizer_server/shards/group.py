@@ -35,10 +35,8 @@ from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version, digest_of_slabs
-from synchronizer_server.compat.peers import ShardSupport, knows_flattening
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.kept import FragmentVersion
-from synchronizer_server.merge.flattening import may_skip_flattening
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.description import describe_run
@@ -187,11 +185,11 @@ class Shards:
             if info.has_rounds and info.store_id not in ("", self._store_id):
                 group.foreign.append(view)
             if not result.result().reason:
-                view.support = ShardSupport.of(info)
                 continue
             assert view.error is not None, "its stream has ended"
             examiner = Examiner(parse_address(view.address), self._security)
             raise view.blame(await examiner.explain(view.error))
+        await asyncio.gather(*(link.check_release() for link in group.links))
         group.begin()
 
 
@@ -283,9 +281,6 @@ class Group:
         self._layout = layout
         ranges = (x for p in range(layout.num_fragments) for x in self.ranges(p))
         self.lateness.largest_range = max(x.num_elements for x in ranges)
-        if may_skip_flattening(settings) and not self.can_flatten(settings):
-            # A shard before 0.6.0 would flatten every round, or refuse. The step is the same.
-            settings = dataclasses.replace(settings, outer_optimizer="nesterov")
         runs = describe_run(
             description["layout"], {**dataclasses.asdict(settings), "trainer_json": ""}
         )
@@ -297,10 +292,6 @@ class Group:
             )
             for message in runs:
                 link.send(pb.ControlRequest(run=message))
-
-    def can_flatten(self, settings: RunSettings) -> bool:
-        """Whether `knows_flattening` holds for all shards."""
-        return all(knows_flattening(link.view.info, settings) for link in self.links)
 
     async def reach_peers(self) -> str:
         """Has each shard call all others. Returns the first problem, or an empty string."""

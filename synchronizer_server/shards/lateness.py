@@ -124,7 +124,7 @@ class Lateness:
         timing.progress = progress
         timing.is_busy = view.busy_s - timing.busy_at_beat_s > beat_s / 2
         timing.busy_at_beat_s = view.busy_s
-        # A shard before release 0.8.0 does not report its work, so it never counts as idle.
+        # A shard that has not reported any work yet does not count as idle.
         if self._commands and all(x.view.busy_s and not x.is_busy for x in self._shards):
             self._idle_s += passed_s / len(self._shards)
         if self._commands and shard in (owed_s := self._commands[0].owed_s):

@@ -12,12 +12,12 @@ from typing import Final
 
 import grpc.aio
 
+from decoupled_diloco.compat.wire import refuse_older_server
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import shard_pb2_grpc, synchronizer_pb2_grpc
-from synchronizer_server.compat.peers import ShardSupport
 from synchronizer_server.core.slowness import Slowdown
 from synchronizer_server.shards.session import BEATS_PER_TIMEOUT
 
@@ -40,7 +40,6 @@ class ShardView:
         is_connected: whether it answered the latest hello and has not been lost since.
         error: its latest failure, until it is reachable again or all shards serve.
         info: its latest report.
-        support: its abilities, as of its latest connection.
         num_parameters: the elements in its ranges; 0 until the layout is known.
         num_rounds: rounds that it has logged.
         num_relayed: ranges of pushes that reached it through this synchronizer.
@@ -56,7 +55,6 @@ class ShardView:
     is_connected: bool = False
     error: DilocoError | None = None
     info: pb.ShardInfo = field(default_factory=pb.ShardInfo)
-    support: ShardSupport = field(default_factory=ShardSupport)
     num_parameters: int = 0
     num_rounds: int = 0
     num_relayed: int = 0
@@ -203,6 +201,14 @@ class ShardLink(Commands):
         """The stub for relaying pushes and updates."""
         self.check()
         return synchronizer_pb2_grpc.SynchronizerServiceStub(self._bulk)
+
+    async def check_release(self) -> None:
+        """Raises DilocoError PROTOCOL_MISMATCH if the shard is too old. Call it after the hello."""
+        if not self.view.info.protocol_version:
+            try:
+                await refuse_older_server(self._channels[0], "it")
+            except DilocoError as error:
+                raise self.view.blame(error) from None
 
     async def run(self, on_message: Callable[[pb.ControlResponse], None]) -> DilocoError:
         """Serves the stream, and returns why it ended. ``on_message`` gets all but results."""

@@ -15,10 +15,12 @@ from typing import Final
 import grpc.aio
 
 from decoupled_diloco import machine
+from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.kernels import backend
 from decoupled_diloco.layout import MAX_SHARDS, Layout, Share
+from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.extra_connections import (
     ANY_STREAM,
     DownloadStripes,
@@ -139,13 +141,11 @@ class Shard:
         """Returns what the shard reports about itself."""
         info = self._measure()
         info.MergeFrom(self.totals)
-        info.can_damp = info.can_freeze = info.handles_snapshots = info.serves_relays = True
-        info.keeps_cuts = info.can_skip_flattening = True
-        info.can_spare_tables = True
+        info.protocol_version = PROTOCOL_VERSION
         info.cores = self._cores
         info.has_c_kernels = backend.IMPLEMENTATION == "C"
         info.num_loaded = 0 if self.session is None else self.session.num_loaded
-        return info
+        return with_flags(info)
 
     @property
     def run_settings(self) -> RunSettings | None:

@@ -120,8 +120,6 @@ class SnapshotTransfer:
             self._on_copied()
 
     async def _find(self, link: ShardLink) -> None:
-        if not link.view.support.handles_snapshots:
-            raise DilocoError(Reason.UNIMPLEMENTED, "it runs an earlier release")
         try:
             async with asyncio.timeout(FIND_TIMEOUT_S):
                 checked(await link.ask(pb.ControlRequest(find_snapshot=self._folder)))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from types import MappingProxyType
 from typing import Final
 
@@ -133,13 +132,15 @@ def check_install(
     if tip is not None:
         _check_same_run(record, tip)
         if record.term == tip.term and record.global_step <= tip.global_step:
-            if record.global_step == tip.global_step and not _is_same(record, tip):
+            if record.global_step == tip.global_step and record_to_json(record) != record_to_json(
+                tip
+            ):
                 raise _unfit(record, "the store holds another record of the same term and t")
             return None
         held = dict(enumerate(tip.versions))
     changed = {}
     for fragment, version in enumerate(record.versions if holds_fragments else ()):
-        if version.may_equal(held.get(fragment)):
+        if version == held.get(fragment):
             continue
         if fragment not in fragments:
             raise _unfit(
@@ -154,14 +155,6 @@ def check_install(
             raise _unfit(record, f"the published copy of fragment {fragment} is not {version}")
         changed[fragment] = tensors
     return changed
-
-
-def _is_same(record: RoundRecord, tip: RoundRecord) -> bool:
-    """Compares two records. Their digests may differ in kind; see `StandbySupport.applies_log`."""
-    is_alike = all(map(Version.may_equal, record.versions, tip.versions))
-    return is_alike and record_to_json(replace(record, versions=tip.versions)) == record_to_json(
-        tip
-    )
 
 
 def _check_same_run(record: RoundRecord, tip: RoundRecord) -> None:

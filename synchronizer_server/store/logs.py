@@ -87,7 +87,7 @@ class Cut:
             return ()
         with storage_errors(Path(entries[0].name)), reading(self.files.open, entries[0]) as file:
             base, num_bytes = read_entry_base(file)
-        return entries if base.may_equal(held) and num_bytes * len(entries) <= max_bytes else ()
+        return entries if base == held and num_bytes * len(entries) <= max_bytes else ()
 
     def entry(self, entry: FileId) -> LogEntry:
         """Reads a log entry."""
@@ -156,7 +156,7 @@ class Logs:
         """Finds a version's log. An exact match wins, as equal digests may differ in momentum."""
         recent = self._recent
         held = recent[fragment] if recent else ()
-        found = [log for known, log in held if known.may_equal(version)]
+        found = [log for known, log in held if known == version]
         found = found or [log for known, log in held if known.digest == version.digest]
         return found[-1] if found else None
 
@@ -197,7 +197,7 @@ class Logs:
             version = record.versions[fragment]
             entry = entries.get(fragment)
             held = None if self._tip is None else self._tip.record.versions[fragment]
-            is_logged = entry is not None and entry.base.may_equal(held)
+            is_logged = entry is not None and entry.base == held
             file = FileId(record.term, fragment, version.global_step, is_logged)
             self._claim(file)
             if entry is not None and is_logged:

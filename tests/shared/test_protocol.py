@@ -10,7 +10,6 @@ from decoupled_diloco import protocol
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import (
     PROTOCOL_VERSION,
-    UNNEGOTIATED,
     ProtocolRange,
     agree,
     agreed,
@@ -55,15 +54,6 @@ def test_version_range_survives_the_wire(spoken: ProtocolRange) -> None:
     assert protocol_range(spoken.oldest, spoken.newest_on_wire) == spoken
 
 
-@given(releases)
-def test_version_1_peer_accepts_a_range_that_includes_it(version: int) -> None:
-    """It looks at `protocol_version` alone, and takes no other number than its own."""
-    accepts = release(version).oldest == UNNEGOTIATED
-    assert accepts == (
-        agreed(release(version), ProtocolRange(UNNEGOTIATED, UNNEGOTIATED)) is not None
-    )
-
-
 @given(ranges, ranges)
 def test_mismatch_names_both_ranges_and_the_side_to_upgrade(
     mine: ProtocolRange, theirs: ProtocolRange
@@ -89,9 +79,8 @@ def test_a_range_upside_down_is_malformed(oldest: int, newest: int) -> None:
     assert caught.value.reason is Reason.MALFORMED
 
 
-def test_missing_version_means_zero_or_the_fallback() -> None:
-    assert agreed(ours(), protocol_range(0, 0)) is None, "who must say one"
-    assert protocol_range(0, 0, fallback=UNNEGOTIATED) == ProtocolRange(1, 1)
+def test_missing_version_is_refused() -> None:
+    assert agreed(ours(), protocol_range(0, 0)) is None
 
 
 def test_an_answer_that_was_not_offered_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,7 +89,7 @@ def test_an_answer_that_was_not_offered_is_refused(monkeypatch: pytest.MonkeyPat
         answered(PROTOCOL_VERSION + 1, us="the learner", them="the synchronizer")
     assert caught.value.reason is Reason.PROTOCOL_MISMATCH
     assert "upgrade the learner first" in caught.value.message
-    monkeypatch.setattr(protocol, "PROTOCOL_VERSION", UNNEGOTIATED + 2)
+    monkeypatch.setattr(protocol, "PROTOCOL_VERSION", PROTOCOL_VERSION + 2)
     with pytest.raises(DilocoError) as caught:
-        answered(0, us="the learner", them="the synchronizer")
+        answered(PROTOCOL_VERSION, us="the learner", them="the synchronizer")
     assert "upgrade the synchronizer first" in caught.value.message

@@ -43,7 +43,7 @@ def test_a_mutated_log_entry_never_yields_a_wrong_state(codec_up):
         cut, claim = leader.store.cut(), leader.engine.deps.claim
         fragment, states = cut.record.fragment, fleet.oracle.lineages.states
         entry = cut.entry(cut.logs[fragment].entries[-1])
-    announced = record_message(claim, cut.record, 1, is_compact=True)
+    announced = record_message(claim, cut.record, 1)
     encoded = encode_entry(fragment, entry)
     messages = [announced, encoded.header, *chunk_messages(ReplicateResponse, encoded.payload)]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from decoupled_diloco.compat.wire import RELAYS_SINCE
 from decoupled_diloco.errors import Reason
 from synchronizer_server.core.roster import Learner, Roster
 from synchronizer_server.leader.dependencies import Dependencies
@@ -75,8 +74,7 @@ class SiteMonitor:
         if learners:
             return (
                 f"no learner has fetched an update from {relay}. Check that they reach that "
-                "address, which the relay's --advertise sets, and that any shards are of release "
-                f"{RELAYS_SINCE} or later"
+                "address, which the relay's --advertise sets"
             )
         return (
             f"no learner names this site, so {relay} is idle. Give the learners' DILOCO_SITE and "

@@ -198,8 +198,7 @@ class Sites:
     def brief(self, site: Site, layout: Layout | None, origin: RunOrigin) -> None:
         """Divides the ranges among a site's relays, and tells each what it does not know yet."""
         fragments = self._fragments
-        has_holders = fragments.is_serving and fragments.support.serves_relays
-        if layout is None or not (site.relays and has_holders):
+        if layout is None or not (site.relays and fragments.is_serving):
             site.carriers = ()
             return
         links = [site.relays[address] for address in sorted(site.relays)]

@@ -30,12 +30,8 @@ def reason_of_call(call, *arguments) -> Reason:
     return caught.value.reason
 
 
-def test_the_digest_is_sha_256():
-    assert payload_digest(memoryview(b"abc")) == hashlib.sha256(b"abc").digest()
-
-
-def test_from_version_2_on_the_digest_is_xxh3_128():
-    assert payload_digest(b"", 2).hex() == "99aa06d3014798d86001c324468d497f"
+def test_the_digest_is_xxh3_128():
+    assert payload_digest(b"").hex() == "99aa06d3014798d86001c324468d497f"
 
 
 @pytest.mark.parametrize("protocol", [1, 2])

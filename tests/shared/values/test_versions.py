@@ -33,12 +33,3 @@ def test_a_state_recognizes_its_version_in_either_kind(kind):
     assert FragmentState.seeded(vector).is_version(version)
     vector[-1] *= -1
     assert not FragmentState.seeded(vector).is_version(version)
-
-
-def test_versions_may_be_equal_unless_their_numbers_or_comparable_digests_differ():
-    ours, other = (copy_digest(memoryview(x)) for x in (b"ours", b"else"))
-    version, old = Version(1, 2, ours), copy_digest(memoryview(b"ours"), DigestKind.SHA256)
-    assert version.may_equal(version)
-    assert version.may_equal(Version(1, 2, old))
-    for different in (Version(1, 2, other), Version(1, 3, old), Version(2, 2, ours), None):
-        assert not version.may_equal(different)

@@ -183,7 +183,6 @@ class Sequences:
         if self._rng.random() < 0.7:
             request.incarnation.CopyFrom(learner.incarnation)
         request.fetches = self._rng.random() < 0.5
-        request.checks_xxh3 = self._rng.random() < 0.5
         if self._look.updates and self._rng.random() < 0.2:
             request.fetch.fragment, request.fetch.digest = self._rng.choice(self._look.updates)
         return [request]
@@ -308,7 +307,7 @@ class Sequences:
         hello = replication_pb2.ReplicateHello(
             run_id=self._world.settings.run_id, standby_id=f"standby-{self._rng.randrange(2)}",
             held=self._held(), claim=self._look.claim, nonce=new_nonce(),
-            applies_log=self._rng.random() < 0.5,
+            protocol_version=PROTOCOL_VERSION,
         )  # fmt: skip
         state = self._look.protected
         acks = [

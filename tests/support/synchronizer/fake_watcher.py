@@ -11,20 +11,16 @@ import torch
 
 from decoupled_diloco.codecs import get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError
-from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.values.versions import DigestKind, Version, copy_digest, digest_of
+from decoupled_diloco.values.versions import Version, copy_digest
 from tests.support.synchronizer.fake_learner import LoopbackLeader
 
 
 class FakeWatcher:
-    """Applies updates as a learner does, and checks every digest on the way.
-
-    With ``checks_xxh3=False`` it is a watcher of release 0.1.0, which knows only SHA-256.
-    """
+    """Applies updates as a learner does, and checks every digest on the way."""
 
     def __init__(self, fleet: LoopbackLeader, **request: object) -> None:
         self.held: dict[int, tuple[Version, torch.Tensor]] = {}
@@ -32,7 +28,7 @@ class FakeWatcher:
         self.caught_up: list[types_pb2.Clock] = []
         self.error: DilocoError | None = None
         self._fleet = fleet
-        self._request = {"watcher_id": "watcher", "checks_xxh3": True} | request
+        self._request = {"watcher_id": "watcher"} | request
         self._task: asyncio.Task[None] | None = None
 
     def start(self, held: dict[int, tuple[Version, torch.Tensor]] | None = None) -> FakeWatcher:
@@ -67,18 +63,15 @@ class FakeWatcher:
             self.error = error_from_rpc(error)
 
     def _apply(self, header: pb.UpdateHeader, payload: bytes) -> None:
-        encoding, is_current = header.encoding, self._request["checks_xxh3"]
-        protocol = PROTOCOL_VERSION if is_current else UNNEGOTIATED
-        assert is_current or not encoding.codec.startswith("int2")
-        assert encoding.digest == payload_digest(payload, protocol)
+        encoding = header.encoding
+        assert encoding.digest == payload_digest(payload)
         vector = torch.from_numpy(get_codec(encoding.codec).decode(payload, encoding.num_elements))
         if header.kind == pb.UPDATE_KIND_DELTA:
             version, copy = self.held[header.fragment]
             assert header.base.digest == version.digest
             vector = copy + vector
         result = header.result
-        kind = DigestKind.of(result.digest) if is_current else DigestKind.SHA256
-        assert copy_digest(memoryview(vector.numpy().tobytes()), kind) == result.digest
+        assert copy_digest(memoryview(vector.numpy().tobytes())) == result.digest
         version = Version(result.term, result.global_step, result.digest)
         self.held[header.fragment] = version, vector
         self.kinds.append((header.fragment, header.kind))
@@ -86,10 +79,7 @@ class FakeWatcher:
     def follows(self) -> bool:
         """Whether it holds what is published, bit for bit."""
         ours = {i: (v.digest, t.numpy().tobytes()) for i, (v, t) in self.held.items()}
-        published = {
-            i: (v.digest if self._request["checks_xxh3"] else digest_of(data), data)
-            for i, (v, data) in self._fleet.published().items()
-        }
+        published = {i: (v.digest, data) for i, (v, data) in self._fleet.published().items()}
         return bool(published) and ours == published
 
     async def stop(self) -> None:

@@ -21,6 +21,7 @@ from decoupled_diloco.codecs import chunk_messages, get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Strategy, TensorSpec, build_layout
 from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep
+from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import add_port, open_channel, server_options
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.raw_chunks import serialize
@@ -210,7 +211,7 @@ def messages_of(
 def logged_messages(persisted: Persisted) -> list[pb.ReplicateResponse]:
     """A round of term 1 as its log entry."""
     ((fragment, entry),) = persisted.entries.items()
-    record = record_message(claim_of(1), persisted.record, 1, is_compact=True)
+    record = record_message(claim_of(1), persisted.record, 1)
     return [record, *encode_entry(fragment, entry).messages()]
 
 
@@ -469,4 +470,5 @@ def signed(
 
 def hello(**changes: object) -> pb.ReplicateRequest:
     values: dict[str, Any] = {"run_id": SETTINGS.run_id, "standby_id": "standby-1"}
+    values["protocol_version"] = PROTOCOL_VERSION
     return pb.ReplicateRequest(hello=pb.ReplicateHello(**(values | changes)))

@@ -84,39 +84,23 @@ async def test_a_pull_names_a_codec_and_its_push_is_measured(sent, reason, monke
     assert observed == ([] if reason else [("a", len(payload))])
 
 
-def test_int2_is_chosen_only_for_measured_links_of_learners_that_all_know_it():
-    choice = CodecChoice([measure_cost(x) for x in AUTO_CODECS])
-    for name in ("new", "old", "unknown"):
-        choice.observe(name, 1000, 1.0)
-    for name in ("new", "old", "unmeasured"):
-        choice.record_support(name, knows_all=name != "old")
-    assert choice.choose(["new"], MILLION, 1.0) == "int2"
-    for names in (["old"], ["unknown"], ["unmeasured"], ["new", "old"], ["new", "unknown"], []):
-        assert choice.choose(names, MILLION, 1.0) == "int4+zstd"
-
-
 @pytest.mark.asyncio
-async def test_the_latest_watch_of_a_learner_decides_whether_it_gets_int2():
+async def test_int2_is_chosen_only_for_a_measured_link():
     settings = make_settings(num_learners=1, codec_up="auto", codec_down="auto")
     async with serving(settings=settings) as fleet:
         [learner], codecs = await fleet.seeded("a"), fleet.engine.rounds.codecs
         await learner.step()
         await learner.expect("pull")
+        assert (codecs.up("a", 0), codecs.down(0)) == ("int4+zstd", "int4+zstd")
         codecs.observe("a", 1, 1000.0)
-        for is_current, codec in ((True, "int2"), (False, "int4+zstd")):
-            watcher = FakeWatcher(
-                fleet, watcher_id="a", incarnation=learner.incarnation, checks_xxh3=is_current
-            ).start()
-            await until(watcher.follows)
-            assert (codecs.up("a", 0), codecs.down(0)) == (codec, codec)
-            await watcher.stop()
+        assert (codecs.up("a", 0), codecs.down(0)) == ("int2", "int2")
 
 
 @pytest.mark.asyncio
-async def test_a_released_observer_follows_updates_in_int2():
+async def test_an_observer_follows_updates_in_int2():
     async with serving(settings=make_settings(num_learners=1, codec_down="int2/16")) as fleet:
         [learner] = await fleet.seeded("a")
-        watcher = FakeWatcher(fleet, checks_xxh3=False).start()
+        watcher = FakeWatcher(fleet).start()
         await until(watcher.follows)
         await fleet.committed_is((await learner.turn()).global_step)
         await until(watcher.follows)

@@ -5,11 +5,10 @@ from __future__ import annotations
 import weakref
 
 import numpy as np
-import pytest
 
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.values.versions import DigestKind, Version
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.updates import Update, UpdateHistory
 
 NUM_ELEMENTS = 64
@@ -81,25 +80,11 @@ def test_version_of_another_lineage_is_replaced_even_if_higher():
     assert history.steps(None) == [(None, 1)]
 
 
-def test_version_no_longer_retained_is_replaced_and_forgotten():
+def test_version_no_longer_retained_is_replaced():
     history = History(num_retained=2)
     for _ in range(4):
         history.publish(1.0)
     assert history.steps(history.versions[1]) == [(None, 4)]
-    assert history.history.translate(0, history.versions[1], DigestKind.SHA256) is None
-
-
-@pytest.mark.parametrize("num_retained", [1, 2, 4])
-def test_a_version_keeps_its_sha_256_while_it_is_retained(num_retained):
-    history = History(num_retained)
-    updates, [first] = history.history, history.versions
-    assert updates.translate(0, first, DigestKind.SHA256) is None, "it is not computed yet"
-    translated = Version(1, 0, updates.state(0).digest(DigestKind.SHA256))
-    for _ in range(num_retained + 1):
-        assert updates.translate(0, first, DigestKind.SHA256) == translated
-        assert updates.resolve(0, translated) == first
-        history.publish(1.0)
-    assert updates.resolve(0, translated) == translated
 
 
 def test_only_the_newest_copy_takes_memory():

@@ -47,7 +47,7 @@ async def test_a_standby_of_an_earlier_release_is_sent_no_curves():
 async def test_a_standby_of_release_0_6_0_is_sent_no_more_names_than_it_reads():
     async with leading(Lineage()) as led:
         led.leader.send_curves(LARGE.until(0))
-        async with raw_stream(led.address, hello(keeps_curves=True)) as call:
+        async with raw_stream(led.address, hello()) as call:
             while not (message := await call.read()).HasField("curves"):
                 pass
     assert list(decode_curves(message.curves.data).evaluations) == list(LARGE.evaluations)[:32]

@@ -87,10 +87,7 @@ def test_a_standby_is_sent_the_strategy_and_adopts_it_unless_it_has_another(stra
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize(("is_old", "expected"), [(True, "balanced"), (False, "sub-tensor")])
-async def test_the_choice_suits_the_connected_standby_and_is_taped(
-    large_model, tmp_path, is_old, expected
-):
+async def test_the_choice_is_taped_although_a_standby_was_told_the_default(large_model, tmp_path):
     folder = tmp_path / "tape"
     tape = TapeOptions(folder=folder, max_bytes=1 << 20, is_full=True, platform=this_platform())
     async with running_nodes(tmp_path) as nodes:
@@ -104,12 +101,12 @@ async def test_the_choice_suits_the_connected_standby_and_is_taped(
         replication = ReplicationService(
             lambda: service._engine.deps.replicas.leader, kit.not_leading
         )
-        hello, key = kit.hello(keeps_buffers=not is_old), leader.election.key
+        hello, key = kit.hello(), leader.election.key
         async with (
             kit.serve(replication) as address,
             kit.raw_stream(address, hello, key=key) as call,
         ):
             assert json.loads((await call.read()).run.settings_json)["strategy"] == "balanced"
             joined = await service._joins.join(FakeLearner(None, "a").join_request())
-        assert joined.settings.strategy == expected
-    assert Tape(folder).settings.strategy == expected
+        assert joined.settings.strategy == "sub-tensor"
+    assert Tape(folder).settings.strategy == "sub-tensor"

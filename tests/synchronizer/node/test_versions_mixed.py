@@ -11,16 +11,14 @@ from typing import Any
 
 import pytest
 
+from decoupled_diloco.compat.wire import too_old, with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import (
     PROTOCOL_VERSION,
-    UNNEGOTIATED,
     ProtocolRange,
     ours,
-    protocol_range,
 )
 from decoupled_diloco.v1 import admin_pb2
-from decoupled_diloco.values.versions import DigestKind
 from synchronizer_server.replication.messages import check_settings, run_message
 from synchronizer_server.store import DiskStore, record_json
 from synchronizer_server.store.envelope import (
@@ -32,9 +30,9 @@ from synchronizer_server.store.envelope import (
     encode_record,
     encode_run,
 )
-from synchronizer_server.store.record_json import RECORD_FORMAT, record_from_json
+from synchronizer_server.store.record_json import RECORD_FORMAT
 from tests.support.messages import mentions
-from tests.support.synchronizer.fake_learner import FakeLearner, make_settings, refusal, serving
+from tests.support.synchronizer.fake_learner import FakeLearner, refusal, serving
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,
     SETTINGS,
@@ -51,10 +49,8 @@ from tests.support.synchronizer.replication_kit import (
 )
 
 RELEASED = Path(__file__).parents[1] / "released"
-BEFORE = RELEASED / f"protocol-{ours().oldest}"
+BEFORE = RELEASED / "protocol-1"
 FURTHER = PROTOCOL_VERSION + 2
-CLASSIC = make_settings(recipe="classic", num_fragments=3)
-"""A standby of the previous version can follow no other recipe."""
 
 
 # -- learners and other clients --------------------------------------------------------------------
@@ -115,54 +111,28 @@ async def test_a_learner_of_an_earlier_version_is_reported(
     assert [text.split()[0] for text in told] == ["older"]
 
 
+@pytest.mark.asyncio
+@pytest.mark.parametrize("release", ["", "0.7.0", "0.8.0", "unknown"])
+async def test_of_the_learners_of_protocol_2_only_release_0_8_may_join(release: str) -> None:
+    async with serving() as fleet:
+        said = {"protocol_version": 1, "newest_protocol_version": 2, "release": release}
+        joining = FakeLearner(fleet, "a").join(**said)
+        if release in ("", "0.7.0"):
+            assert (await refusal(joining)).message == too_old("the learner").message
+        else:
+            assert (await joining).protocol_version == 2
+
+
+@pytest.mark.asyncio
+async def test_of_the_callers_of_protocol_2_only_release_0_8_is_told_the_run() -> None:
+    async with serving() as fleet:
+        request = admin_pb2.GetRunRequest(protocol_version=1, newest_protocol_version=2)
+        assert (await refusal(fleet.admin.GetRun(request))).message == too_old("the caller").message
+        request.waiting_learner_id = ""
+        assert (await fleet.admin.GetRun(request)).protocol_version == 2
+
+
 # -- leader and standby ----------------------------------------------------------------------------
-
-
-@pytest.mark.asyncio
-async def test_a_standby_follows_a_leader_that_sends_no_version() -> None:
-    lineage = Lineage()
-    lineage.round()
-    messages = stream_of(lineage)
-    messages[0].run.ClearField("protocol_version")
-    leader, standby = Scripted(messages, speaks=(0, 0)), Standby()
-    async with serve(leader) as address, standby.following(address):
-        await standby.has(lineage)
-    (said,) = leader.hellos
-    assert protocol_range(said.protocol_version, said.newest_protocol_version) == ours()
-
-
-@pytest.mark.asyncio
-async def test_a_leader_serves_a_standby_that_sends_no_version() -> None:
-    lineage = Lineage()
-    async with leading(lineage, settings=CLASSIC) as led, raw_stream(led.address, hello()) as call:
-        run = (await call.read()).run
-        assert run.protocol_version == UNNEGOTIATED
-        assert json.loads(run.settings_json) == known_before(json.loads(run.settings_json))
-        record = (await call.read()).record
-        versions = tuple(
-            dataclasses.replace(version, digest=lineage.states[p].digest(DigestKind.SHA256))
-            for p, version in enumerate(lineage.record.versions)
-        )
-        expected = dataclasses.replace(lineage.record, versions=versions)
-        assert record_from_json(record.record_json) == expected
-        assert led.leader is not None
-        assert led.leader.protocols == {"standby-1": UNNEGOTIATED}
-
-
-@pytest.mark.asyncio
-@pytest.mark.parametrize(("protocol", "digest_bytes"), [(1, 32), (2, 16)])
-async def test_a_standby_gets_the_digest_that_it_knows(protocol: int, digest_bytes: int) -> None:
-    said = hello(protocol_version=protocol)
-    async with leading(Lineage()) as led, raw_stream(led.address, said) as call:
-        while not (message := await call.read()).HasField("tensor"):
-            pass
-        assert len(message.tensor.encoding.digest) == digest_bytes
-
-
-def known_before(settings: dict[str, str]) -> dict[str, str]:
-    """Those that the version before knows: it takes all of them, and no others."""
-    names = json.loads((BEFORE / "settings.json").read_text())
-    return {name: settings.get(name, "missing") for name in names}
 
 
 @pytest.mark.asyncio
@@ -174,6 +144,17 @@ async def test_a_standby_too_far_apart_is_refused_before_anything_is_sent() -> N
         assert f"standby standby-1 speaks protocol {FURTHER} to {FURTHER + 1}" in error.message
         assert "upgrade the leader first" in error.message
         assert led.heard.log == []
+
+
+@pytest.mark.asyncio
+async def test_of_the_standbys_of_protocol_2_only_release_0_8_is_served() -> None:
+    said = hello(protocol_version=1, newest_protocol_version=2)
+    async with leading(Lineage()) as led:
+        async with raw_stream(led.address, said) as call:
+            assert (await refusal(call.read())).message == too_old("standby standby-1").message
+        with_flags(said.hello)
+        async with raw_stream(led.address, said) as call:
+            assert (await call.read()).run.protocol_version == 2
 
 
 @pytest.mark.asyncio
@@ -203,8 +184,6 @@ OLDER = ProtocolRange(ours().oldest, ours().oldest)
         (OLDER, {"shape": "round"}, False),
         (NEWER, {"quorum": "3"}, False),
         (OLDER, {"quorum": "3"}, False),
-        (NEWER, {"grace_gamma": None}, False),  # a newer one knows what is known here
-        (ALIKE, {"grace_gamma": None}, False),
         (OLDER, {"grace_gamma": None}, True),  # it stands here as if unset
         (OLDER, {"norm_bound_factor": None}, False),  # it is set here
     ],
@@ -224,30 +203,6 @@ def test_settings_of_a_neighbouring_version(
     assert caught.value.reason is Reason.CONFIG_CONFLICT
 
 
-def test_the_version_before_knows_every_setting_that_is_sent_to_it() -> None:
-    """A new setting must be omitted from what a leader sends to a standby of that version."""
-    run = run_message(claim_of(1), DESCRIPTION, CLASSIC, proof=b"", protocol=ours().oldest).run
-    settings = json.loads(run.settings_json)
-    assert settings == known_before(settings)
-
-
-def test_a_new_setting_in_use_is_not_hidden_from_a_standby_that_would_drop_it() -> None:
-    settings = dataclasses.replace(SETTINGS, error_feedback=True)
-    run = run_message(claim_of(1), DESCRIPTION, settings, proof=b"", protocol=ours().oldest).run
-    assert json.loads(run.settings_json)["error_feedback"] == "True"
-
-
-def test_the_decay_of_feedback_is_sent_only_if_set_and_must_match() -> None:
-    plain = dataclasses.replace(SETTINGS, error_feedback=True)
-    decayed = dataclasses.replace(plain, error_feedback_decay=0.5)
-    for leader, other in ((plain, decayed), (decayed, plain)):
-        run = run_message(claim_of(1), DESCRIPTION, leader, proof=b"", protocol=ours().newest).run
-        assert ("error_feedback_decay" in run.settings_json) == (leader is decayed)
-        check_settings(run.settings_json, leader, ours())
-        with pytest.raises(DilocoError, match=f"decay is {other.error_feedback_decay} here"):
-            check_settings(run.settings_json, other, ours())
-
-
 # -- stores ----------------------------------------------------------------------------------------
 
 
@@ -258,7 +213,7 @@ def test_the_decay_of_feedback_is_sent_only_if_set_and_must_match() -> None:
         ("manifest.json", decode_manifest, encode_manifest),
     ],
 )
-def test_files_of_the_version_before_are_read_and_written_byte_for_byte(
+def test_files_of_the_first_release_are_read_and_written_byte_for_byte(
     name: str, decode: Callable[[bytes], Any], encode: Callable[[Any], bytes]
 ) -> None:
     """Either version can then resume from the other's files, as in a failover during an upgrade."""
@@ -266,7 +221,7 @@ def test_files_of_the_version_before_are_read_and_written_byte_for_byte(
     assert encode(decode(data)) == data
 
 
-def test_record_of_the_version_before_loses_nothing_in_todays_format() -> None:
+def test_record_of_the_first_release_loses_nothing_in_todays_format() -> None:
     data = (BEFORE / "record.json").read_bytes()
     envelope = decode_record(data)
     assert [log.checksum for log in envelope.logs] == [

@@ -13,10 +13,6 @@ import pytest
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import GatedAdam, OuterStep
-from decoupled_diloco.rpc.wire import held_to
-from decoupled_diloco.v1 import replication_pb2 as pb
-from decoupled_diloco.values.versions import digest_of
-from synchronizer_server.compat.peers import StandbySupport
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.replication.messages import GRADIENT, TENSOR_NAMES
 from synchronizer_server.replication.outbox import Outbox
@@ -24,7 +20,6 @@ from synchronizer_server.replication.progress import ProgressReporter
 from synchronizer_server.replication.shipping import Shipper
 from synchronizer_server.replication.staging import RecordStager
 from synchronizer_server.replication.trail import LogTrail
-from synchronizer_server.store.record_json import record_from_json
 from tests.simulation.harness.machine import kind_of
 from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.synchronizer.inline_runner import InlineRunner
@@ -37,9 +32,7 @@ from tests.support.synchronizer.replication_kit import (
     assert_equal,
     bits,
     claim_of,
-    hello,
     leading,
-    raw_stream,
     serve,
     store_with,
     stream_of,
@@ -142,11 +135,8 @@ async def test_catch_up_is_complete_although_the_leader_goes_on_and_prunes(is_em
     held = {} if is_empty else dict(enumerate(lineage.record.versions))
     lineage.round(3)
     shipped, run = lineage.fork(), stream_of(lineage)[0]
-    shipment = Outbox("standby-1", held, behind=True, applies_log=True).take(lineage.whole().cut)
-    support = StandbySupport.of(hello(applies_log=True, protocol_version=2).hello)
-    shipper = Shipper(
-        claim_of(1), InlineRunner(), lineage.whole, set(), trail=LogTrail(), support=support
-    )
+    shipment = Outbox("standby-1", held, behind=True).take(lineage.whole().cut)
+    shipper = Shipper(claim_of(1), InlineRunner(), lineage.whole, set(), trail=LogTrail())
     messages = shipper.messages(shipment)
     sent, files = [await anext(messages)], set(lineage.files())
     lineage.round(30)
@@ -223,40 +213,6 @@ async def test_entry_that_is_applied_after_its_stream_ended_changes_nothing(monk
     volume.num_reads = 0
     record, states = standby.follower.hand_over()
     assert (record, bits(states), volume.num_reads) == (before.record, bits(before.states), 0)
-
-
-async def test_standby_without_applies_log_gets_whole_states_and_sha256_digests():
-    lineage = Lineage(is_fresh=True)
-
-    async def expect(call, fragments):
-        message = (await call.read()).record
-        assert (message.is_compact, message.num_tensors) == (False, 3 * len(fragments))
-        expected = bits(lineage.states)
-        versions = record_from_json(message.record_json).versions
-        assert [x.digest for x in versions] == [
-            digest_of(x["published"]) for x in expected.values()
-        ]
-        for fragment, name in states_of(*fragments):
-            tensor, payload = (await call.read()).tensor, b""
-            while len(payload) < tensor.encoding.payload_bytes:
-                payload += (await call.read()).chunk.data
-            assert (tensor.fragment, tensor.name, tensor.is_fresh) == (fragment, name, False)
-            assert payload == expected[fragment][name]
-        await call.write(
-            pb.ReplicateRequest(ack=pb.ReplicateAck(term=1, global_step=message.global_step))
-        )
-        return dict(enumerate(versions))
-
-    async with leading(lineage) as led:
-        async with raw_stream(led.address, hello()) as call:
-            assert (await call.read()).HasField("run")
-            await expect(call, FRAGMENTS)
-            led.send(lineage.round())
-            held = await expect(call, [1])
-        led.send(lineage.round())
-        async with raw_stream(led.address, hello(held=held_to(held))) as call:
-            assert (await call.read()).HasField("run")
-            await expect(call, [2])
 
 
 async def test_standby_reports_progress_for_a_bounded_time_while_its_disk_hangs():

@@ -59,7 +59,7 @@ class Pair:
         self.unacked = []
         loaded = self.store.load()
         versions = loaded[0].versions if loaded is not None else ()
-        return Outbox("standby-1", dict(enumerate(versions)), behind=True, applies_log=True)
+        return Outbox("standby-1", dict(enumerate(versions)), behind=True)
 
     def send(self, *, whole: bool = True) -> bool:
         transfer = self.outbox.take(self.lineage.whole().cut)
@@ -112,7 +112,7 @@ def test_lagging_standby_gets_only_the_changed_fragments() -> None:
     lineage = Lineage()
     held = dict(enumerate(lineage.record.versions))
     lineage.round()
-    outbox = Outbox("standby-1", held, behind=True, applies_log=True)
+    outbox = Outbox("standby-1", held, behind=True)
     transfer = outbox.take(lineage.whole().cut)
     assert transfer is not None
     assert transfer.cut.record == lineage.record
@@ -122,9 +122,7 @@ def test_lagging_standby_gets_only_the_changed_fragments() -> None:
 def test_standby_with_every_fragment_still_gets_the_newest_record() -> None:
     """The record may start a term that the standby has not seen, so its acknowledgement counts."""
     lineage = Lineage()
-    outbox = Outbox(
-        "standby-1", dict(enumerate(lineage.record.versions)), behind=True, applies_log=True
-    )
+    outbox = Outbox("standby-1", dict(enumerate(lineage.record.versions)), behind=True)
     lineage.take_over(2)
     transfer = outbox.take(lineage.whole().cut)
     assert transfer is not None
@@ -133,9 +131,7 @@ def test_standby_with_every_fragment_still_gets_the_newest_record() -> None:
 
 def offered(num_rounds: int) -> tuple[Outbox, Lineage, list[Persisted]]:
     lineage = Lineage()
-    outbox = Outbox(
-        "standby-1", dict(enumerate(lineage.record.versions)), behind=False, applies_log=True
-    )
+    outbox = Outbox("standby-1", dict(enumerate(lineage.record.versions)), behind=False)
     made = [lineage.round() for _ in range(num_rounds)]
     for transfer in made:
         outbox.offer(transfer)
@@ -172,7 +168,7 @@ def test_second_catch_up_waits_until_the_first_is_acknowledged() -> None:
 
 def test_standby_with_shards_gets_no_record_during_a_catch_up() -> None:
     """Such a record has no tensors, so it would arrive at once and be stale when its turn comes."""
-    lineage, outbox = Lineage(), Outbox("standby-1", {}, behind=True, applies_log=True)
+    lineage, outbox = Lineage(), Outbox("standby-1", {}, behind=True)
     first = outbox.take(replace(lineage.whole().cut, num_shards=2))
     following = lineage.round()
     newest = replace(following.cut, num_shards=2)

@@ -55,16 +55,13 @@ def test_a_version_without_an_entry_ends_the_trail_of_its_fragment():
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize(("max_entries", "num_tensors"), [(0, 12), (4, 12), (3, 9)])
-async def test_returning_standby_gets_entries_across_checkpoints_if_it_takes_so_many(
-    max_entries, num_tensors
-):
+async def test_returning_standby_gets_entries_across_checkpoints():
     lineage = checkpointing()
     held = held_to(dict(enumerate(lineage.record.versions)))
-    greeting = hello(held=held, applies_log=True, protocol_version=2, max_entries=max_entries)
+    greeting = hello(held=held)
     async with leading(lineage) as led:
         for _ in range(12):
             led.send(lineage.round())
         async with raw_stream(led.address, greeting) as call:
             assert (await call.read()).HasField("run")
-            assert (await call.read()).record.num_tensors == num_tensors
+            assert (await call.read()).record.num_tensors == 12

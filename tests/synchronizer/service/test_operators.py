@@ -256,9 +256,7 @@ async def test_rollback_is_exact_persisted_and_sent_as_a_full_fragment() -> None
         assert updates == []
         (update,) = engine.updates.plan(fragment, None)
         assert update.base is None
-        watch = fleet.stub.Watch(
-            synchronizer_pb2.WatchRequest(watcher_id="w", held=held, checks_xxh3=True)
-        )
+        watch = fleet.stub.Watch(synchronizer_pb2.WatchRequest(watcher_id="w", held=held))
         async for message in watch:
             if message.WhichOneof("kind") == "header" and message.header.fragment == fragment:
                 assert message.header.kind == synchronizer_pb2.UPDATE_KIND_FULL

@@ -11,7 +11,6 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from synchronizer_server.compat.peers import ReporterSupport
 from synchronizer_server.core import events as ev
 from synchronizer_server.leader.streams import ReportStream
 from tests.support.synchronizer.fake_learner import (
@@ -270,18 +269,16 @@ def num_connections(port: int) -> int:
     return sum(x[1].endswith(f":{port:04X}") and x[3] == "01" for x in lines)
 
 
-@pytest.mark.parametrize("reads_pull_schedule", [False, True], ids=["0.1.0", "today"])
-async def test_unsent_schedules_are_coalesced_and_keep_their_order(reads_pull_schedule) -> None:
+async def test_unsent_schedules_are_coalesced_and_keep_their_order() -> None:
     def schedule(global_step):
         return pb.ReportResponse(schedule=pb.Schedule(global_step=global_step))
 
     def pull(**fields):
         return pb.ReportResponse(pull=pb.Pull(global_step=3, **fields))
 
-    support = ReporterSupport.of(pb.ReportHello(reads_pull_schedule=reads_pull_schedule))
-    stream, stop = ReportStream("a", None, support), pb.ReportResponse(stop=pb.Stop())
+    stream, stop = ReportStream("a", None), pb.ReportResponse(stop=pb.Stop())
     for message in (schedule(1), schedule(2), pull(), schedule(3), stop, schedule(4)):
         stream.send(message)
     stream.close()
-    first = [pull(schedule={"global_step": 2})] if reads_pull_schedule else [schedule(2), pull()]
-    assert [x async for x in stream.messages()] == [*first, schedule(3), stop, schedule(4)]
+    first = pull(schedule={"global_step": 2})
+    assert [x async for x in stream.messages()] == [first, schedule(3), stop, schedule(4)]

@@ -151,7 +151,7 @@ async def test_stalled_watcher_delays_no_round_and_uses_no_extra_memory() -> Non
     async with serving(**alone(retained_updates=2)) as fleet:
         (a,) = await fleet.seeded("a")
         prompt = FakeWatcher(fleet).start()
-        slow = watch(fleet.engine, pb.WatchRequest(watcher_id="slow", checks_xxh3=True))
+        slow = watch(fleet.engine, pb.WatchRequest(watcher_id="slow"))
         headers = [(await anext(slow)).header]
         await rounds(fleet, a, 24)
         await until(prompt.follows)

@@ -8,7 +8,6 @@ import pytest
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.wire import version_to
-from synchronizer_server.shards.session import Shard
 from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.fake_learner import ACCEPTED
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS, scripted, settings_for
@@ -62,23 +61,14 @@ async def test_frozen_piece_stops_and_resumes_alike_on_shards(tmp_path, optimize
     assert results[0] == results[1]
 
 
-async def test_no_bit_changes_while_one_learner_trains_the_piece_or_a_shard_is_old(
-    tmp_path, monkeypatch, caplog
-):
-    def info(shard, current=Shard.info):
-        report = current(shard)
-        report.can_freeze = shard is not old.setdefault("shard", shard)
-        return report
-
-    old, results = {}, []
-    monkeypatch.setattr(Shard, "info", info)
-    for i, (num_shards, *stated) in enumerate([(1, [], []), (1, [0], []), (3, [0], [0])]):
+async def test_no_bit_changes_while_one_learner_trains_the_piece(tmp_path):
+    results = []
+    for i, (num_shards, *stated) in enumerate([(1, [], []), (1, [0], []), (3, [0], [])]):
         async with scripted(tmp_path / str(i), num_shards) as fleet:
             await sync(fleet)
             await sync(fleet, *stated)
             results.append(fleet.digests())
     assert results == [results[0]] * 3
-    assert caplog.text.count("upgrade the shards") == 1
 
 
 async def test_push_that_names_an_unknown_piece_is_refused(tmp_path):

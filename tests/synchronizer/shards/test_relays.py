@@ -39,15 +39,15 @@ async def test_whole_payloads_pass_through_the_leader_in_both_directions(tmp_pat
         await plain.rounds(2)
         published = plain.digests()
     async with scripted(tmp_path / "store", 3, run, in_ranges=False) as fleet:
-        watchers = [FakeWatcher(fleet, checks_xxh3=x).start() for x in (True, False)]
+        watchers = [FakeWatcher(fleet).start() for _ in range(2)]
         for count in range(NUM_FRAGMENTS, NUM_FRAGMENTS + 2):
             await until(lambda n=count: all(len(x.kinds) == n for x in watchers))
             await fleet.round()
         await until(lambda: all(len(x.kinds) == NUM_FRAGMENTS + 2 for x in watchers))
         assert fleet.digests() == published
-        current, released = watchers
+        current, other = watchers
         assert [current.held[p][0].digest for p in range(NUM_FRAGMENTS)] == published
-        assert all(released.held[p][1].equal(current.held[p][1]) for p in range(NUM_FRAGMENTS))
+        assert all(other.held[p][1].equal(current.held[p][1]) for p in range(NUM_FRAGMENTS))
         assert {kind for x in watchers for _, kind in x.kinds[-2:]} == {pb.UPDATE_KIND_DELTA}
         for watcher in watchers:
             await watcher.stop()

@@ -15,7 +15,6 @@ from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1 import admin_pb2
 from synchronizer_server.core.damping import Damper
 from synchronizer_server.leader.health.peers import PeerMonitor
-from synchronizer_server.shards.session import Shard
 from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer import shard_kit
 from tests.support.synchronizer.fake_learner import ACCEPTED, REFUSED
@@ -181,19 +180,6 @@ async def test_damped_round_is_alike_on_shards_and_in_their_logs(tmp_path, monke
     plain = await results_of(play, tmp_path / "plain", run, counts=[1])
     monkeypatch.setattr(Damper, "on_full", lambda *_: 0.3)
     assert await results_of(play, tmp_path, run) != plain
-
-
-async def test_no_range_is_damped_beside_a_shard_that_cannot_damp(tmp_path, monkeypatch, caplog):
-    def info(shard, current=Shard.info):
-        report = current(shard)
-        report.can_damp = shard is not old.setdefault("shard", shard)
-        return report
-
-    old, plain = {}, await results_of(lambda x: x.rounds(2), tmp_path, counts=[1])
-    monkeypatch.setattr(Damper, "on_full", lambda *_: 0.3)
-    monkeypatch.setattr(Shard, "info", info)
-    assert await results_of(lambda x: x.rounds(2), tmp_path, counts=[3]) == plain
-    assert caplog.text.count("upgrade the shards") == 1
 
 
 async def test_leader_gets_the_same_samples_of_the_pushes(tmp_path, monkeypatch):

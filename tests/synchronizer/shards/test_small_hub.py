@@ -25,20 +25,10 @@ def warnings_of(fleet):
     return " ".join(x.message for x in listed if x.subject == "hub" and not x.resolved)
 
 
-@pytest.mark.parametrize(
-    ("lacking", "remedy"),
-    [
-        ("has_c_kernels", "gcc"),
-        ("can_skip_flattening", "upgrade the shards"),
-        ("can_spare_tables", "upgrade the shards"),
-    ],
-)
-async def test_all_take_the_plain_step_if_one_cannot_flatten(
-    tmp_path, monkeypatch, lacking, remedy
-):
+async def test_all_take_the_plain_step_if_one_cannot_flatten(tmp_path, monkeypatch):
     def info(shard, current=Shard.info):
         report = current(shard)
-        setattr(report, lacking, shard is not odd.setdefault("shard", shard))
+        report.has_c_kernels = shard is not odd.setdefault("shard", shard)
         return report
 
     odd, plain = {}, await resumed(tmp_path / "plain", 1, 2, NESTEROV)
@@ -46,9 +36,7 @@ async def test_all_take_the_plain_step_if_one_cannot_flatten(
     async with scripted(tmp_path / "shards", 3, FAST) as fleet:
         await fleet.rounds(2)
         assert fleet.digests() == plain
-        assert remedy in warnings_of(fleet)
-        is_told_nesterov = odd["shard"].run_settings.outer_optimizer == "nesterov"
-        assert is_told_nesterov == (lacking != "has_c_kernels")
+        assert "gcc" in warnings_of(fleet)
 
 
 async def test_shards_flatten_once_they_reach_each_other(tmp_path, monkeypatch):

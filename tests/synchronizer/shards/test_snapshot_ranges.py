@@ -12,7 +12,7 @@ from synchronizer_server.node.restore import restore_store
 from synchronizer_server.shards import snapshots
 from synchronizer_server.shards.group import Group
 from synchronizer_server.shards.ranges import Ranges
-from synchronizer_server.shards.session import Session, Shard
+from synchronizer_server.shards.session import Session
 from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.shard_kit import exported, resumed, scripted, settings_for
 
@@ -73,11 +73,11 @@ async def test_no_range_passes_through_the_leader(
     assert relayed == set()
 
 
-@pytest.mark.parametrize("cause", ["another_folder", "no_answer", "earlier_release"])
+@pytest.mark.parametrize("cause", ["another_folder", "no_answer"])
 async def test_leader_relays_for_a_shard_that_cannot_reach_the_folder(
     tmp_path, plain, relayed, monkeypatch, cause
 ):
-    open_snapshot, info = Session._open_snapshot, Shard.info
+    open_snapshot = Session._open_snapshot
 
     async def apart(session, folder, num_shards):
         if session._share.shard == 1:
@@ -86,15 +86,7 @@ async def test_leader_relays_for_a_shard_that_cannot_reach_the_folder(
                 await asyncio.Event().wait()
         return await open_snapshot(session, folder, num_shards)
 
-    def released(shard):
-        found = info(shard)
-        found.handles_snapshots = shard.session._share.shard != 1
-        return found
-
-    if cause == "earlier_release":
-        monkeypatch.setattr(Shard, "info", released)
-    else:
-        monkeypatch.setattr(Session, "_open_snapshot", apart)
+    monkeypatch.setattr(Session, "_open_snapshot", apart)
     if cause == "no_answer":
         monkeypatch.setattr(snapshots, "FIND_TIMEOUT_S", 2.0)
     await take(tmp_path / "lost", tmp_path / "snapshots")
