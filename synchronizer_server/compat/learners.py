@@ -19,9 +19,7 @@ from typing import Any
 from grpc.aio import ServicerContext
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.admin_pb2 import GetRunRequest
-from decoupled_diloco.v1.synchronizer_pb2 import JoinRequest
 from decoupled_diloco.values.data_sources import (
     BY_LENGTH,
     UNNAMED,
@@ -29,25 +27,6 @@ from decoupled_diloco.values.data_sources import (
     describe_source,
     is_nameless,
 )
-
-
-def release_of(request: JoinRequest) -> str:
-    """Returns a learner's release. One before 0.6.0 shows it only by the fields that it knows."""
-    if request.release:
-        return request.release
-    if request.follows_tokens:
-        return "0.5.0"
-    return "0.2.0-0.4.0" if request.newest_protocol_version else "0.1.0"
-
-
-def schedule_warning(request: JoinRequest, settings: RunSettings) -> str:
-    """Returns a warning if the run has a token budget that the learner cannot follow."""
-    if request.follows_tokens or not settings.total_tokens:
-        return ""
-    return (
-        "its release does not know total_tokens. It trains and stops with the others, but "
-        "its learning rate does not follow the tokens; upgrade it to 0.5.0 or later"
-    )
 
 
 def check_default_suffices(unnamed: DataSource, names: Iterable[str]) -> None:

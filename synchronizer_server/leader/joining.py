@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from decoupled_diloco.compat.wire import negotiate
+from decoupled_diloco.compat.wire import negotiate, with_flags
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
 from decoupled_diloco.layout import Layout, TensorSpec, first_difference
 from decoupled_diloco.protocol import PROTOCOL_VERSION
@@ -33,7 +33,6 @@ from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from decoupled_diloco.values.nodes import describe_shrinkage
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.compat.learners import release_of, schedule_warning
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.compat.single_source import list_claims
 from synchronizer_server.core.data.records import DataLease, SourceClaims
@@ -160,7 +159,7 @@ class JoinHandler:
                 known = await self._grant(learner_id, request, protocol)
                 self._remember((learner_id, request.request_id), known)
                 self.labels[learner_id] = {k[:64]: v[:256] for k, v in request.labels.items()}
-                self.releases[learner_id] = one_line(release_of(request))[:_MAX_RELEASE_CHARACTERS]
+                self.releases[learner_id] = one_line(request.release)[:_MAX_RELEASE_CHARACTERS]
                 if request.knows_sources:
                     self.without_sources.discard(learner_id)
                 else:
@@ -170,7 +169,6 @@ class JoinHandler:
                 self._fingerprints.add(request)
                 shrinkage = describe_shrinkage(request.labels)
                 self._engine.deps.warnings.set(Reason.ISLAND_SHRUNK, learner_id, shrinkage)
-                self._check_follows_tokens(request)
                 self._check_division()
             response = self._response(learner_id, known, protocol)
             response.shared_frozen.extend(spec.name for spec in shared)
@@ -246,11 +244,6 @@ class JoinHandler:
             )
         if self._engine.core.state.draining:
             raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again later")
-
-    def _check_follows_tokens(self, request: pb.JoinRequest) -> None:
-        deps = self._engine.deps
-        if warning := schedule_warning(request, deps.settings):
-            deps.warnings.warn(Reason.SCHEDULE_NOT_FITTED, request.learner_id, warning)
 
     def _check_uid(self, request: pb.JoinRequest) -> None:
         """Refuses a learner that holds merged versions of another run with the same id.
@@ -534,7 +527,7 @@ class JoinHandler:
         if record is not None and state.settings.data_mode == "shards":
             local_step = max(local_step, record.local_step)  # Steps after the last round count.
         is_seeder = state.seeder == (learner_id, incarnation)
-        return pb.JoinResponse(
+        response = pb.JoinResponse(
             claim=engine.claim(),
             incarnation=incarnation_to(incarnation),
             settings=settings_to_proto(settings_for_learners(state)),
@@ -547,14 +540,13 @@ class JoinHandler:
             clock=engine.clock_message(),
             protocol_version=protocol,
             origin=self.origin,
-            accepts_warnings=True,
-            knows_sources=True,
             sources=sources_for_learners(state),
             loaders=record,
             wants_trace=engine.deps.tape is not None,
             shard_addresses=engine.fragments.addresses,
             max_parts=engine.fragments.max_parts,
         )
+        return with_flags(response)
 
     async def _grant_incarnation(self, learner_id: str) -> Incarnation:
         """Returns a new incarnation, and records it in the membership if that is reachable.

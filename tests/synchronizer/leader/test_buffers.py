@@ -22,7 +22,7 @@ from synchronizer_server.store import DiskStore, Manifest
 from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.synchronizer import store_scenario
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, refusal, serving
-from tests.support.synchronizer.replication_kit import Lineage, Standby, hello, leading, raw_stream
+from tests.support.synchronizer.replication_kit import Lineage, Standby, leading
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 
@@ -209,14 +209,6 @@ async def test_standby_gets_the_set_before_its_first_record_and_every_later_one(
             led.leader.send_buffers(large)
             await until(lambda: standby.store.read_buffers() == large)
             assert not standby.errors
-
-
-@pytest.mark.asyncio
-async def test_standby_of_an_earlier_release_is_sent_no_buffers():
-    async with leading(Lineage()) as led:
-        led.leader.send_buffers(buffers(1.0, 0))
-        async with raw_stream(led.address, hello()) as call:
-            assert [(await call.read()).WhichOneof("kind") for _ in range(2)] == ["run", "record"]
 
 
 @pytest.mark.asyncio

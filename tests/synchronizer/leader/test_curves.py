@@ -8,13 +8,12 @@ import pytest
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.storage.curve_files import decode_curves
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.values.curves import MAX_EVALUATIONS, MAX_POINTS, Curves, Point
 from tests.support.synchronizer.access_kit import as_, by_agent, seeded
 from tests.support.synchronizer.calls import record_evaluation, train_rounds
 from tests.support.synchronizer.fake_learner import make_settings, refusal, serving
-from tests.support.synchronizer.replication_kit import Lineage, Standby, hello, leading, raw_stream
+from tests.support.synchronizer.replication_kit import Lineage, Standby, leading
 
 pytestmark = pytest.mark.asyncio
 
@@ -35,22 +34,6 @@ async def test_a_standby_stores_the_curves_and_each_later_version():
             led.leader.send_curves(later := LARGE.until(3))
             await until(lambda: standby.store.read_curves() == later)
             assert not standby.errors
-
-
-async def test_a_standby_of_an_earlier_release_is_sent_no_curves():
-    async with leading(Lineage()) as led:
-        led.leader.send_curves(LARGE)
-        async with raw_stream(led.address, hello()) as call:
-            assert [(await call.read()).WhichOneof("kind") for _ in range(2)] == ["run", "record"]
-
-
-async def test_a_standby_of_release_0_6_0_is_sent_no_more_names_than_it_reads():
-    async with leading(Lineage()) as led:
-        led.leader.send_curves(LARGE.until(0))
-        async with raw_stream(led.address, hello()) as call:
-            while not (message := await call.read()).HasField("curves"):
-                pass
-    assert list(decode_curves(message.curves.data).evaluations) == list(LARGE.evaluations)[:32]
 
 
 async def test_only_evaluators_and_operators_record_and_only_for_published_copies():

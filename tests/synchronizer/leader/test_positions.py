@@ -12,7 +12,7 @@ from decoupled_diloco.storage.store_format import seal
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.store.positions import Positions, ShardPosition
 from tests.support.synchronizer.fake_learner import serving
-from tests.support.synchronizer.replication_kit import Lineage, Standby, hello, leading, raw_stream
+from tests.support.synchronizer.replication_kit import Lineage, Standby, leading
 
 LARGE = Positions(1, {x: ShardPosition(7, bytes(100_000), b"places") for x in range(3)})
 
@@ -27,14 +27,6 @@ async def test_a_standby_stores_the_positions_and_each_later_version():
             led.leader.send_positions(later := dataclasses.replace(LARGE, shards={}))
             await until(lambda: standby.store.read_positions() == later)
             assert not standby.errors
-
-
-@pytest.mark.asyncio
-async def test_a_standby_of_an_earlier_release_is_sent_no_positions():
-    async with leading(Lineage()) as led:
-        led.leader.send_positions(LARGE)
-        async with raw_stream(led.address, hello()) as call:
-            assert [(await call.read()).WhichOneof("kind") for _ in range(2)] == ["run", "record"]
 
 
 @pytest.mark.asyncio

@@ -10,9 +10,10 @@ from click.testing import CliRunner
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.rpc.wire import run_request
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.run_identity import UID_KEY, uid_at
-from decoupled_diloco.v1 import admin_pb2, types_pb2
+from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.urls import Url
 from learner_client import load_published
 from synchronizer_server.cli import cli
@@ -48,7 +49,7 @@ async def test_a_uid_survives_a_restart_and_keeps_learners_out_of_another_run():
         assert learner.joined.accepts_warnings
     held = [types_pb2.FragmentVersion(version=types_pb2.Version(term=1, global_step=3))]
     async with serving(store=first.store) as again:
-        run = await again.admin.GetRun(admin_pb2.GetRunRequest(protocol_version=1))
+        run = await again.admin.GetRun(run_request())
         assert run.origin.run_uid == uid
         await again.learner("a", run_uid=uid, held=held)
     async with serving() as other:

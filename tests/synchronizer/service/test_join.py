@@ -139,18 +139,10 @@ async def test_long_labels_are_cut_and_shown_in_the_status() -> None:
         assert learner.labels == {"pid": "7", "host": "h" * 256}
 
 
-async def test_the_status_shows_as_much_of_a_release_as_a_join_tells() -> None:
-    newer = {"newest_protocol_version": 2}
-    joins = {
-        "0.1.0": {},
-        "0.2.0-0.4.0": newer,
-        "0.5.0": newer | {"follows_tokens": True},
-        "0.6.1": newer | {"follows_tokens": True, "release": "0.6.1"},
-    }
-    async with serving(settings=make_settings(num_learners=len(joins))) as fleet:
-        for number, fields in enumerate(joins.values()):
-            await FakeLearner(fleet, f"l{number}").join(**fields)
-        assert [x.release for x in (await fleet.status()).learners] == list(joins)
+async def test_the_status_shows_the_release_that_a_join_names() -> None:
+    async with serving() as fleet:
+        await FakeLearner(fleet, "a").join(release="0.9.1")
+        assert [learner.release for learner in (await fleet.status()).learners] == ["0.9.1"]
 
 
 async def test_an_extra_learner_is_refused_and_the_planned_ones_keep_their_shards() -> None:

@@ -11,7 +11,7 @@ import torch
 from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.rpc.wire import run_request
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
@@ -40,7 +40,7 @@ async def test_from_the_first_join_to_caught_up() -> None:
         seeder = await fleet.learner("a")
         other = await fleet.learner("b")
         assert (seeder.joined.seed, other.joined.seed) == (True, False)
-        run = await fleet.admin.GetRun(admin_pb2.GetRunRequest(protocol_version=1))
+        run = await fleet.admin.GetRun(run_request())
         assert (len(run.tensors), run.seeded) == (4, False)
         for fragment in range(3):
             await seeder.seed_fragment(fragment)
