@@ -43,6 +43,7 @@ class Extensions:
         merged_to: by learner id, the places up to which its leases of them are merged. The leases
             in ``sources`` may lag behind these.
         seeds_agree: for each nameless source, whether all scripts gave the same seed.
+        term_ends: the term and last global step of each recent term that this record descends from.
         unknown: the JSON text of each extension of a later release, by its key.
     """
 
@@ -52,6 +53,7 @@ class Extensions:
     sources: tuple[SourceRecord, ...] = ()
     merged_to: Mapping[str, PackedPlaces] = field(default_factory=dict)
     seeds_agree: Mapping[str, bool] = field(default_factory=dict)
+    term_ends: tuple[tuple[int, int], ...] = ()
     unknown: Mapping[str, str] = field(default_factory=dict)
 
     def write_json(self) -> dict[str, object]:
@@ -64,6 +66,7 @@ class Extensions:
             "source_details": {x.source.name: x.details for x in self.sources if x.details},
             "merged_to": _PLACES.write(self.merged_to),
             "seeds_agree": _FLAGS.write(self.seeds_agree),
+            "term_ends": form_of(Rows).write(self.term_ends),
         }
         unknown = {key: json.loads(text) for key, text in self.unknown.items()}
         return unknown | {key: value for key, value in known.items() if value}
@@ -83,6 +86,7 @@ class Extensions:
         )
         merged_to = _PLACES.read(left.pop("merged_to", {}), f"{where}.merged_to")
         seeds_agree = _FLAGS.read(left.pop("seeds_agree", {}), f"{where}.seeds_agree")
+        term_ends = form_of(Rows).read(left.pop("term_ends", []), f"{where}.term_ends")
         if len({x.source.name for x in sources}) < len(sources):
             raise corrupt(f"{where}.sources", "a name appears twice")
         try:
@@ -94,6 +98,7 @@ class Extensions:
                 sources=sources,
                 merged_to=merged_to,
                 seeds_agree=seeds_agree,
+                term_ends=tuple((term, step) for term, step in term_ends),
                 unknown={key: canonical_json(value) for key, value in left.items()},
             )
         except ValueError as error:  # Unpacking raises it for a row of the wrong length.

@@ -65,7 +65,9 @@ def skip_trained(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
 
 def drop_data(record: RoundRecord, *, keep_named: bool) -> RoundRecord:
     """Returns a record without the unnamed source, and without the others unless they are kept."""
-    extensions = Extensions(unknown=record.extensions.unknown)
+    extensions = Extensions(
+        term_ends=record.extensions.term_ends, unknown=record.extensions.unknown
+    )
     if keep_named:
         extensions = drop_default_source(record.extensions)
     data = DataRecord(went_back=record.data.went_back)
