@@ -235,7 +235,7 @@ class Participant(ABC):
         """
         # The script may overwrite the tensor before the step, as the replay of a CUDA graph does.
         self._loss = loss.detach().clone() if isinstance(loss, torch.Tensor) else copy.copy(loss)
-        self._watchdog.activity.on_iteration(self._loss)
+        self._watchdog.on_iteration(self._loss)
 
     def record_learning_rate(self, rate: float) -> None:
         """Sets the learning rate that inner steps report from now on, for warnings and plots.
@@ -373,7 +373,7 @@ class Participant(ABC):
         return LoopBatches(cursor, self._may_go_on, self._on_batch)
 
     def _on_batch(self, batch: object) -> None:
-        self._watchdog.activity.on_iteration()
+        self._watchdog.on_iteration()
         for guess in self._guesses:
             guess.on_batch(batch)
 

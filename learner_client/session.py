@@ -108,29 +108,34 @@ class Session:
 
     def join(self) -> None:
         """Starts the background thread, and writes the published parameters into the model."""
-        if isinstance(worker := self._open_worker(), Worker):
+        connection = self.exchange.connection
+        if isinstance(worker := self._open_worker(loop=None), Worker):
             worker.start_thread()
-        with self._joining():
-            patience = self.exchange.connection.join_progress, self._join_timeout_s
-            join_wait.wait_for(self.exchange.connection.synced, *patience)
-            self._begin(join_wait.wait_for(self._buffers.fetch(), *patience))
+        with self._joining(), contextlib.closing(connection.errands):
+            waiting = connection.join_progress, self._join_timeout_s, connection.errands
+            join_wait.wait_for(connection.synced, *waiting)
+            self._begin(join_wait.wait_for(self._buffers.fetch(), *waiting))
         if isinstance(worker, Worker):
             self._monitor.progress.start(self._stepped_at)
 
     async def join_in_loop(self) -> None:
         """Like `join`, but runs the background work in the current event loop."""
-        if isinstance(worker := self._open_worker(), Worker):
-            self._task = asyncio.get_running_loop().create_task(worker.run())
-        with self._joining():
-            patience = self.exchange.connection.join_progress, self._join_timeout_s
-            await join_wait.await_for(self.exchange.connection.synced, *patience)
+        connection = self.exchange.connection
+        loop = asyncio.get_running_loop()
+        if isinstance(worker := self._open_worker(loop), Worker):
+            self._task = loop.create_task(worker.run())
+        with self._joining(), contextlib.closing(connection.errands):
+            patience = connection.join_progress, self._join_timeout_s
+            await join_wait.await_for(connection.synced, *patience)
             self._begin(await join_wait.await_for(self._buffers.fetch(), *patience))
 
-    def _open_worker(self) -> Worker | LocalRun:
+    def _open_worker(self, loop: asyncio.AbstractEventLoop | None) -> Worker | LocalRun:
         if self._worker is not None:
             raise UsageError(
                 Reason.CONFIG_CONFLICT, "a Learner is entered once; create a new one to join again"
             )
+        self.exchange.connection.errands.open(loop)
+        self.states.before_join()
         self._worker, self._monitoring = self._components.open_worker()
         return self._worker
 

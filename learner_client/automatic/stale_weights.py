@@ -216,6 +216,7 @@ class ReplacementCheck:
         self._master_of = master_of
         self._is_strict = is_strict
         self._history = _History()
+        self._training_thread = threading.get_ident()
         self._steps_followed: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
         self._expected: Tensor | None = None
         self._before_step: _Sample | None = None
@@ -261,6 +262,8 @@ class ReplacementCheck:
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Samples the weights if this is the first optimizer to step any of them."""
+        if threading.get_ident() != self._training_thread:
+            return  # The hook is global, and another thread must not read this script's tensors.
         if self._expected is None or self._before_step is not None:
             return
         if optimizer not in self._steps_followed:
@@ -274,6 +277,7 @@ class ReplacementCheck:
 
     def were_replaced(self) -> bool:
         """Ends an inner step, and returns whether the published copy must be restored."""
+        self._training_thread = threading.get_ident()
         must_restore = self._catch_up()
         if self._expected is None:
             return must_restore

@@ -73,6 +73,9 @@ Extent = Literal["all", "all but data", "optimizer", "published"]
 ``published`` only fills `Registry.saved_copies`, and leaves the model alone.
 """
 
+Errand = Callable[[Callable[[], None]], None]
+"""Runs a function on the training thread, and waits for it."""
+
 
 class Registry:
     """Copies the states to the host, and loads them again. An island has a subclass for its ranks.
@@ -240,8 +243,11 @@ class Registry:
         inner = self._inner_tensors()
         return OutgoingTensors(inner if self._plain_optimizer is None else copied(inner))
 
-    def incoming(self, header: pb.RecoverHeader, max_bytes: int) -> Incoming:
-        """Returns the receiver for a donor's header. Raises as `IncomingTensors`."""
+    def incoming(self, header: pb.RecoverHeader, max_bytes: int, errand: Errand) -> Incoming:
+        """Returns the receiver for a donor's header. Raises as `IncomingTensors`.
+
+        The receiver runs in the background, and may use the optimizer only through ``errand``.
+        """
         return IncomingTensors(header.encoding, max_bytes)
 
     def take(self, received: NotedTensors) -> None:

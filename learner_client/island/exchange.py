@@ -61,13 +61,19 @@ class _Plan(NamedTuple):
     """The routing without the blocks that stay on this rank, which a CPU model copies directly."""
     is_exact: bool
     """Whether the model holds the fragment's published copy without rounding."""
-    reads: Regions
-    writes: Regions
     replicas: Blocks
     """The blocks that this rank trains, but that another rank sends to their owner."""
-    replica_regions: Regions
     has_receivers: bool
     """Whether any rank holds a block without training it, which may be rounded or out of date."""
+
+
+class _PlanRegions(NamedTuple):
+    """A plan's blocks in this rank's parameters, and the names of which a push needs to know."""
+
+    reads: Regions
+    writes: Regions
+    replicas: Regions
+    names: set[str]
 
 
 class _Copy(NamedTuple):
@@ -104,7 +110,7 @@ class FragmentExchange:
         model: says which rank holds what.
 
     Attributes:
-        named: this rank's parameters by name.
+        is_trained: see `ModuleParameters`.
         pieces: the pieces of each fragment that `plan` has described.
     """
 
@@ -115,12 +121,14 @@ class FragmentExchange:
         self._model = model
         self._rank = calls.rank
         self._shares = calls.held.shares
-        self.named = own.named
+        self.is_trained = own.is_trained
+        self._sources = {name for name, parameter in own.named.items() if is_source(parameter)}
+        self._regions: dict[int, _PlanRegions] = {}
         self._plans: dict[int, _Plan] = {}
         self._ranges: dict[int, tuple[Range, ...]] = {}
         self.pieces: dict[int, Sequence[Piece]] = {}
         # Registers the methods that rank 0 may run as jobs.
-        calls.jobs.add(self.plan, self.spread, self.add_pushed, self.refresh)
+        calls.jobs.add(self.plan, self.spread, self.add_pushed)
 
     def parts(self, fragment: int, num_shards: int) -> tuple[Part, ...]:
         """Returns the parts of all ranks, for a fragment that `plan` has described."""
@@ -142,14 +150,19 @@ class FragmentExchange:
         plan = self._plans[fragment]
         with self._calls.in_order():
             self._calls.held.drop(released)
-            read = self._read_devices if self._device_io.has_devices else self._read_host
-            self._shares[number] = read(plan, plan.replicas if may_be_kept else {})
+            regions = self._regions_in(fragment)
+            self._own.note_for_push(fragment, regions.names)
+            replicas = plan.replicas if may_be_kept else {}
+            if self._device_io.has_devices:
+                self._shares[number] = self._read_devices(plan, regions, replicas)
+            else:
+                self._shares[number] = self._read_host(plan, replicas)
 
-    def _read_devices(self, plan: _Plan, replicas: Blocks) -> _Copy:
+    def _read_devices(self, plan: _Plan, regions: _PlanRegions, replicas: Blocks) -> _Copy:
         """Starts one copy to the host, of the blocks to send and then of ``replicas``."""
-        weights = self._own.weights_in(plan.reads)
+        weights = self._own.weights_in(regions.reads)
         if replicas:
-            weights += self._own.weights_in(plan.replica_regions)
+            weights += self._own.weights_in(regions.replicas)
         num_sent = transfers.size_of(plan.routing.reads)
         sent_and_replicas = host_vector(num_sent + transfers.size_of(replicas))
         wait = self._device_io.read(weights, sent_and_replicas)
@@ -177,7 +190,7 @@ class FragmentExchange:
     @torch.no_grad()
     def write(self, fragment: int, number: int, keeps_steps: bool) -> None:
         """Writes the blocks that `spread` has delivered, and may keep the steps since the push."""
-        regions = self._plans[fragment].writes
+        regions = self._regions_in(fragment).writes
         with self._calls.in_order():
             if isinstance(module := self._own.module, PlacedModel):
                 # The script's own sharding, such as ZeRO 3, may have gathered copies to drop.
@@ -203,6 +216,49 @@ class FragmentExchange:
         else:
             # Each block becomes ``(now - pushed) + published``.
             carry_over(blocks, [staged.pushed[key] for key in keys], published)
+
+    @torch.no_grad()
+    def refresh(self) -> None:
+        """Copies weights from the ranks that train them to the receivers, after a restore.
+
+        The tensors pass through the ranks in portions, which bounds the memory. Each rank owns one
+        portion at a time, gathers it from the ranks that train it, and spreads it to all holders.
+        """
+        runs = [
+            Run(whole_box(self._model.specs[name].shape), placement)
+            for name, placement in self._model.placements.items()
+            if placement.sharding.has_receivers
+        ]
+        vector = Vector(runs, self._calls.machines)
+        rank = self._rank
+        weights = self._own.weights
+        size = vector.starts[-1]
+        world_size = self._calls.world_size
+        starts = range(0, size, _PORTION)
+        for first in range(0, len(starts), world_size):
+            portions = {
+                owner: (start, min(start + _PORTION, size))
+                for owner, start in enumerate(starts[first : first + world_size])
+            }
+            routing = vector.routing(rank, portions)
+            flat = host_vector(transfers.size_of(routing.reads))
+            transfers.pack(routing.reads, weights, flat)
+            with self._calls.exchanging_in_order() as call:
+                owned = transfers.gather(call, rank, routing, flat)
+                flat = transfers.spread(call, rank, routing, owned)
+            transfers.unpack(routing.writes, weights, flat)
+
+    def _regions_in(self, fragment: int) -> _PlanRegions:
+        """Looks up a plan's blocks in the model. `plan` cannot, because it runs in a job."""
+        if fragment not in self._regions:
+            plan = self._plans[fragment]
+            reads, writes, replicas = (
+                Regions([(block.name, block.region) for block in all_of(blocks)], self._own.named)
+                for blocks in (plan.routing.reads, plan.routing.writes, plan.replicas)
+            )
+            held = {piece.tensor for piece in self.pieces[fragment]} & self._own.named.keys()
+            self._regions[fragment] = _PlanRegions(reads, writes, replicas, reads.names | held)
+        return self._regions[fragment]
 
     # -- in jobs ---------------------------------------------------------------------------
 
@@ -291,34 +347,6 @@ class FragmentExchange:
                 block.within(rounded).copy_(block.within(vector).to(_DTYPES[code]))
         return rounded
 
-    def refresh(self, call: Call) -> None:
-        """Copies weights from the ranks that train them to the receivers, after a restore.
-
-        The tensors pass through the ranks in portions, which bounds the memory. Each rank owns one
-        portion at a time, gathers it from the ranks that train it, and spreads it to all holders.
-        """
-        runs = [
-            Run(whole_box(self._model.specs[name].shape), placement)
-            for name, placement in self._model.placements.items()
-            if placement.sharding.has_receivers
-        ]
-        vector = Vector(runs, self._calls.machines)
-        rank = self._rank
-        weights = self._own.weights
-        size = vector.starts[-1]
-        world_size = self._calls.world_size
-        starts = range(0, size, _PORTION)
-        for first in range(0, len(starts), world_size):
-            portions = {
-                owner: (start, min(start + _PORTION, size))
-                for owner, start in enumerate(starts[first : first + world_size])
-            }
-            routing = vector.routing(rank, portions)
-            flat = host_vector(transfers.size_of(routing.reads))
-            transfers.pack(routing.reads, weights, flat)
-            owned = transfers.gather(call, rank, routing, flat)
-            transfers.unpack(routing.writes, weights, transfers.spread(call, rank, routing, owned))
-
     def plan(self, _: Call, fragment: int, pieces: Sequence[Piece]) -> None:
         """Divides a fragment into the ranks' ranges, and finds the routes of its blocks."""
         self.pieces[fragment] = pieces
@@ -329,15 +357,11 @@ class FragmentExchange:
         self._ranges[fragment] = ranges
         # In these ranges, ``shard`` is the owning rank.
         routing = vector.routing(self._rank, {x.shard: (x.start, x.stop) for x in ranges})
-        replicas = self._replicas_in(routing)
         self._plans[fragment] = _Plan(
             routing=routing,
             travelling=routing.without(self._rank),
             is_exact=all(self._model.specs[x.tensor].dtype in _EXACT_DTYPES for x in pieces),
-            reads=self._regions_of(routing.reads),
-            writes=self._regions_of(routing.writes),
-            replicas=replicas,
-            replica_regions=self._regions_of(replicas),
+            replicas=self._replicas_in(routing),
             has_receivers=any(x.placement.sharding.has_receivers for x in runs),
         )
 
@@ -347,12 +371,9 @@ class FragmentExchange:
         replicas: dict[int, list[Block]] = {}
         for owner, blocks in routing.writes.items():
             for block in blocks:
-                if block.key(owner) not in sent and is_source(self.named[block.name]):
+                if block.key(owner) not in sent and block.name in self._sources:
                     replicas.setdefault(owner, []).append(block)
         return replicas
-
-    def _regions_of(self, blocks: Blocks) -> Regions:
-        return Regions([(x.name, x.region) for x in all_of(blocks)], self.named)
 
 
 def _box_of(piece: Piece) -> Box:

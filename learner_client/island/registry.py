@@ -47,7 +47,7 @@ from learner_client.checkpoint.rank_files import (
     rank_file,
     remove_leftovers,
 )
-from learner_client.checkpoint.registry import Extent, Registry
+from learner_client.checkpoint.registry import Errand, Extent, Registry
 from learner_client.checkpoint.resharding import Kind, Shape, TensorShard, Whole
 from learner_client.checkpoint.training_state import COPY_MARK, INDEX, OBJECT_MARK, TrainingState
 from learner_client.checkpoint.transfer import Incoming, OutgoingTensors
@@ -153,9 +153,6 @@ class IslandRegistry(Registry):
         index = index_of(main)
         with self._ranks.order(self._follow_load, str(path), extent):
             self._load(str(path), extent, index, main)
-        if extent != "published":
-            # A rank may hold copies of weights that another rank trains and has just restored.
-            self._calls.run(self._exchange.refresh)
 
     @property
     def max_lanes(self) -> int:
@@ -172,7 +169,7 @@ class IslandRegistry(Registry):
         )
         return self._transfers.outgoing(handle, donate)
 
-    def incoming(self, header: pb.RecoverHeader, max_bytes: int) -> Incoming:
+    def incoming(self, header: pb.RecoverHeader, max_bytes: int, errand: Errand) -> Incoming:
         """Returns the receiver of a peer's state. The ranks allocate once its shapes are known."""
 
         def expect(specs: Sequence[Spec], handle: NotedTensors) -> None:
@@ -182,7 +179,9 @@ class IslandRegistry(Registry):
             with self._ranks.order(self._follow_allocate, number):
                 self._allocate_for_peer(number, header=(rows, handle.notes))
 
-        return self._transfers.incoming(header, max_bytes, expect)
+        return self._transfers.incoming(
+            header, max_bytes, lambda specs, handle: errand(lambda: expect(specs, handle))
+        )
 
     def take(self, received: NotedTensors) -> None:
         """Has all ranks load the state that `incoming` has received, whole or not at all."""
@@ -304,6 +303,9 @@ class IslandRegistry(Registry):
         # All ranks validate first, so that either all restore or none does.
         restore = self._on_each(read)
         self._on_each(restore)
+        if extent != "published":
+            # A rank may hold copies of weights that another rank trains and has just restored.
+            self._exchange.refresh()
 
     @contextlib.contextmanager
     def _sharing_progress(self) -> Iterator[None]:

@@ -133,7 +133,7 @@ class Shares:
             feedback = self._shares[numbers.feedback] if numbers.feedback is not None else None
             source = gradient = OuterGradient(rounded, local, feedback, wanted)
             pieces = self._exchange.pieces[fragment]
-            frozen = gradient.frozen_pieces(pieces, self._exchange.named, range_start)
+            frozen = gradient.frozen_pieces(pieces, self._exchange.is_trained, range_start)
             if numbers.residual is not None:
                 self._shares[numbers.residual] = gradient.residual
         encoded: Encodings = []

@@ -71,6 +71,7 @@ class Parameters(Protocol):
         """Returns the published copy ``vector`` rounded to the model's dtypes, in fp32.
 
         Outer gradients are computed against this value. An fp32 model returns ``vector`` itself.
+        It is called on the background thread during training, so it must not touch the model.
         """
 
 
@@ -145,6 +146,7 @@ class ModuleParameters:
     Attributes:
         specs: the spec of every parameter that a layout may hold, trainable or frozen, by name.
         named: the same parameters by name.
+        is_trained: whether each required a gradient when it was last read. Any thread may use it.
         frozen: the frozen parameters that learners compare, by name.
         shares_frozen: whether a new run is to merge those too.
         module: the model.
@@ -202,7 +204,10 @@ class ModuleParameters:
             frozen_weights, model, names, has_optimizer=bool(optimizers)
         )
         self.copies = WeightCopies(optimizers, weight_copies)
-        self._with_master: dict[int, set[str]] = {}
+        self.is_trained = {name: each.requires_grad for name, each in self.named.items()}
+        self._dtypes = {name: each.dtype for name, each in self.named.items()}
+        self._master_dtypes: dict[int, dict[str, torch.dtype]] = {}
+        """By fragment, the dtypes of the master weights that existed at its last write."""
         self.optimizers = optimizers
         self.frozen_weights = frozen_weights
         self.check_updates = check_updates
@@ -265,18 +270,19 @@ class ModuleParameters:
             regions = Regions(regions, self.named)
         check_shapes(regions.names, self.named, self.specs)
         self.copies.refresh()
-        self._with_master[fragment] = set()
+        master_dtypes = {}
         has_copies = self.copies.may_exist(regions.parameters)
         pending = []
         for name, index in regions.all if has_copies else ():
             master, others = self.copies.of(self.named[name])
             if master is not None:
-                self._with_master[fragment].add(name)
+                master_dtypes[name] = master.dtype
             if master is not None or others:
                 target = local_tensor(self.named[name])[index]
                 weights = self.weights(name)[index]
                 before = weights.clone() if others else weights
                 pending.append((target, weights, before, [other[index] for other in others]))
+        self._master_dtypes[fragment] = master_dtypes
         with contextlib.ExitStack() as observed:
             for observer in self.observers:
                 observed.enter_context(observer.around_write(fragment, regions))
@@ -335,15 +341,30 @@ class ModuleParameters:
             _round(source.view(-1), dtype, out=target.view(-1))
         return view
 
+    def note_for_push(self, fragment: int, names: Collection[str]) -> None:
+        """Notes `is_trained` and `written_dtype` while a fragment's parameters are being read.
+
+        A push needs both, but is encoded on a thread that must not touch the model.
+        """
+        for name in names:
+            parameter = self.named[name]
+            self.is_trained[name] = parameter.requires_grad
+            self._dtypes[name] = parameter.dtype
+        if fragment not in self._master_dtypes:  # It was restored, and has had no update since.
+            masters = {name: self.copies.of(self.named[name]).master for name in names}
+            self._master_dtypes[fragment] = {
+                name: master.dtype for name, master in masters.items() if master is not None
+            }
+
     def written_dtype(self, fragment: int, name: str) -> torch.dtype:
         """Returns the dtype to which a parameter's last update in a fragment was rounded."""
         # Master weights that were created after the last write began as the rounded parameter.
-        with_master = self._with_master.get(fragment)
-        is_master = with_master is None or name in with_master
-        return (self.weights(name) if is_master else self.named[name]).dtype
+        return self._master_dtypes.get(fragment, {}).get(name, self._dtypes[name])
 
     def _weights_of(self, fragment: Fragment) -> list[torch.Tensor]:
-        return self.weights_in(self._regions_of(fragment))
+        regions = self._regions_of(fragment)
+        self.note_for_push(fragment.index, regions.names)
+        return self.weights_in(regions)
 
     def _regions_of(self, fragment: Fragment) -> Regions:
         known = self._regions.get(fragment.index)

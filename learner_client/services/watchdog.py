@@ -1,4 +1,9 @@
-"""Logs the stacks of a training thread that hangs, and ends its process after a timeout."""
+"""Logs the stacks of a training thread that hangs, and ends its process after a timeout.
+
+The training thread counts its steps, batches and pauses in the `Watchdog`. From `watching` on, a
+thread reads those counts at every tick. It also samples the training thread's stack, but reads only
+the code and the position of each frame, and never an object of the script.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +45,10 @@ _HANGS: Final = (
 
 
 class SkipTimer(Protocol):
-    """Detects a loop that trains but never ends an inner step. The watchdog's thread calls it.
+    """Detects a loop that trains but never ends an inner step.
+
+    The training thread calls `on_iteration`. The watchdog's thread calls the other members, which
+    must not touch an object of the script.
 
     Attributes:
         seconds: the training since the last step.
@@ -53,32 +61,14 @@ class SkipTimer(Protocol):
     @property
     def is_accumulating(self) -> bool: ...  # noqa: D102
 
+    def on_iteration(self, loss: float | torch.Tensor | None) -> None:
+        """Counts a batch or a recorded loss that came while gradients were enabled."""
+
     def on_tick(self, tick_s: float, *, has_stepped: bool) -> None:
         """Counts time that has passed outside an intended pause."""
 
     def give_up(self) -> bool:
         """Returns whether only a restart can help. If so, it has warned."""
-
-
-class Activity:
-    """Counts the signs that the training thread is working between two steps.
-
-    Attributes:
-        num_iterations: batches and recorded losses so far.
-        num_trained: how many of them came while gradients were enabled.
-        loss: the newest such loss of the current step.
-    """
-
-    def __init__(self) -> None:
-        self.num_iterations = self.num_trained = 0
-        self.loss: float | torch.Tensor = 0.0
-
-    def on_iteration(self, loss: float | torch.Tensor | None = None) -> None:
-        """Counts a batch or a recorded loss."""
-        self.num_iterations += 1
-        if torch.is_grad_enabled():
-            self.num_trained += 1
-            self.loss = self.loss if loss is None else loss
 
 
 class Watchdog:
@@ -95,7 +85,6 @@ class Watchdog:
         warn: raises a warning in the run.
 
     Attributes:
-        activity: counts the loop's batches and losses.
         skips: if it is set, training whose steps are skipped does not count as progress.
         has_computed: detects work that the stack does not show. Called only for an idle thread.
         idle_s: seconds since the last progress; None before the watch begins.
@@ -114,7 +103,6 @@ class Watchdog:
         self._timeout_s = timeout_s
         self._may_idle = may_idle
         self._warn = warn
-        self.activity = Activity()
         self.skips: SkipTimer | None = None
         self.has_computed: Callable[[], bool] = lambda: False
         self._module_call: CodeType | None = None
@@ -123,14 +111,21 @@ class Watchdog:
         self.is_excused = False
         self._thread_id = 0
         self._has_stepped = False
-        self._num_pauses = self._num_iterations = 0
+        self._num_pauses = 0
+        self._num_iterations = 0
+        self._num_seen_iterations = 0
         self._position: list[tuple[int, int]] = []
 
     def on_step(self) -> None:
         """Records an inner step of the calling thread."""
         self._thread_id = threading.get_ident()
         self._has_stepped = True
-        self.activity.loss = 0.0
+
+    def on_iteration(self, loss: float | torch.Tensor | None = None) -> None:
+        """Records a batch or a recorded loss of the calling thread."""
+        self._num_iterations += 1
+        if self.skips is not None and torch.is_grad_enabled():
+            self.skips.on_iteration(loss)
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
@@ -198,9 +193,9 @@ class Watchdog:
                 return None
             has_run = has_run or self._has_stepped or self._runs_model()
             has_run = has_run or (idle_s >= _IDLE_AFTER_S and self.has_computed())
-        before = self._num_iterations
-        self._num_iterations = self.activity.num_iterations
-        return has_run or before != self._num_iterations
+        before = self._num_seen_iterations
+        self._num_seen_iterations = self._num_iterations
+        return has_run or before != self._num_seen_iterations
 
     def _set_backstop(self, *, is_on: bool) -> None:
         """Lets a native timer end the process if a hang holds the GIL and stops this thread too."""

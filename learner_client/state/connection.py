@@ -12,6 +12,7 @@ from decoupled_diloco.telemetry.logs import StartUp
 from decoupled_diloco.v1.synchronizer_pb2 import LeaveResponse
 from learner_client.core.connection import Change, Connection, Event, State
 from learner_client.core.progress import ProgressMeter
+from learner_client.state.errands import Errands
 from learner_client.state.totals import OfflineTime
 from learner_client.state.warnings import PendingWarnings
 
@@ -34,6 +35,7 @@ class SharedConnection:
         warnings: the warnings that the synchronizer has yet to receive.
         synced: done once the learner holds every fragment, and training may start.
         join_progress: advances while the initial parameters or a peer's state are transferred.
+        errands: runs the join's work on the script's objects, on the training thread.
         farewell: the leader's response to the leave, if one has arrived.
     """
 
@@ -44,6 +46,7 @@ class SharedConnection:
         self.warnings = PendingWarnings()
         self.synced: Future[None] = Future()
         self.join_progress = ProgressMeter()
+        self.errands = Errands()
         self.farewell: LeaveResponse | None = None
         self._data_wait = ""
         self._lock = threading.Lock()

@@ -53,13 +53,14 @@ class Candidates:
 
     def _read_once(self, fragment: Fragment) -> Published:
         carrier = self._link.carrier
+        connection = self._link.exchange.connection
         with self._reading:
             if fragment.index not in self.by_fragment:
                 if (values := self._saved_copy(fragment)) is None:
-                    values = carrier.read(fragment)
+                    values = connection.errands.call(partial(carrier.read, fragment))
                 digest = carrier.digest(fragment, values)
                 self.by_fragment[fragment.index] = Version.guess(digest), values
                 # Keeps the join from timing out.
-                self._link.exchange.connection.join_progress.reach("candidate", fragment.index)
+                connection.join_progress.reach("candidate", fragment.index)
             _, candidate_values = self.by_fragment[fragment.index]
             return candidate_values

@@ -105,7 +105,8 @@ class Carrier(Protocol[P, C_contra, R_contra]):
     """Reads, writes, encodes and decodes the values of fragments.
 
     An implementation chooses the types of a published copy, a capture and a residual. Methods that
-    are not coroutines may compute for a long time, so the event loop must not call them.
+    are not coroutines may compute for a long time, so the event loop must not call them. Only
+    `read`, `write` and `capture` touch the model, and only the training thread may call those.
 
     Attributes:
         fetches_parts: whether it fetches updates itself, even from a leader without shards.
@@ -264,7 +265,7 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         if not isinstance(self._parameters, ModuleParameters):
             # Only a module tells which of its parameters are frozen.
             return encoded
-        frozen = gradient.frozen_pieces(fragment.pieces, self._parameters.named)
+        frozen = gradient.frozen_pieces(fragment.pieces, self._parameters.is_trained)
         return encoded._replace(frozen=frozen)
 
     async def fetch(
@@ -368,7 +369,7 @@ class OuterGradient:
         return encode(vector, wanted.codec, wanted.protocol, residual=residual, compress=compress)
 
     def frozen_pieces(
-        self, pieces: Sequence[Piece], named: Mapping[str, torch.Tensor], start: int = 0
+        self, pieces: Sequence[Piece], is_trained: Mapping[str, bool], start: int = 0
     ) -> list[int]:
         """Returns the indices of the pieces that require no gradient and still equal the base.
 
@@ -377,7 +378,8 @@ class OuterGradient:
 
         Args:
             pieces: all pieces of the fragment.
-            named: this process's parameters. Other pieces are judged by their values alone.
+            is_trained: whether each of this process's parameters requires a gradient. Other pieces
+                are judged by their values alone.
             start: where the vectors begin, if they are only a range of the fragment.
         """
         frozen = []
@@ -385,7 +387,7 @@ class OuterGradient:
         for index, piece in enumerate(pieces):
             piece_start = piece_stop
             piece_stop += piece.num_elements
-            if piece.tensor in named and named[piece.tensor].requires_grad:
+            if is_trained.get(piece.tensor):
                 continue
             # A piece outside the vectors compares as equal. Other ranks judge its values.
             part = slice(max(piece_start, 0), max(piece_stop, 0))

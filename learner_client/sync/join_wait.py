@@ -10,6 +10,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import logging
+import math
 import time
 from typing import Final, TypeVar
 
@@ -17,6 +18,7 @@ from decoupled_diloco.compat.wire import EMPTY_FETCH
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.core.progress import ProgressMeter, Reminder, Watchdog
+from learner_client.state.errands import Errands
 from learner_client.sync.link import LearnerLink
 from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.tasks import ends_within
@@ -78,19 +80,20 @@ async def _ask_for_seed(link: LearnerLink) -> pb.SeedProgress | None:
 
 
 def wait_for(
-    future: concurrent.futures.Future[T], meter: ProgressMeter, timeout_s: float | None
+    future: concurrent.futures.Future[T],
+    meter: ProgressMeter,
+    timeout_s: float | None,
+    errands: Errands,
 ) -> T:
-    """Blocks until the future is done, and returns its result.
+    """Runs errands until the future is done, and returns its result.
 
     Raises:
         TimeoutError: the meter did not advance for ``timeout_s``. None waits forever.
     """
-    if timeout_s is not None:
-        watchdog = Watchdog(meter, timeout_s, time.monotonic)
-        while not concurrent.futures.wait([future], timeout_s / _POLLS_PER_TIMEOUT).done:
-            if watchdog.has_expired():
-                raise TimeoutError
-    return future.result()
+    limit_s = math.inf if timeout_s is None else timeout_s
+    watchdog = Watchdog(meter, limit_s, time.monotonic)
+    errands.run_until(future, watchdog.has_expired, min(limit_s / _POLLS_PER_TIMEOUT, _FOLLOW_S))
+    return future.result(timeout=0)
 
 
 async def await_for(

@@ -7,7 +7,8 @@ The leader picks a donor, and passes on the donor's header and chunks. The bytes
 in lanes, which can avoid the leader. A peer's state is not always worth the wait, so the learner
 compares it with its own checkpoint three times: before the request, when the header arrives, and
 during the download, which shows the link's speed. All of this runs in the background event loop,
-while the training thread waits for the join.
+while the training thread waits for the join. That thread writes the weights and loads the state, as
+errands.
 """
 
 from __future__ import annotations
@@ -229,8 +230,12 @@ class Recoverer:
         assert layout is not None, "joined"
         for fragment in layout.fragments:
             if (vector := self._watcher.vector(fragment.index)) is not None:
-                await link.runtime.offload(partial(link.carrier.write, fragment, vector))
+                await self._run_errand(partial(link.carrier.write, fragment, vector))
                 link.exchange.connection.join_progress.advance()
+
+    async def _run_errand(self, work: Callable[[], None]) -> None:
+        errands = self._link.exchange.connection.errands
+        await self._link.runtime.offload(partial(errands.call, work))
 
     async def _restore(self, state: NotedTensors) -> None:
         """Restores a peer's state. Every failure is raised as a ``DilocoError``."""
@@ -244,7 +249,7 @@ class Recoverer:
         assert writing is not None, "a header has arrived"
         try:
             await writing
-            await self._link.runtime.offload(restore)
+            await self._run_errand(restore)
         except Exception as error:
             state.clear()  # Frees the tensors, which the traceback would keep alive.
             if isinstance(error, DilocoError):
@@ -322,9 +327,10 @@ class Recoverer:
         self, header: synchronizer_pb2.RecoverHeader, grant: Grant, max_bytes: int
     ) -> Incoming:
         """Returns the registry's receiver, with an adapter if one process gets a single lane."""
+        errands = self._link.exchange.connection.errands
         if self._requested_lanes > 1 or not header.HasField("lanes"):
-            return self._registry.incoming(header, max_bytes)
-        state = self._registry.incoming(without_lanes(header), max_bytes)
+            return self._registry.incoming(header, max_bytes, errands.call)
+        state = self._registry.incoming(without_lanes(header), max_bytes, errands.call)
         return IncomingInLane(state, self._link, grant, header.lanes)
 
     def _check_donor(self, header: synchronizer_pb2.RecoverHeader, missing_bytes: int) -> None:

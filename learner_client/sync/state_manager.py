@@ -20,6 +20,7 @@ import math
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -36,7 +37,7 @@ from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import memory_shortage
 from learner_client.checkpoint.periodic import PeriodicWriter
 from learner_client.checkpoint.rank_files import checkpoint_id_of
-from learner_client.checkpoint.registry import Registry, num_steps_in
+from learner_client.checkpoint.registry import Extent, Registry, num_steps_in
 from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExchange
 from learner_client.checkpoint.training_state import TrainingState
@@ -159,6 +160,7 @@ class StateManager:
         self._has_trainer = False
         self._trainer_offer: Offer | None = None
         self._is_memory_checked = False
+        self._num_script_steps: float | None = None
 
     @property
     def has_files(self) -> bool:
@@ -184,6 +186,11 @@ class StateManager:
         snapshot.
         """
         self._has_trainer = True
+
+    def before_join(self) -> None:
+        """Notes whether the optimizer has state, for the background thread's choice of a source."""
+        if self._registry is not None:
+            self._num_script_steps = self._registry.num_steps
 
     def restore(self, run: RunFacts, *, waited_s: float = math.inf) -> None:
         """Loads the best checkpoint file that belongs to this run, if there is one. It blocks.
@@ -230,7 +237,7 @@ class StateManager:
             return
         # Lightning loads a declared state only after the join, so its steps cannot be counted yet,
         # and count as infinite. None means that the optimizer has no state.
-        num_steps = math.inf if self._loaded_offer else self._registry.num_steps
+        num_steps = math.inf if self._loaded_offer else self._num_script_steps
         if num_steps is not None:
             self._trainer_offer = Offer(Source.SCRIPT, num_steps, may_be_discarded=True)
             self._loaded_offer = None
@@ -253,7 +260,7 @@ class StateManager:
             with self._exchange.connection.join_progress.tracking():
                 found = finder.read(Source.OWN, path)
                 if found is not None and _newest_step(found.saved.versions) >= least_step:
-                    self._required_registry.restore(found.main, path, extent="published")
+                    self._load(found, "published")
         except Exception as error:  # The script's state does not depend on this file.
             _LOG.warning(
                 "%s: the published weights must be downloaded: %s", self._learner_id, error
@@ -272,7 +279,7 @@ class StateManager:
         if self._choose_source(offer).source is not source:
             return
         extent: Final = "optimizer" if source is Source.OTHER else "all"
-        self._required_registry.restore(found.main, found.path, extent)
+        self._load(found, extent)
         self._loaded_offer = offer
         self._loaded_path = found.path
         self._loaded_versions = saved.versions
@@ -283,6 +290,11 @@ class StateManager:
             self._exchange.trace.borrowed(found.writer, saved.trace)  # For a replay of the run.
         else:
             self._resume(saved)
+
+    def _load(self, found: Found, extent: Extent) -> None:
+        """Has the training thread load a file. Any thread may have found and read it."""
+        load = partial(self._required_registry.restore, found.main, found.path, extent)
+        self._exchange.connection.errands.call(load)
 
     def _resume(self, saved: ResumePoint) -> None:
         self.saved = saved
@@ -305,8 +317,8 @@ class StateManager:
             offers += (replace(self._loaded_offer, age_syncs=age_syncs),)
         elif self._trainer_offer is not None:
             offers += (self._trainer_offer,)
-        elif self._registry is not None and (num_steps := self._registry.num_steps) is not None:
-            offers += (Offer(Source.SCRIPT, num_steps),)
+        elif self._num_script_steps is not None:
+            offers += (Offer(Source.SCRIPT, self._num_script_steps),)
         return best_source(offers, self._options.recover)
 
     # -- in the event loop -----------------------------------------------------------------
@@ -513,7 +525,7 @@ class StateManager:
             )
             return
         self._exchange.void_progress()  # The next step resets the weights to the published ones.
-        self._required_registry.restore(found.main, found.path, extent="all but data")
+        self._load(found, "all but data")
         self._finish_restore()
         self._fresh_at = found.saved.fresh_at
         self.source = Choice(Source.SNAPSHOT, "the run went back while it was training")

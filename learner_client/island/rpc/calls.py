@@ -159,6 +159,12 @@ class Calls:
                 self._num_finished_orders += 1
                 self._changed.notify_all()
 
+    @contextlib.contextmanager
+    def exchanging_in_order(self) -> Iterator[Call]:
+        """Lets an order exchange tensors as a job does. Orders never overlap, so one tag serves."""
+        with self._breaking_on_error():
+            yield self._make_call(_NUM_CALL_NUMBERS, data=())
+
     def wait_for_root(self) -> None:
         """Keeps serving until rank 0 has closed, because it may be finishing a push."""
         if self._listener is not None:

@@ -53,7 +53,7 @@ def test_overflowing_loop_is_timed_and_given_up_until_it_steps(is_training):
 @pytest.mark.parametrize(("loss", "is_hopeless"), [(math.nan, True), (9.0, False), (None, False)])
 def test_loop_that_skips_the_backward_pass_is_given_up_only_for_a_recorded_nan(loss, is_hopeless):
     loop = Loop()
-    loop.wait(60, lambda: loop.watchdog.activity.on_iteration(loss))
+    loop.wait(60, lambda: loop.watchdog.on_iteration(loss))
     assert (loop.skips.seconds, loop.skips.are_hopeless()) == (57, is_hopeless)
 
 
@@ -61,7 +61,7 @@ def test_evaluation_in_the_middle_of_a_step_that_overflowed_does_not_count():
     loop = Loop()
     loop.backward(4, math.inf)
     with torch.no_grad():
-        loop.wait(500, lambda: loop.watchdog.activity.on_iteration(math.nan))
+        loop.wait(500, lambda: loop.watchdog.on_iteration(math.nan))
     loop.backward(2, math.inf)
     assert (loop.skips.seconds, loop.skips.are_hopeless()) == (5, False)
 

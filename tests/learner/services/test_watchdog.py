@@ -52,7 +52,7 @@ def test_only_a_loop_that_hangs_or_skips_becomes_idle(monkeypatch, work):
             watching.skips.before_step()
         elif work != "nothing":
             with torch.set_grad_enabled(work != "evaluation"):
-                watching.activity.on_iteration()
+                watching.on_iteration()
             if work == "skipping":
                 model.zero_grad()
             elif work == "accumulation":

@@ -17,12 +17,12 @@ from tests.support.learner.served_synchronizer import served
 )
 def test_a_range_vouches_for_the_pieces_that_it_finds_unchanged(start, stop, expected):
     pieces = [Piece(tensor=x, dim=0, start=0, stop=100, shape=(100,)) for x in "abcd"]
-    named = {x: torch.zeros(100, requires_grad=x == "a") for x in "abc"}
+    is_trained = {name: name == "a" for name in "abc"}
     base, local = torch.ones(400), torch.ones(400)
     local[299] = 2
     wanted = PushFormat(codec="fp32", protocol=2)
     gradient = OuterGradient(base[start:stop], local[start:stop], None, wanted)
-    assert gradient.frozen_pieces(pieces, named, start) == expected
+    assert gradient.frozen_pieces(pieces, is_trained, start) == expected
 
 
 @pytest.mark.integration

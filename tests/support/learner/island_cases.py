@@ -400,7 +400,8 @@ def given_by(donor) -> dict:
 
 def give_to(taker, given: dict) -> None:
     def receiver(encoding):
-        return taker.state.incoming(synchronizer_pb2.RecoverHeader(encoding=encoding), 1 << 20)
+        header = synchronizer_pb2.RecoverHeader(encoding=encoding)
+        return taker.state.incoming(header, 1 << 20, lambda work: work())
 
     def take() -> None:
         taker.state.take(asyncio.run(pass_on(OutgoingTensors(given), receiver)))
