@@ -319,7 +319,6 @@ class Learner(Participant):
         return exchange.core.local_step, exchange.run_progress
 
     def _call(self, name: str, work: Callable[[Session], T]) -> T:
-        self._root.states.settle()
         return work(self._root)
 
     def _send_step(

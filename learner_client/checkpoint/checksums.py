@@ -28,7 +28,7 @@ _SHORT_WORDS: Final = {1: torch.uint8, 2: torch.int16}
 _MIXERS: Final = (0x2545F4914F6CDD1D, 0x5851F42D4C957F2D, 0x369DEA0F31A53F85)
 
 
-def portions_of(tensor: Tensor) -> Iterator[Tensor]:
+def _portions_of(tensor: Tensor) -> Iterator[Tensor]:
     """Yields the memory of a contiguous tensor as vectors of integers."""
     word = _SHORT_WORDS.get(tensor.dtype.itemsize, torch.int32)
     words = tensor.as_strided((tensor.numel(),), (1,)).view(word)
@@ -36,30 +36,24 @@ def portions_of(tensor: Tensor) -> Iterator[Tensor]:
         yield words[start : start + PORTION_WORDS]
 
 
-class Checksums:
-    """Starts to compute the checksums of some tensors' portions, on the current stream."""
-
-    def __init__(self, tensors: Iterable[Iterable[Tensor]]) -> None:
-        factors: dict[torch.device, Tensor] = {}
-        sums = []
-        self._starts = [0]
-        for portions in tensors:
-            for portion in portions:
-                if len(factors.get(portion.device, ())) < len(portion):
-                    factors[portion.device] = _factors(len(portion), portion.device)
-                sums.append((portion * factors[portion.device][: len(portion)]).sum())
-            self._starts.append(len(sums))
-        self._sums = LateCopy(sums)
-
-    def result(self) -> list[list[int]]:
-        """Returns the checksums of each tensor's portions. It waits for the devices."""
-        sums = list(map(int, self._sums.result()))
-        return [sums[start:stop] for start, stop in itertools.pairwise(self._starts)]
+def checksums_of(tensors: Iterable[Tensor]) -> list[list[int]]:
+    """Returns the checksums of each contiguous tensor's portions. It waits once for each device."""
+    factors: dict[torch.device, Tensor] = {}
+    sums = []
+    starts = [0]
+    for tensor in tensors:
+        for portion in _portions_of(tensor):
+            if len(factors.get(portion.device, ())) < len(portion):
+                factors[portion.device] = _factors(len(portion), portion.device)
+            sums.append((portion * factors[portion.device][: len(portion)]).sum())
+        starts.append(len(sums))
+    on_host = list(map(int, LateCopy(sums).result()))
+    return [on_host[start:stop] for start, stop in itertools.pairwise(starts)]
 
 
 def digests_of(tensors: Sequence[Tensor]) -> list[str]:
     """Returns a digest of this rank's part of each tensor. CPU tensors use another algorithm."""
-    sums = iter(Checksums(portions_of(_values(x)) for x in tensors if not x.is_cpu).result())
+    sums = iter(checksums_of(_values(tensor) for tensor in tensors if not tensor.is_cpu))
     return [
         xxhash.xxh3_128_hexdigest(bytes_of(_values(x).view(-1)))
         if x.is_cpu

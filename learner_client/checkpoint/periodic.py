@@ -1,4 +1,10 @@
-"""A learner's own checkpoint: copied between two steps, written in the background."""
+"""A learner's own checkpoint: copied between two steps, written in the background.
+
+At each step, the training thread calls `save_if_due`. If the last write has ended, that copies the
+state to the host and passes the copy to the writer's thread. A snapshot or a donation needs the
+same memory, so it calls `give_way` and frees the copy; the write then fails quietly, and a later
+step repeats it. At a stop, `save` and `close` write the last checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +18,6 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.threads import thread_pool
 from learner_client.checkpoint import locations
-from learner_client.checkpoint.copier import is_torn
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.rank_files import checkpoint_id_of, remove_leftovers
 from learner_client.checkpoint.training_state import TrainingState, save_training_state
@@ -31,11 +36,9 @@ class PeriodicWriter:
 
     Args:
         path: the file.
-        capture: copies the state. Its arguments are ``path``, `checkpoint_id`, and whether training
-            goes on, so that the copy may overlap it.
+        capture: copies the state. Its arguments are ``path`` and `checkpoint_id`.
         every_s: seconds between two checkpoints.
         warn: receives the cause when checkpoints start to fail. Any thread may call it.
-        waited_s: returns the seconds that training has waited for the last copy after ``capture``.
         stop_timeout_s: seconds that the last checkpoint may take after SIGTERM.
         clock: monotonic seconds.
 
@@ -46,11 +49,10 @@ class PeriodicWriter:
     def __init__(
         self,
         path: Location,
-        capture: Callable[[Location, str, bool], TrainingState],
+        capture: Callable[[Location, str], TrainingState],
         *,
         every_s: float,
         warn: Callable[[str], None],
-        waited_s: Callable[[], float] = float,
         stop_timeout_s: float = math.inf,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -59,7 +61,6 @@ class PeriodicWriter:
         self._every_s = every_s
         self._warn = warn
         self._clock = clock
-        self._waited_s = waited_s
         self._stop_timeout_s = stop_timeout_s
         self._began_at = clock()
         self._capture_s = 0.0
@@ -72,20 +73,19 @@ class PeriodicWriter:
 
     def save_if_due(self) -> None:
         """Saves if a checkpoint is due. A slow write delays the next one, but never training."""
-        stall_s = self._capture_s + self._waited_s()
-        least_s = stall_s / _MAX_SHARE if stall_s > _LONG_COPY_S else 0.0
+        least_s = self._capture_s / _MAX_SHARE if self._capture_s > _LONG_COPY_S else 0.0
         is_due = self._is_due or self._clock() >= self._began_at + max(self._every_s, least_s)
         if is_due and (self._writing is None or self._writing.done()):
-            self.save(is_last=False)
+            self.save()
 
-    def save(self, *, is_last: bool = True) -> None:
+    def save(self) -> None:
         """Waits for the previous write, copies the state on this thread and queues its write."""
         if self._writing is not None:
             wait([self._writing])
         self._began_at = self._clock()
         self._is_due = self._has_given_way = False
         try:
-            state = self._capture(self._path, self.checkpoint_id, not is_last)
+            state = self._capture(self._path, self.checkpoint_id)
             self._writing = self._pool.submit(self._write, state)
         except Exception as error:  # A failed checkpoint must not stop training.
             self._on_failure(error)
@@ -113,9 +113,7 @@ class PeriodicWriter:
             self.checkpoint_id = checkpoint_id_of(state)
             remove_leftovers(self._path, keep=self.checkpoint_id)
         except Exception as error:
-            if is_torn(error):
-                self.make_due()
-            elif not self._has_given_way:
+            if not self._has_given_way:
                 self._on_failure(error)
         else:
             if self._failure is not None:
@@ -143,10 +141,8 @@ def write_checkpoint(path: Location, state: TrainingState) -> None:
     """Creates the folder and writes a state, unless it could not be restored.
 
     Raises:
-        DilocoError: ``NON_FINITE``, the error of a torn copy, or as ``save_training_state``.
+        DilocoError: ``NON_FINITE``, or as ``save_training_state``.
     """
-    if state.copying is not None:
-        state.copying.result()
     allows_infinity = ALLOWS_INFINITY in notes_of(state.inner)
     for key in state.inner:
         if has_nan(state.inner[key]) if allows_infinity else not is_finite(state.inner[key]):

@@ -31,7 +31,6 @@ from decoupled_diloco import machine
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.checkpoint import resharding
-from learner_client.checkpoint.copier import StateCopier
 from learner_client.checkpoint.generators import capture_rng, check_rng, restore_rng
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import CopyNeed
@@ -56,10 +55,10 @@ from learner_client.model.device_order import DeviceOrder
 from learner_client.model.group_values import GROUPS, GroupValues
 from learner_client.model.handles import Published
 from learner_client.model.inner_state import InnerState, OptimizerState, check_finite, copied
-from learner_client.model.optimizers import has_own_state_dict, layers_of, parameters_of, wrapped_by
+from learner_client.model.optimizers import has_own_state_dict, layers_of, wrapped_by
 from learner_client.model.parameters import plain_name
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
-from learner_client.model.subclasses import is_encoded, plain_copy, write_values
+from learner_client.model.subclasses import is_encoded, plain_copy, private_copy, write_values
 from learner_client.model.tensors import local_tensor, sample_of
 from learner_client.model.views import is_source, whole_name, whole_shape
 from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
@@ -93,7 +92,6 @@ class Registry:
         can_save: whether files can hold the states. Peers need only the optimizer.
         objects: the objects in ``stateful``, with the data position and the learning rates.
         copies: finds the copies of the weights, which a checkpoint holds too.
-        copier: must settle before the learner writes into the weights or the optimizer.
         saved_copies: the published copies of a checkpoint, from `restore` until `finish_restore`.
     """
 
@@ -119,7 +117,6 @@ class Registry:
         self.copies = WeightCopies(optimizers, weight_copies)
         self.objects = StatefulObjects(stateful or {}, position, self._optimizers, self._devices)
         self.saved_copies = SavedCopies()
-        self.copier = StateCopier(optimizers, self._trained)
         named = list((stateful or {}).values())
         layers = (x for each in optimizers for x in layers_of(each))
         self._unsaved = {
@@ -177,8 +174,6 @@ class Registry:
         target: Location,
         keep: str,
         published: Mapping[int, Published],
-        *,
-        may_overlap: bool = False,
     ) -> TrainingState:
         """Copies all state except the resume point. Call it on the training thread, between steps.
 
@@ -188,12 +183,11 @@ class Registry:
             target: the file that the caller will write. An island's ranks write beside it.
             keep: the id of the island checkpoint now at ``target``, whose files must survive.
             published: the copies applied last, of which an island's ranks save their ranges.
-            may_overlap: whether the copy may go on until the next optimizer step.
         """
         self.release()
         weights, extra = self.objects.capture()
         live = self._tensors({*merged, *self._changed_frozen()}) | weights
-        return self._copy(live, self._inner_tensors(), extra, may_overlap=may_overlap)
+        return self._copy(live, self._inner_tensors(), extra)
 
     def copy_needs(self, merged: Collection[str]) -> list[CopyNeed]:
         """Measures what `capture` would copy now, on each rank. It copies nothing."""
@@ -201,7 +195,6 @@ class Registry:
 
     def release(self) -> None:
         """Frees the last result of `capture`. A write that has not read all of it then fails."""
-        self.copier.settle()
         for reference in self._on_host:
             if (tensors := reference()) is not None:
                 tensors.update({name: x.to("meta") for name, x in tensors.items()})
@@ -306,25 +299,18 @@ class Registry:
         groups = {} if self._optimizer is None else {GROUPS: self._groups.capture()}
         return noted(state, {**notes_of(state), **groups})
 
-    def _trained(self) -> list[torch.Tensor]:
-        state = {} if self._plain_optimizer is None else self._inner_tensors()
-        masters = (x for each in self._optimizers for x in parameters_of(each))
-        return [*self._model.parameters(), *masters, *state.values()]
-
-    def _copy(
-        self, model: Tensors, inner: Tensors, extra: Tensors, *, may_overlap: bool
-    ) -> TrainingState:
+    def _copy(self, model: Tensors, inner: Tensors, extra: Tensors) -> TrainingState:
         """Copies live tensors, and the result of `_inner_tensors` unless that is a copy."""
         self.objects.problems |= {
             f"{name} has a state_dict of its own, of which only the state of each parameter is "
             'saved; if it keeps more, also pass it as stateful={"optimizer": optimizer}'
             for name in self._unsaved
         }
+        model = copied(model, private_copy)
         if self._plain_optimizer is None:
-            [model], copying = self.copier.copy(model, may_overlap=may_overlap)
             inner = noted(inner, notes_of(inner))
         else:
-            [model, inner], copying = self.copier.copy(model, inner, may_overlap=may_overlap)
+            inner = copied(inner, private_copy)
         self._on_host = [weakref.ref(model), weakref.ref(inner)]
         return TrainingState(
             model=model,
@@ -333,7 +319,6 @@ class Registry:
             rng=capture_rng(self._devices()),
             data={},
             extra=extra | flatten(NUMBERED_GROUPS, self._groups.by_number()),
-            copying=copying,
         )
 
     def _copied_sizes(self, merged: Collection[str]) -> dict[str, int]:

@@ -81,7 +81,6 @@ class TrainingState:
         data: the position in the training data, as named integers.
         extra: the states of the ``stateful`` objects, and an island's index of its files.
         other_ranks: completes when an island's other ranks have written their files.
-        copying: completes when a background copy has filled ``model`` and ``inner``; or None.
     """
 
     model: Tensors
@@ -91,7 +90,6 @@ class TrainingState:
     data: dict[str, int]
     extra: Tensors = field(default_factory=dict)
     other_ranks: Future[None] | None = None
-    copying: Future[None] | None = None
 
     @classmethod
     def capture(
@@ -181,7 +179,7 @@ def training_state_from(state: Mapping[str, torch.Tensor]) -> TrainingState:
         if value.dtype != torch.int64 or value.dim() != 0:
             raise _invalid(f"data.{name} is not an integer")
     data = {name: int(value.item()) for name, value in parts.pop("data").items()}
-    return TrainingState(**parts, data=data, other_ranks=None, copying=None)
+    return TrainingState(**parts, data=data, other_ranks=None)
 
 
 def save_training_state(path: Path | Url | str, state: TrainingState) -> None:

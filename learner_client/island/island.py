@@ -287,7 +287,7 @@ class Island(Participant):
 
     def close(self, reason: str = "done", timeout_s: float = CLOSE_S) -> None:
         """Leaves like ``Learner.close``. All ranks must call it."""
-        self._settle()
+        self._parameters.settle()
         self._joined_guesses.close()
         # The last checkpoint needs all ranks, so they follow rank 0's orders while it closes.
         if self._saves_at_stop:
@@ -302,12 +302,6 @@ class Island(Participant):
         if termination.is_requested():
             # After SIGTERM the ranks exit together, or a launcher might kill the slower ones.
             termination.end_together(self._meet_at_exit)
-
-    def _settle(self) -> None:
-        """Makes this rank's state ready to be read and written."""
-        if self._registry is not None:
-            self._registry.copier.settle()
-        self._parameters.settle()
 
     def _meet_at_exit(self) -> None:
         with contextlib.suppress(DilocoError):  # A rank has ended already.
@@ -349,7 +343,7 @@ class Island(Participant):
     def _call(self, name: str, work: Callable[[Session], T]) -> T:
         """Runs ``work`` on rank 0's session, and returns its result on all ranks. A collective."""
         self._ranks.meet(name)
-        self._settle()
+        self._parameters.settle()
         result, state = self._ranks.on_root(
             lambda: (work(self._root), self._encode_state()), may_wait=True
         )
@@ -361,7 +355,7 @@ class Island(Participant):
         self, step: Step, encoded: EncodedPosition, warnings: list[ScriptWarning]
     ) -> bool:
         """Has rank 0 count all ranks' steps as one. Returns whether SIGTERM stops the island."""
-        self._settle()
+        self._parameters.settle()
         starts = None if encoded.starts == self._sent_starts else encoded.starts
         self._sent_starts = encoded.starts
         own_step = _RankStep(

@@ -107,7 +107,6 @@ class IslandRegistry(Registry):
 
     def close(self) -> None:
         """Waits until this rank's files are written."""
-        self.copier.close()
         self._pool.shutdown()
 
     # -- on rank 0; see `Registry` -----------------------------------------------------------
@@ -123,8 +122,6 @@ class IslandRegistry(Registry):
         target: Location,
         keep: str,
         published: Mapping[int, Published],
-        *,
-        may_overlap: bool = False,
     ) -> TrainingState:
         """Has all ranks copy their states, and returns rank 0's, which is to go to ``target``.
 
@@ -138,7 +135,6 @@ class IslandRegistry(Registry):
             keep=keep,
             released=self._calls.held.take_released(),
             published=self.saved_copies.numbers_of(published),
-            may_overlap=may_overlap,
         )
 
     def copy_needs(self, merged: Collection[str]) -> list[CopyNeed]:
@@ -225,7 +221,6 @@ class IslandRegistry(Registry):
         keep: str,
         released: list[int],
         published: CopyNumbers,
-        may_overlap: bool,
     ) -> TrainingState:
         """Copies this rank's state, and returns it with the index of all ranks' files.
 
@@ -248,7 +243,7 @@ class IslandRegistry(Registry):
             live = buffers  # Buffers, such as BatchNorm's statistics, differ even between replicas.
             inner = {}
             kinds = {}
-        state = self._on_each(lambda: self._copy(live, inner, extra, may_overlap=may_overlap))
+        state = self._on_each(lambda: self._copy(live, inner, extra))
         state = replace(state, learner=self.saved_copies.own_ranges(published))
         index = Index(
             token=checkpoint_id,

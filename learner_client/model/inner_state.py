@@ -324,12 +324,14 @@ class OptimizerState:
         return Stepped(optimizer, optimizer.param_groups[0], view.stepped)
 
 
-def copied(tensors: Mapping[str, torch.Tensor]) -> NotedTensors:
+def copied(
+    tensors: Mapping[str, torch.Tensor], copy: Callable[[torch.Tensor], torch.Tensor] = plain_copy
+) -> NotedTensors:
     """Copies tensors, or this rank's shards of them, to the CPU. It keeps their notes."""
     result = noted({}, notes_of(tensors))
     for name, tensor in tensors.items():
         note_progress()
-        result[name] = plain_copy(tensor)
+        result[name] = copy(tensor)
     return result
 
 

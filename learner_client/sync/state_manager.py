@@ -387,23 +387,16 @@ class StateManager:
                 self._capture,
                 every_s=self._options.checkpoint_every_s,
                 warn=lambda cause: exchange.connection.warn(Reason.CHECKPOINT_FAILED, cause),
-                waited_s=lambda: self._required_registry.copier.waited_s,
                 stop_timeout_s=self._options.stop_timeout_s or math.inf,
             )
             self._writer.checkpoint_id = self._checkpoint_id
 
-    def settle(self) -> None:
-        """Waits until no checkpoint reads the live state. In an island, each rank waits itself."""
-        if self._registry is not None:
-            self._registry.copier.settle()
-
     def before_step(self) -> None:
-        """Calls `settle`, and loads the snapshot's state if the run has been restored from one.
+        """Loads the snapshot's state if the run has been restored from one.
 
         A thread reads this learner's file in the snapshot while training goes on, and a later call
         loads it. A script that restores the optimizer by itself keeps its state.
         """
-        self.settle()
         if not self._is_state_discarded:
             return
         assert self._exchange.grant is not None, "joined"
@@ -501,7 +494,6 @@ class StateManager:
     def close(self) -> None:
         """Waits until the last checkpoint is written."""
         if self._writer is not None:
-            self._required_registry.copier.close()
             self._writer.close()
 
     @property
@@ -555,15 +547,14 @@ class StateManager:
         if shortage := memory_shortage(self._required_registry.copy_needs(self._merged_names)):
             self._exchange.connection.warn(Reason.MEMORY_TOO_SMALL, shortage)
 
-    def _capture(self, target: Location, keep: str, may_overlap: bool = False) -> TrainingState:
+    def _capture(self, target: Location, keep: str) -> TrainingState:
         """Copies the state and the resume point to the host, for the file ``target``.
 
         ``keep`` is the id of the island checkpoint now at ``target``, whose files must survive.
-        With ``may_overlap``, the copying may go on until the next optimizer step.
         """
         point = replace(self.resume_point(), is_void=self._is_progress_void)
         state = self._required_registry.capture(
-            self._merged_names, target, keep, self._exchange.bases, may_overlap=may_overlap
+            self._merged_names, target, keep, self._exchange.bases
         )
         self._report_problems(Reason.CHECKPOINT_FAILED)
         return replace(state, learner=state.learner | point.to_dict(copy=False))

@@ -1,20 +1,16 @@
-"""Checkpoints read the device once and beside the training, and state returns to where it was."""
+"""Checkpoints read the device once, and state returns to where it was."""
 
 from __future__ import annotations
 
-import contextlib
-import threading
 from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.fsdp import fully_shard
 
 from benchmarks.harness import standin
-from learner_client import Island, Learner, OptimizerState, RunSettings, load_training_state
-from learner_client.checkpoint import copier
+from learner_client import Island, Learner, OptimizerState, RunSettings
 from learner_client.model.subclasses import plain_copy
 from learner_client.model.tensors import local_tensor
 from tests.support.tiers import for_release
@@ -30,7 +26,6 @@ class Loop:
         torch.manual_seed(0)
         self.folder = folder
         self.device = device
-        self.replaced = []
         self.model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in "ab")).to(device)
         self.wrapped = wrap(self.model) if wrap else self.model
         self.optimizer = make(self.model.parameters())
@@ -50,100 +45,17 @@ class Loop:
         self.optimizer.zero_grad()
         self.wrapped(torch.ones(2, WIDTH, device=self.device)).square().mean().backward()
 
-    def step(self, *, saves=False):
-        """Returns the bytes that a checkpoint has copied inside the step."""
-        if saves and self.learner._session:
-            self.learner._root.states._writer.make_due()
+    def step(self):
         self.backward()
-        with mock.patch.object(copier, "private_copy", wraps=copier.private_copy) as copy:
-            self.optimizer.step()
-        copied = (local_tensor(x.args[0]) for x in copy.call_args_list)
-        return sum(x.nbytes for x in copied if not x.is_cpu)
+        self.optimizer.step()
 
     def state(self):
         weights = {name: plain_copy(x) for name, x in self.model.named_parameters()}
         return weights | OptimizerState(self.model, self.optimizer).capture()
 
-    def assert_saved(self, expected):
-        if self.learner._session:
-            self.learner._root.states._writer._writing.result()
-            saved = load_training_state(self.folder / "a.safetensors")
-            torch.testing.assert_close(saved.model | saved.inner, expected, rtol=0, atol=0)
-
-
-@contextlib.contextmanager
-def holding_the_copy():
-    may_copy, run = threading.Event(), copier._run_all
-    with mock.patch.object(copier, "_run_all", lambda x: may_copy.wait(60) and run(x)):
-        yield
-        may_copy.set()
-
 
 def halve(tensor):
     local_tensor(tensor).data.mul_(0.5)  # No version counter sees it.
-
-
-def offload(loop):
-    for slots in loop.optimizer.state.values():
-        loop.replaced.append(slots["exp_avg"])  # Keeps its address from being used again.
-        slots["exp_avg"] = slots["exp_avg"].cpu().to(loop.device)
-
-
-BETWEEN_STEPS = {
-    "nothing": lambda _: None,
-    "changes a weight": lambda loop: halve(loop.model[0].weight),
-    "offloads a moment": offload,
-    "adopts": lambda loop: loop.learner.adopt_published(),
-}
-
-
-def save_twice(folder, device):
-    """Returns what each script's second checkpoint copied at once, in units of the weights."""
-    shares = {}
-    for name, between in BETWEEN_STEPS.items():
-        loop = Loop(folder / name, device)
-        with loop.learner, mock.patch("learner_client.checkpoint.checksums.PORTION_WORDS", 1500):
-            for _ in range(2):
-                with holding_the_copy():
-                    shares[name] = loop.step(saves=True) / WEIGHT_BYTES
-                    expected = loop.state()
-                    between(loop)
-                    loop.backward()
-                loop.step()
-                loop.assert_saved(expected)
-        assert not loop.optimizer._optimizer_step_pre_hooks
-    return shares
-
-
-@pytest.mark.parametrize("device", ["cuda", *for_release("npu")])
-def test_only_what_a_script_changes_between_steps_is_copied_at_once(on_standin, tmp_path, device):
-    [shares] = on_standin.run(save_twice, tmp_path, device, device=device)
-    assert shares == {"nothing": 0, "changes a weight": 0.5, "offloads a moment": 1, "adopts": 3}
-
-
-def change_the_last_rank_once(folder):
-    loop = Loop(folder, wrap=fully_shard)
-    with loop.learner:
-        loop.step(saves=True)
-        loop.assert_saved(loop.state())
-        assert loop.step(saves=True) == 0
-        expected = loop.state()
-        loop.learner.adopt_published()
-        loop.assert_saved(expected)
-        with holding_the_copy():
-            assert loop.step(saves=True) == 0
-            if dist.get_rank():
-                halve(loop.model[0].weight)
-                torch.cuda.synchronize()
-        loop.assert_saved(expected)
-        dist.barrier()
-        num_bytes = loop.step()
-        loop.assert_saved(loop.state())
-    return num_bytes / WEIGHT_BYTES
-
-
-def test_a_torn_checkpoint_is_not_written_and_the_next_step_repeats_it(on_standin, tmp_path):
-    assert on_standin.run(change_the_last_rank_once, tmp_path, ranks=2) == [0, 1.5]
 
 
 def restart_replicas(folder):

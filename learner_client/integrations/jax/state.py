@@ -298,11 +298,9 @@ class TreeRegistry(Registry):
         """Leaves the checks to `TreeState.restore`, which allows infinity."""
         return super()._prepared(state, is_checked=False)
 
-    def _copy(
-        self, model: Tensors, inner: Tensors, extra: Tensors, *, may_overlap: bool
-    ) -> TrainingState:
+    def _copy(self, model: Tensors, inner: Tensors, extra: Tensors) -> TrainingState:
         """Adds the other trees to the host copy from which a checkpoint is written."""
-        state = super()._copy(model, inner, extra, may_overlap=may_overlap)
+        state = super()._copy(model, inner, extra)
         for tree in (self._params, *self._others):
             state.model.update(tree.copy_to_host())
         return state

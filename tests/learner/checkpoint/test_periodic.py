@@ -19,13 +19,11 @@ class Loop:
     def __init__(self, path) -> None:
         self.path, self.now, self.copy_s, self.moment = path, 0.0, 0.0, 1.0
         self.captured, self.warnings = [], []
-        self.waited_s = 0.0
         self.checkpoints = PeriodicWriter(
             path,
             self.capture,
             every_s=10.0,
             warn=self.warnings.append,
-            waited_s=lambda: self.waited_s,
             stop_timeout_s=25.0,
             clock=lambda: self.now,
         )
@@ -61,13 +59,6 @@ def test_a_checkpoint_is_written_when_it_is_due_and_not_before(loop):
 def test_long_copies_take_at_most_two_percent_of_the_time(loop):
     loop.copy_s = 4.0
     loop.step_at(10, 20, 209, 210)
-    assert loop.captured == [10, 210]
-
-
-def test_waiting_for_an_overlapped_copy_counts_toward_that_share(loop):
-    loop.step_at(10)
-    loop.waited_s = 4.0
-    loop.step_at(20, 209, 210)
     assert loop.captured == [10, 210]
 
 

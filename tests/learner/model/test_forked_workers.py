@@ -15,9 +15,10 @@ from torch.utils.data import DataLoader
 
 from benchmarks.harness.polling import wait_for
 from learner_client import Learner, ModuleParameters, UsageError
-from learner_client.checkpoint.copier import StateCopier
 from learner_client.model import forked_workers
 from learner_client.model.buffer_pool import host_vector
+from learner_client.model.inner_state import copied
+from learner_client.model.subclasses import private_copy
 from tests.support.learner.learner_kit import NAME, alone, flat, train
 from tests.support.learner.served_synchronizer import served
 
@@ -80,7 +81,7 @@ def test_a_worker_holds_no_restored_copy_and_no_checkpoint_in_flight(model):
     learner = alone(model)
     learner.load_state_dict(state)
     with learner:
-        [copies], _ = StateCopier([], list).copy(model.state_dict(), may_overlap=False)
+        copies = copied(model.state_dict(), private_copy)
         buffers = [*copies.values(), *learner._session.exchange.bases.values()]
         assert in_worker(lambda: resident_share(buffers)) == 0
         assert resident_share(buffers) == 1
