@@ -131,7 +131,7 @@ class Fleet:
         record = max(filter(None, records), key=lambda x: (x.term, x.global_step))
         trained = list(read_logs(self._logs))
         recorded_to = record.global_step - _RUN.num_fragments
-        return {x.source.name: audit(x, trained, recorded_to) for x in record.extensions.sources}
+        return {x.source.name: audit(x, trained, recorded_to) for x in record.data.sources[1:]}
 
     def _record(self, values: dict[str, float]) -> None:
         """Appends a line to the file beside the run, from which a failure can be explained."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from learner_client.data.order import make_order
-from synchronizer_server.core.data.source_record import SourceRecord
+from synchronizer_server.core.data.records import SourceRecord
 
 
 class Sample(NamedTuple):
@@ -53,7 +53,7 @@ def audit(record: SourceRecord, samples: Iterable[Sample], recorded_to: int) -> 
     own = [x for x in samples if x.source == record.source.name]
     rows = _issued_rows(record)
     unsettled = [(x.merged_to, x.stop) for x in record.leases]
-    unsettled += [(x.start, x.stop) for x in record.data.returned]
+    unsettled += [(x.start, x.stop) for x in record.returned]
     issued = Counter(rows)
     settled = issued - Counter(row for start, stop in unsettled for row in rows[start:stop])
     lost = settled - Counter(x.row for x in own)
@@ -65,5 +65,5 @@ def _issued_rows(record: SourceRecord) -> Sequence[int]:
     """Returns the row at each position that was ever leased."""
     source = record.source
     order = functools.cache(functools.partial(make_order, source))
-    positions = (divmod(x, source.length) for x in range(record.data.num_issued))
+    positions = (divmod(x, source.length) for x in range(record.num_issued))
     return [order(epoch)[at] for epoch, at in positions]

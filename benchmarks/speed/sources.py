@@ -138,8 +138,6 @@ class LeasingFleet:
         return replace(
             self._at_standby,
             data=leases.record,
-            leases=leases.leases,
-            extensions=leases.extend(self._at_standby.extensions),
             accounts={
                 name: AccountRecord(marks=leases.mark_records(name, coverage))
                 for name, coverage in self._coverage.items()

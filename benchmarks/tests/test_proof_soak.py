@@ -19,8 +19,7 @@ from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.process.injector import ProcessInjector
 from diloco_fleet.chaos.scenario_file import load_scenario
 from learner_client.data.order import make_order
-from synchronizer_server.core.data.records import DataRange, DataRecord
-from synchronizer_server.core.data.source_record import SourceRecord
+from synchronizer_server.core.data.records import DataRange, SourceRecord
 
 KEY = "memory, MB", "fleet"
 
@@ -64,10 +63,10 @@ def test_only_growth_in_the_second_half_counts(amount, expected):
     ids=["two epochs", "all but the returned", "two again", "one for another"],
 )
 def test_audit_finds_repeated_and_lost_samples(tmp_path, positions, repeated, lost):
-    data = DataRecord(position=20, returned=(DataRange(0, 17, 20),) if len(positions) < 20 else ())
+    returned = (DataRange(0, 17, 20),) if len(positions) < 20 else ()
     rows = [make_order(DataSource("web", 10, "0"), x // 10)[x % 10] for x in positions]
     (tmp_path / "log").write_text("".join(f"1 web {x}\n" for x in rows) + "1 code 0\n1 we")
-    record = SourceRecord(source=DataSource("web", 10, "0"), data=data)
+    record = SourceRecord(source=DataSource("web", 10, "0"), position=20, returned=returned)
     assert audit(record, read_logs(tmp_path), recorded_to=1) == Audit(len(rows), repeated, lost)
 
 

@@ -12,7 +12,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.counts import MAX_COUNT
 
 UNNAMED: Final = ""
-"""The name of the *default source*: a run's first data without a name, which all learners know."""
+"""The name of the *unnamed source*: a run's first data without a name, of ``data_length``."""
 
 BY_LENGTH: Final = "unnamed-"
 """Followed by a length, it names other data for which a script has given no name."""
@@ -53,7 +53,7 @@ class DataSource:
 
     Attributes:
         name: identifies it in the run.
-        length: samples per epoch; 0 for endless data, which only the default source can have.
+        length: samples per epoch; 0 for endless data, which only the unnamed source can have.
         seed: its shuffle seed in decimal, because a seed may exceed 64 bits; empty for none.
         block_size: the consecutive samples that its shuffle keeps close together; 0 for none.
         open_blocks: the number of blocks whose samples are mixed at a time; 0 without blocks.
@@ -112,16 +112,21 @@ class DataSource:
 
     @property
     def details(self) -> dict[str, Any]:
-        """The fields after the seed that are set, by name. Release 0.7.0 knows none of them."""
+        """The fields after the seed that are set, by name."""
         return {x.name: value for x in fields(self)[3:] if (value := getattr(self, x.name))}
 
     @property
     def leases_end_with_epoch(self) -> bool:
-        """Whether a lease counts within its epoch, which is so only in the default source.
+        """Whether a lease counts within its epoch, which is so only in the unnamed source.
 
         The others count through all epochs, so one lease can fill a large batch from a small one.
         """
         return self.name == UNNAMED
+
+    @property
+    def epoch_length(self) -> int:
+        """The positions in one epoch of its leases; 0 if they count through all epochs."""
+        return self.first_length if self.leases_end_with_epoch else 0
 
     @property
     def has_plain_order(self) -> bool:

@@ -140,7 +140,7 @@ class Account:
         is_rejoin = event.previous is not None and event.previous.term >= self.restored_term
         own.continues = is_rejoin and (own.has_reported or own.continues)
         own.has_reported = False
-        if not (event.claims or event.sources):
+        if not event.sources:
             own.coverage = Coverage()
             own.marks = ()
             own.covered_since = event.incarnation

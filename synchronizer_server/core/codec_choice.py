@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -21,13 +21,11 @@ class CodecCost:
         codec: name of the codec.
         num_bytes: bytes on the wire.
         cpu_s: time to encode and decode it, seconds.
-        is_basic: whether every learner knows the codec, however old it is.
     """
 
     codec: str
     num_bytes: float
     cpu_s: float
-    is_basic: bool = True
 
 
 class CodecChoice:
@@ -44,11 +42,6 @@ class CodecChoice:
         )
         self._recent_bytes: dict[str, int] = {}
         self._byte_s: dict[str, float] = {}
-        self._knows_all: dict[str, bool] = {}
-
-    def record_support(self, learner_id: str, *, knows_all: bool) -> None:
-        """Records whether a learner knows all codecs. Until then it gets only the basic ones."""
-        self._knows_all[learner_id] = knows_all
 
     def observe(self, learner_id: str, num_bytes: int, seconds: float) -> None:
         """Records the bytes of a push, complete or not, and the time since its header.
@@ -74,21 +67,15 @@ class CodecChoice:
         is_measured = self._recent_bytes.get(learner_id, 0) >= num_bytes
         return is_measured and num_bytes * self._byte_s[learner_id] <= within_s
 
-    def choose(self, learner_ids: Collection[str], num_elements: int, interval_s: float) -> str:
-        """Returns the codec for the slowest measured link among these learners.
+    def choose(self, byte_s: float, num_elements: int, interval_s: float) -> str:
+        """Returns the codec for a link that takes ``byte_s`` seconds per byte.
 
         This is the most exact codec that takes at most half of ``interval_s``, the time between two
-        rounds. If none does, it is the fastest. Only codecs that all of them know are chosen.
-        Without a measurement it is the smallest basic codec.
+        rounds. If none does, it is the fastest.
         """
-        byte_s = self.byte_s(learner_ids)
-        basic = [x for x in self._costs if x.is_basic]
-        if byte_s is None:
-            return basic[-1].codec
-        allows_all = all(self._knows_all.get(x) for x in learner_ids)
         in_time_s = _SHARE_OF_INTERVAL * interval_s
 
         def seconds(cost: CodecCost) -> float:
             return max(num_elements * (cost.cpu_s + cost.num_bytes * byte_s), in_time_s)
 
-        return min(self._costs if allows_all else basic, key=seconds).codec
+        return min(self._costs, key=seconds).codec

@@ -13,7 +13,7 @@ from decoupled_diloco.values.data_sources import UNNAMED
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation, Version
-from synchronizer_server.core.data.records import DataLease, DataRange, LeaseWish, SourceClaims
+from synchronizer_server.core.data.records import DataRange, LeaseWish, SourceClaims
 
 WAIT_FOR_ROOM: Final = "staging room"
 WAIT_FOR_VALIDATION: Final = "validation"
@@ -63,11 +63,9 @@ class LearnerJoined(Event):
         shard: its index, which is also its data shard.
         records_parts: True if it writes a checkpoint for each snapshot.
         previous: the same process's previous incarnation, if any.
-        claims: the data leases that it held in that incarnation.
         protocol: the protocol version negotiated with it.
         site: the datacenter that it states to be in; empty if it states none.
-        data_length: the samples per epoch that its claims belong to; 0 if it states none.
-        sources: its claims in every source. If it states any, they replace ``claims``.
+        sources: by source, the data leases that it held in its previous incarnation.
     """
 
     learner_id: str
@@ -77,22 +75,15 @@ class LearnerJoined(Event):
     protocol: int = 0
     site: str = ""
     previous: Incarnation | None = None
-    claims: tuple[DataLease, ...] = ()
-    data_length: int = 0
     sources: tuple[SourceClaims, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamOpened(Event):
-    """A learner's report stream opened, so the learner can be pulled.
-
-    Attributes:
-        reports_preparing: False for a learner that never sends `PushPreparing`.
-    """
+    """A learner's report stream opened, so the learner can be pulled."""
 
     learner_id: str
     incarnation: Incarnation
-    reports_preparing: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,7 +129,7 @@ class StepReported(Event):
         num_tokens: tokens trained in them.
         known_global_steps: global step of the version it has applied, by fragment.
         loss: training loss in nats per token, if reported.
-        data_lease_id: data lease in use; 0 without one.
+        data_lease_id: data lease in use of the unnamed source; 0 without one.
         data_position: first untrained position in that lease.
         data_places: the same for the named sources, if it has any.
         step_s: mean duration of the steps by the learner's clock, seconds; 0 if it is unknown.
@@ -171,19 +162,16 @@ class LossJudged(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataRequested(Event):
-    """A learner requested a data lease. Requests with the same id get the same lease.
+    """A learner requested data leases. Requests with the same id get the same leases.
 
     Attributes:
-        data_length: the samples per epoch that its script declares; 0 for endless data.
-        wishes: the leases that it asks for. Each gets one `GrantData`. Without any, it asks for
-            one lease of the default source.
+        wishes: the leases that it asks for. Each gets one `GrantData`.
     """
 
     learner_id: str
     incarnation: Incarnation
     request_id: str
-    data_length: int = 0
-    wishes: tuple[LeaseWish, ...] = ()
+    wishes: tuple[LeaseWish, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -355,13 +343,6 @@ class ShardsChanged(Event):
     """
 
     problem: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DampingSkipped(Event):
-    """A round is merged without its damping, because a shard is too old to apply it."""
-
-    global_step: int
 
 
 @frequent

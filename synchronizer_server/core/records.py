@@ -2,7 +2,6 @@
 
 A record fully describes the run after a round: the version vector, the contributors, and the
 counters, shards and data leases that a restart needs. It holds no tensors and no file names.
-New data belongs in its `Extensions`.
 """
 
 from __future__ import annotations
@@ -13,9 +12,7 @@ from typing import NamedTuple
 
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation, Version
-from synchronizer_server.core.data.records import DataRecord, LeaseRecord, MarkRecord, check_data
-from synchronizer_server.core.extensions import Extensions
-from synchronizer_server.core.strict_json import corrupt
+from synchronizer_server.core.data.records import DataRecord, MarkRecord
 
 
 @frequent
@@ -83,6 +80,19 @@ class AccountRecord(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Extensions:
+    """The part of a record that a term takes over from its first record, and passes on unchanged.
+
+    Attributes:
+        term_ends: the term and last global step of each recent term that this record descends from.
+        unknown: the JSON text of whatever a later release has added, by its key.
+    """
+
+    term_ends: tuple[tuple[int, int], ...] = ()
+    unknown: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RoundRecord:
     """The state of a run after a round.
 
@@ -99,8 +109,7 @@ class RoundRecord:
         shards: data shard by learner id.
         local_steps: highest local step reported by each learner id; its data resumes there.
         quorum: K as set by an operator; 0 if the settings apply.
-        leases: leased data ranges that are not merged yet.
-        data: the remaining state of the training data.
+        data: the data sources and their leases.
         num_tokens_merged: tokens merged since the seed, of all learners and fragments' rounds.
         tokens_merged_by_learner: the same by learner id.
         tokens_processed_by_learner: tokens reported over all incarnations, by learner id.
@@ -108,7 +117,7 @@ class RoundRecord:
         rolled_back: the operator's reason if this round is a rollback, otherwise empty.
         drains: learners that operators asked to leave, and that have not joined again since.
         accounts: by learner id. The leader estimates one that is missing.
-        extensions: the named data sources, and whatever later releases add.
+        extensions: see `Extensions`.
     """
 
     run_id: str
@@ -123,7 +132,6 @@ class RoundRecord:
     shards: Mapping[str, int]
     local_steps: Mapping[str, int]
     quorum: int
-    leases: tuple[LeaseRecord, ...]
     num_tokens_merged: int
     tokens_merged_by_learner: Mapping[str, int]
     layout_fingerprint: str
@@ -133,26 +141,9 @@ class RoundRecord:
     drains: tuple[DrainRecord, ...] = ()
     accounts: Mapping[str, AccountRecord] = field(default_factory=dict)
     extensions: Extensions = field(default_factory=Extensions)
+    leases: tuple[()] = ()
 
     @property
     def has_leased(self) -> bool:
         """Whether the run has leased any data."""
-        return bool(self.data.num_issued or self.extensions.sources)
-
-
-def check_consistent(record: RoundRecord) -> None:
-    """Refuses a record whose parts contradict each other."""
-    check_data(record.data, record.leases)
-    if not record.versions:
-        raise corrupt("record.versions", "a record needs at least one fragment")
-    here = (record.term, record.global_step)
-    for fragment, version in enumerate(record.versions):
-        if (version.term, version.global_step) > here or version.global_step > record.global_step:
-            raise corrupt(f"record.versions[{fragment}]", f"{version} is newer than the record")
-    if record.fragment is None:
-        return
-    if record.fragment >= len(record.versions):
-        raise corrupt("record.fragment", f"there are only {len(record.versions)} fragments")
-    made = record.versions[record.fragment]
-    if (made.term, made.global_step) != here:
-        raise corrupt("record.fragment", f"its version {made} was not produced by this round")
+        return len(self.data.sources) > 1 or self.data.sources[0].num_issued > 0

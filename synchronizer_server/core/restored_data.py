@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
+from decoupled_diloco.values.data_sources import UNNAMED
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.compat.single_source import drop_default_source
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRecord
 from synchronizer_server.core.data.source import SourceLeases
-from synchronizer_server.core.data.source_record import SourceRecord
-from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.records import RoundRecord
 
 
@@ -21,7 +19,7 @@ def resume_leases(
     """Returns the snapshot's record with the leases of its participants; the others are freed."""
     leases = _load(cut)
     leases.restore_snapshot(snapshot, term, participants)
-    return _store(leases, cut)
+    return replace(cut, data=leases.record)
 
 
 def skip_samples(cut: RoundRecord, num_samples: int) -> RoundRecord:
@@ -29,9 +27,8 @@ def skip_samples(cut: RoundRecord, num_samples: int) -> RoundRecord:
     leases = _load(cut)
     [name] = leases.totals_by_source()
     before = leases.sources[name].record
-    data = before.data.skipped_to(before.data.num_issued + num_samples)
-    leases.sources[name] = SourceLeases(SourceRecord(source=before.source, data=data))
-    return _store(leases, cut)
+    leases.sources[name] = SourceLeases(before.skipped_to(before.num_issued + num_samples))
+    return replace(cut, data=leases.record)
 
 
 def skip_trained(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
@@ -54,24 +51,26 @@ def skip_trained(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
             earlier = restored.sources[name]
         # Samples that were already waiting to be retrained at the snapshot did not cause the
         # problem, so do not skip them.
-        later.skip([part for x in later.trained for part in x.without(earlier.trained)])
+        waiting = earlier.record.trained
+        later.skip([part for trained in later.record.trained for part in trained.without(waiting)])
         # The snapshot can be ahead of the newest record if an earlier restore went further back.
-        behind, further = sorted((earlier, later), key=lambda source: source.data.num_issued)
-        for free in further.data.returned:
+        behind, further = sorted((earlier, later), key=lambda source: source.record.num_issued)
+        for free in further.record.returned:
             further.skip(free.without(behind.find_free(free)))
         restored.sources[name] = further
-    return _store(restored, cut)
+    return replace(cut, data=restored.record)
 
 
 def drop_data(record: RoundRecord, *, keep_named: bool) -> RoundRecord:
     """Returns a record without the unnamed source, and without the others unless they are kept."""
-    extensions = Extensions(
-        term_ends=record.extensions.term_ends, unknown=record.extensions.unknown
-    )
-    if keep_named:
-        extensions = drop_default_source(record.extensions)
     data = DataRecord(went_back=record.data.went_back)
-    return replace(record, data=data, leases=(), extensions=extensions)
+    if keep_named:
+        agree = {
+            name: agrees for name, agrees in record.data.seeds_agree.items() if name != UNNAMED
+        }
+        sources = (*data.sources, *record.data.sources[1:])
+        data = replace(data, sources=sources, merged_to=record.data.merged_to, seeds_agree=agree)
+    return replace(record, data=data)
 
 
 def count_sources(record: RoundRecord) -> int:
@@ -85,15 +84,4 @@ def count_merged(record: RoundRecord) -> int:
 
 
 def _load(record: RoundRecord) -> DataLeases:
-    return DataLeases(
-        length=record.data.length,
-        lease_length=1,
-        record=record.data,
-        leases=record.leases,
-        extensions=record.extensions,
-    )
-
-
-def _store(leases: DataLeases, record: RoundRecord) -> RoundRecord:
-    extensions = leases.extend(record.extensions)
-    return replace(record, data=leases.record, leases=leases.leases, extensions=extensions)
+    return DataLeases(length=record.data.length, lease_length=1, record=record.data)

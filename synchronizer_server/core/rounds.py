@@ -165,7 +165,7 @@ class Round:
         above_bound: learners refused for their norm since the learners were last asked.
         live: learners live when the grace window ended.
         damping: factor of the merged gradient, set when the round is full. No decision depends on
-            it, and the shell resets it to 1 if the shards cannot apply it.
+            it.
         version: result, once merged.
         persisted_as: the summary being persisted, which is later published unchanged.
         retry_at: earliest time for the next attempt to persist, seconds.

@@ -401,10 +401,6 @@ class Scheduler:
             if round_.state is RoundState.MERGING:
                 round_.move(RoundInput.SUM_LOST)
 
-    def on_damping_skipped(self, global_step: int) -> None:
-        """Records that a round's merged gradient is not scaled after all."""
-        self._in_flight(global_step).damping = 1.0
-
     def on_merged(self, event: RoundMerged) -> None:
         """Records the result of a round's outer step."""
         round_ = self._in_flight(event.global_step)

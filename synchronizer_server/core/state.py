@@ -13,16 +13,15 @@ from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.account import Account
 from synchronizer_server.core.data.leases import DataLeases
-from synchronizer_server.core.data.records import DataRecord, LeaseRecord
+from synchronizer_server.core.data.records import DataRecord
 from synchronizer_server.core.effects import Effect
-from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.length import RunLength
 from synchronizer_server.core.lineage import Lineage
 from synchronizer_server.core.links import SlowLinks
 from synchronizer_server.core.norm_bound import NormScale
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.quarantine import Quarantine
-from synchronizer_server.core.records import AccountRecord, DrainRecord
+from synchronizer_server.core.records import AccountRecord, DrainRecord, Extensions
 from synchronizer_server.core.roster import Roster
 from synchronizer_server.core.rounds import Round
 
@@ -43,7 +42,6 @@ class Restored:
         ages_s: seconds since each member's last heartbeat, according to the membership store; None
             if it did not answer.
         data: the state of the leased data.
-        leases: the open data leases.
         has_just_gone_back: True if the record was written by a snapshot restore, so that no data
             has been leased since.
         drains: learners that were asked to leave.
@@ -64,7 +62,6 @@ class Restored:
     ages_s: Mapping[str, float] | None = None
     tokens_processed: Mapping[str, int] = field(default_factory=dict)
     data: DataRecord = field(default_factory=DataRecord)
-    leases: tuple[LeaseRecord, ...] = ()
     has_just_gone_back: bool = False
     drains: tuple[DrainRecord, ...] = ()
     inherited_tokens: int = 0
@@ -142,8 +139,7 @@ class CoreState:
         started: True once that round has opened.
         knows_members: True if the membership store listed the live learners at the start.
         data: the data leases; None with fixed shards.
-        extensions: the extensions of the record that began the term. The term's records preserve
-            any unknown extensions.
+        extensions: the extensions of the record that began the term, which its records preserve.
         claims_until: end of the claim period, in which learners reclaim their data leases from
             before this term and no new lease is granted.
         claimants: learners that may have leases to claim and have not rejoined; None if unknown.
@@ -225,14 +221,14 @@ class CoreState:
 
     @property
     def is_data_length_open(self) -> bool:
-        """True while a script may declare the length of the default source.
+        """True while a script may declare the length of the unnamed source.
 
         The length is fixed once a lease is held or merged. In a branch, the parent run's leases do
         not count.
         """
         if self.data is None or self.settings.data_length:
             return False
-        if any(holder.leases for holder in self.data.default.holders.values()):
+        if any(holder.leases for holder in self.data.unnamed.holders.values()):
             return False
         return not (self.data.totals.issued and self.account.num_merged)
 
@@ -284,14 +280,10 @@ def new_state(
         extensions=Extensions() if restored is None else restored.extensions,
     )
     if settings.data_mode == "leases":
-        record = DataRecord() if restored is None else restored.data
-        length = record.length if record.num_issued else settings.data_length
         state.data = DataLeases(
-            length=length,
+            length=settings.data_length,
             lease_length=settings.data_lease_length,
-            record=replace(record, length=length),
-            leases=restored.leases if restored is not None else (),
-            extensions=state.extensions,
+            record=None if restored is None else restored.data,
         )
         for learner_id, own in state.account.items():
             state.data.restore_marks(learner_id, own.marks)
@@ -369,8 +361,5 @@ def _claimants(restored: Restored, settings: RunSettings) -> set[str] | None:
         return None
     silent_s = min(ages_s.values()) + settings.heartbeat_timeout_s
     alive = {learner_id for learner_id, age_s in ages_s.items() if age_s < silent_s}
-    leases = [
-        *restored.leases,
-        *(x for source in restored.extensions.sources for x in source.leases),
-    ]
-    return alive | resumed | {x.learner_id for x in leases if x.learner_id not in ages_s}
+    holders = {lease.learner_id for source in restored.data.sources for lease in source.leases}
+    return alive | resumed | (holders - ages_s.keys())

@@ -1,6 +1,8 @@
 """Strict JSON: every key present, no other key, every type exact.
 
-Everything that is read is validated as untrusted input.
+Everything that is read is validated as untrusted input. `convert` leaves lists to msgspec. Objects
+have forms of our own, because msgspec accepts repeated, unknown and omitted keys, and would spell
+incarnations, digests and numbers differently from the records that are stored.
 """
 
 from __future__ import annotations
@@ -11,7 +13,9 @@ import re
 from collections.abc import Callable, Mapping
 from functools import cache
 from types import UnionType
-from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+
+import msgspec
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import DIGEST_BYTES
@@ -20,6 +24,7 @@ _MAX_INTEGER: Final = 2**63 - 1
 _DIGEST: Final = re.compile(f"[0-9a-f]{{{2 * DIGEST_BYTES}}}")
 
 T = TypeVar("T")
+Count = Annotated[int, msgspec.Meta(ge=0, le=_MAX_INTEGER)]
 
 
 def strict_json(text: str | bytes, where: str) -> object:
@@ -52,21 +57,12 @@ def corrupt(where: str, what: str) -> DilocoError:
     return DilocoError(Reason.STORE_CORRUPT, f"{where}: {what}", field=where)
 
 
-def check_format(found: int, known: int, where: str) -> None:
-    """Refuses a format version that this software does not read.
-
-    Raises:
-        DilocoError: ``STORE_TOO_NEW`` for a later format; ``STORE_CORRUPT`` for any other.
-    """
-    if found > known:
-        raise DilocoError(
-            Reason.STORE_TOO_NEW,
-            f"{where} is {found}, and this version reads {known}: a newer version wrote it; start "
-            "that version again, or restore a snapshot that this version wrote",
-            field=where,
-        )
-    if found != known:
-        raise corrupt(where, f"{found!r} is not the known format {known}")
+def convert(value: object, kind: type[T], where: str) -> T:
+    """Returns a JSON value as this type. Raises ``STORE_CORRUPT``, naming ``where``."""
+    try:
+        return msgspec.convert(value, kind)
+    except msgspec.ValidationError as error:
+        raise corrupt(where, str(error)) from error
 
 
 def _unchanged(value: object) -> object:
@@ -122,9 +118,10 @@ def expect(value: object, kind: type[T], name: str, where: str) -> T:
 
 
 @cache
-def form_of_fields(kind: type) -> JsonForm:
-    """Returns the form of a class as an object with one key per field."""
-    forms = {key: form_of(hint) for key, hint in get_type_hints(kind).items()}
+def form_of_fields(kind: type, *left_out: str) -> JsonForm:
+    """Returns the form of a class as an object with one key per field that is not left out."""
+    hints = get_type_hints(kind)
+    forms = {key: form_of(hint) for key, hint in hints.items() if key not in left_out}
     writers = [(key, form.write) for key, form in forms.items()]
 
     def read(value: object, where: str) -> object:
@@ -136,9 +133,9 @@ def form_of_fields(kind: type) -> JsonForm:
 
     def write(value: object) -> dict[str, object]:
         plain = {}
-        for key, convert in writers:
+        for key, write_field in writers:
             field = getattr(value, key)
-            plain[key] = field if convert is _unchanged else convert(field)
+            plain[key] = field if write_field is _unchanged else write_field(field)
         return plain
 
     return JsonForm(read, write)
@@ -147,9 +144,7 @@ def form_of_fields(kind: type) -> JsonForm:
 def _list_of(item: JsonForm) -> JsonForm:
     def read(value: object, where: str) -> tuple[object, ...]:
         items = expect(value, list, "a list", where)
-        if item.read is _read_integer and _are_integers(items):  # This saves a path for each.
-            return tuple(items)
-        return tuple(item.read(x, f"{where}[{index}]") for index, x in enumerate(items))
+        return tuple(item.read(one, f"{where}[{index}]") for index, one in enumerate(items))
 
     if item.write is _unchanged:
         return JsonForm(read, list)
@@ -159,10 +154,10 @@ def _list_of(item: JsonForm) -> JsonForm:
 def _mapping_of(item: JsonForm) -> JsonForm:
     def read(value: object, where: str) -> dict[str, object]:
         items = expect(value, dict, "an object", where).items()
-        return {key: item.read(x, f"{where}.{key}") for key, x in items}
+        return {key: item.read(one, f"{where}.{key}") for key, one in items}
 
     def write(items: Mapping[str, object]) -> dict[str, object]:
-        return {key: item.write(x) for key, x in items.items()}
+        return {key: item.write(one) for key, one in items.items()}
 
     return JsonForm(read, dict if item.write is _unchanged else write)
 
@@ -172,10 +167,6 @@ def _optional(form: JsonForm) -> JsonForm:
         lambda value, where: None if value is None else form.read(value, where),
         lambda value: None if value is None else form.write(value),
     )
-
-
-def _are_integers(items: list[Any]) -> bool:
-    return set(map(type, items)) == {int} and min(items) >= 0 and max(items) <= _MAX_INTEGER
 
 
 def _read_integer(value: object, where: str) -> int:
@@ -205,5 +196,6 @@ _SIMPLE: Final[dict[type, JsonForm]] = {
     float: JsonForm(_read_number),
     bytes: JsonForm(_read_digest, bytes.hex),
     str: JsonForm(lambda value, where: expect(value, str, "text", where)),
+    dict: JsonForm(lambda value, where: expect(value, dict, "an object", where)),
     bool: JsonForm(lambda value, where: expect(value, bool, "true or false", where)),
 }

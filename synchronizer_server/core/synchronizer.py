@@ -13,7 +13,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.dispatch import DataDispatcher
-from synchronizer_server.core.data.records import DataLease, SourceClaims
+from synchronizer_server.core.data.records import SourceClaims
 from synchronizer_server.core.effects import CloseStream, Effect, Fence, LearnerChanged, SendDrain
 from synchronizer_server.core.pushes import PushHandler
 from synchronizer_server.core.recovery import RecoveryTracker
@@ -164,16 +164,13 @@ class SynchronizerCore:
         self,
         learner_id: str,
         previous: Incarnation | None,
-        claims: tuple[DataLease, ...],
+        claims: tuple[SourceClaims, ...],
         now: float,
         *,
         snapshot: str = "",
-        sources: tuple[SourceClaims, ...] = (),
     ) -> str | None:
         """Returns why a rejoining process has lost the data leases it claims, or None."""
-        return self._data.why_lost(
-            learner_id, previous, claims, now, snapshot=snapshot, sources=sources
-        )
+        return self._data.why_lost(learner_id, previous, claims, now, snapshot=snapshot)
 
     def roll_back_refusal(self, fragment: int) -> tuple[Reason, str] | None:
         """Returns why this fragment cannot be rolled back now, or None if it can."""
@@ -237,8 +234,6 @@ class SynchronizerCore:
                 self._pushes.on_declined(event)
             case ev.PersistFailed():
                 self._persist_failed(event, now)
-            case ev.DampingSkipped():
-                self._scheduler.on_damping_skipped(event.global_step)
             case ev.SumLost():
                 self._scheduler.on_sum_lost(event.global_step)
             case ev.ShardsChanged():

@@ -96,7 +96,7 @@ class AutoCodecs:
         if setting != AUTO:
             return ""
         learner_ids = list(learner_ids)
-        if self._choice.byte_s(learner_ids) is None:
+        if (byte_s := self._choice.byte_s(learner_ids)) is None:
             return _UNMEASURED_CODEC
         interval_s = self._state.pace.opening_interval_s()
-        return self._choice.choose(learner_ids, self._size_of(fragment), interval_s)
+        return self._choice.choose(byte_s, self._size_of(fragment), interval_s)

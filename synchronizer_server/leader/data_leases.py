@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.data_sources import source_to
-from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
+from decoupled_diloco.rpc.wire import incarnation_from, malformed
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.data_sources import DataSource, check_num_sources
@@ -21,25 +21,15 @@ from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.rpc.convert import check_id, source_claims_from, wishes_from
 
 
-def lease_data(
-    engine: Engine,
-    request: pb.LeaseDataRequest,
-    older_ids: Collection[str] = (),
-) -> pb.LeaseDataResponse:
+def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
     """Leases the next range of each wanted source. A repeated request gets the same ones again.
 
     A source grants no lease if the learner must first train on the data that it holds.
 
-    Args:
-        engine: the leader.
-        request: a learner's wishes, or the leases that it gives back.
-        older_ids: the learners from before release 0.7.0, which know only the default source.
-
     Raises:
-        DilocoError: CONFIG_CONFLICT if the run uses fixed shards, or for further nameless data
-            beside an older learner; STARTING while learners reclaim their data leases after a
-            restart; UNKNOWN_LEARNER, STALE_TERM, FENCED, LEASE_LOST, MALFORMED, or an error of
-            `check_sources`.
+        DilocoError: CONFIG_CONFLICT if the run uses fixed shards, or from `check_sources`; STARTING
+            while learners reclaim their data leases after a restart; UNKNOWN_LEARNER, STALE_TERM,
+            FENCED, LEASE_LOST or MALFORMED.
     """
     state = engine.core.state
     if state.data is None:
@@ -53,46 +43,28 @@ def lease_data(
     require_current(engine, request.learner_id, incarnation)
     if request.returned:
         return _take_back(engine, request)
-    wishes = wishes_from(request.wishes)
-    check_sources(state, (x.source for x in wishes))
+    if not (wishes := wishes_from(request.wishes)):
+        raise malformed("a request neither asks for data leases nor returns any")
+    wanted = [wish.source for wish in wishes]
+    check_sources(state, wanted)
     _check_claims_ended(state, engine.deps.clock())
     sources = state.data.sources
-    before = [sources[x.source.name].source for x in wishes if x.source.name in sources]
+    before = [sources[source.name].source for source in wanted if source.name in sources]
     effects = engine.handle(
         ev.DataRequested(
             learner_id=request.learner_id,
             incarnation=incarnation,
             request_id=request.request_id,
-            data_length=check_count(request.data_length, "data_length"),
             wishes=wishes,
         )
     )
-    leases = [x.lease for x in effects if isinstance(x, fx.GrantData)]
     require_current(engine, request.learner_id, incarnation)  # it may have lost its leases
-    if wishes:
-        for source in before:
-            _warn_of_new_order(engine, request.learner_id, source, sources[source.name].source)
-        recorded = (state.data.announce(x.source.name) for x in wishes)
-        granted = map(_grant_message, recorded, leases)
-        return pb.LeaseDataResponse(granted=granted, clock=engine.clock_message())
-    [lease] = leases
-    return _single_lease_response(engine, lease, state.data.length)
-
-
-def _single_lease_response(
-    engine: Engine, lease: DataLease | None, data_length: int
-) -> pb.LeaseDataResponse:
-    """Answers a request without wishes."""
-    if lease is None:
-        return pb.LeaseDataResponse(clock=engine.clock_message())
-    return pb.LeaseDataResponse(
-        lease_id=lease.lease_id,
-        epoch=lease.where.epoch,
-        start=lease.where.start,
-        stop=lease.where.stop,
-        clock=engine.clock_message(),
-        data_length=data_length,
-    )
+    for source in before:
+        _warn_of_new_order(engine, request.learner_id, source, sources[source.name].source)
+    recorded = (state.data.announce(source.name) for source in wanted)
+    leases = (effect.lease for effect in effects if isinstance(effect, fx.GrantData))
+    granted = map(_grant_message, recorded, leases)
+    return pb.LeaseDataResponse(granted=granted, clock=engine.clock_message())
 
 
 def _check_claims_ended(state: CoreState, now: float) -> None:
@@ -113,7 +85,7 @@ def _warn_of_new_order(
         return
     if before.seed:
         earlier = f"the snapshot's was {before.seed}"
-    elif now.given_name and leases.sources[now.name].data.num_merged:
+    elif now.given_name and leases.sources[now.name].record.num_merged:
         earlier = f"{now.given_name!r} had none before it had its name"
     else:
         return
@@ -148,15 +120,8 @@ def _grant_message(source: DataSource, lease: DataLease | None) -> pb.SourceLeas
     return message
 
 
-def check_sources(
-    state: CoreState, stated: Iterable[DataSource], *, knows_sources: bool = True
-) -> None:
-    """Checks that a learner fits the run's sources, and that the run has room for the stated ones.
-
-    Raises:
-        DilocoError: PROTOCOL_MISMATCH for a learner that cannot read the run's named sources;
-            CONFIG_CONFLICT beyond `MAX_SOURCES`.
-    """
+def check_sources(state: CoreState, stated: Iterable[DataSource]) -> None:
+    """Raises CONFIG_CONFLICT unless the run has room for the sources that a learner states."""
     if state.data is None:
         return
     if new := [x.name for x in stated if x.name not in state.data.sources]:

@@ -17,7 +17,6 @@ from decoupled_diloco.rpc.frozen import FrozenTensor, frozen_from
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.tensor_lists import packed, unpacked
 from decoupled_diloco.rpc.wire import (
-    check_count,
     incarnation_from,
     incarnation_to,
     malformed,
@@ -34,8 +33,7 @@ from decoupled_diloco.values.fingerprints import check_fingerprints
 from decoupled_diloco.values.nodes import describe_shrinkage
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.compat.single_source import list_claims
-from synchronizer_server.core.data.records import DataLease, SourceClaims
+from synchronizer_server.core.data.records import SourceClaims
 from synchronizer_server.core.length import RunLength
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.fragments.commits import layout_description
@@ -56,7 +54,6 @@ from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.rpc.convert import (
     check_id,
     check_tensors,
-    leases_from,
     one_line,
     previous_from,
     snapshot_from,
@@ -121,8 +118,6 @@ class JoinHandler:
         self._ended: dict[str, Incarnation] = {}
         self.labels: dict[str, dict[str, str]] = {}
         self.releases: dict[str, str] = {}
-        self.without_sources: set[str] = set()
-        """The ids whose newest process knows only the default source."""
 
     async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
         """Admits a learner. A repeated request gets the same incarnation again.
@@ -141,7 +136,6 @@ class JoinHandler:
                 f"{len(request.labels)} labels, at most {_MAX_LABELS}", "leave some out"
             )
         check_fingerprints(stated_by(request))
-        check_count(request.data_length, "data_length")
         if request.site:
             check_site(request.site)
         protocol = negotiate(request, us="the synchronizer", them="the learner")
@@ -160,10 +154,6 @@ class JoinHandler:
                 self._remember((learner_id, request.request_id), known)
                 self.labels[learner_id] = {k[:64]: v[:256] for k, v in request.labels.items()}
                 self.releases[learner_id] = one_line(request.release)[:_MAX_RELEASE_CHARACTERS]
-                if request.knows_sources:
-                    self.without_sources.discard(learner_id)
-                else:
-                    self.without_sources.add(learner_id)
                 warning = self._fingerprints.warning(request)
                 self._engine.deps.warnings.set(Reason.DATA_MISMATCH, learner_id, warning)
                 self._fingerprints.add(request)
@@ -183,8 +173,7 @@ class JoinHandler:
             self._engine.health.on_warning(request.learner_id, reason, warning.message)
         if request.reason == SCRIPT_ENDED:
             self._ended[request.learner_id] = incarnation
-        by_source = source_claims_from(request.failed_on_sources)
-        for failed in list_claims(by_source, leases_from(request.failed_on)):
+        for failed in source_claims_from(request.failed_on_sources):
             self._engine.handle(
                 ev.DataFailed(
                     learner_id=request.learner_id,
@@ -423,13 +412,12 @@ class JoinHandler:
         inherited = self._inherited_shard(learner_id)
         shard = self._shard(learner_id, request.shard if request.HasField("shard") else inherited)
         previous = previous_from(request)
-        claims = leases_from(request.leases)
         sources = source_claims_from(request.source_leases)
-        self._check_leases(request, previous, claims, sources)  # a refused join must change nothing
+        self._check_leases(request, previous, sources)  # a refused join must change nothing
         incarnation = await self._grant_incarnation(learner_id)
         if protocol < PROTOCOL_VERSION:
             logger.info("%s runs an earlier release; using protocol %d", learner_id, protocol)
-        self._check_leases(request, previous, claims, sources)  # they may be reassigned by now
+        self._check_leases(request, previous, sources)  # they may be reassigned by now
         engine.handle(
             ev.LearnerJoined(
                 learner_id=learner_id,
@@ -439,8 +427,6 @@ class JoinHandler:
                 protocol=protocol,
                 site=request.site,
                 previous=previous,
-                claims=claims,
-                data_length=request.data_length,
                 sources=sources,
             )
         )
@@ -450,20 +436,14 @@ class JoinHandler:
         self,
         request: pb.JoinRequest,
         previous: Incarnation | None,
-        claims: tuple[DataLease, ...],
         sources: tuple[SourceClaims, ...],
     ) -> None:
         engine = self._engine
         learner_id = request.learner_id
         stated = (x.source for x in sources)
-        check_sources(engine.core.state, stated, knows_sources=request.knows_sources)
+        check_sources(engine.core.state, stated)
         why = engine.core.lease_refusal(
-            learner_id,
-            previous,
-            claims,
-            engine.deps.clock(),
-            snapshot=snapshot_from(request),
-            sources=sources,
+            learner_id, previous, sources, engine.deps.clock(), snapshot=snapshot_from(request)
         )
         if why is not None:
             raise DilocoError(

@@ -26,7 +26,7 @@ def count_by_source(state: CoreState, positions: Positions) -> dict[str, DataTot
     """
     if state.data is not None:
         sources = state.data.sources
-        if not (state.data.has_named or state.data.default.source.given_name):
+        if not (state.data.has_named or state.data.unnamed.source.given_name):
             return {}
         totals = state.data.totals_by_source()
         return {sources[name].source.given_name or name: x for name, x in totals.items()}
@@ -49,8 +49,8 @@ def describe_sources(
     rows = {name: (x.length, x.merged, x.returned) for name, x in totals.items()}
     if leases is None:
         return {"sources": rows}
-    # The default source goes by the name that it was given, which is empty until then.
-    named = [x for name, x in totals.items() if name != leases.default.source.given_name]
+    # The unnamed source goes by the name that it was given, which is empty until then.
+    named = [x for name, x in totals.items() if name != leases.unnamed.source.given_name]
     sums = {
         "issued": sum(x.issued for x in named),
         "merged": sum(x.merged for x in named),

@@ -30,10 +30,8 @@ from decoupled_diloco.storage.run_identity import (
 from decoupled_diloco.storage.snapshots import MANIFEST, USED_SUFFIX, SnapshotName
 from decoupled_diloco.storage.store_format import RUN_FILE, record_name
 from decoupled_diloco.values.urls import Url
-from synchronizer_server.core.compat.single_source import drop_default_source
-from synchronizer_server.core.data.records import DataRecord
-from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.core.restored_data import drop_data
 from synchronizer_server.node.restore import (
     RestoreResult,
     choose,
@@ -119,11 +117,7 @@ def with_own_data(
         return record
     if settings.data_mode == "leases" and settings.data_length in (0, record.data.length):
         return record
-    extensions = Extensions(unknown=record.extensions.unknown)
-    if settings.data_mode == "leases":  # The named sources continue.
-        extensions = drop_default_source(record.extensions)
-    data = DataRecord(went_back=record.data.went_back)
-    return dataclasses.replace(record, data=data, leases=(), extensions=extensions)
+    return drop_data(record, keep_named=settings.data_mode == "leases")
 
 
 def tokens_at(folder: Location, name: SnapshotName) -> int:

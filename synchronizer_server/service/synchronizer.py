@@ -94,4 +94,4 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
             yield message
 
     async def _lease_data(self, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
-        return lease_data(self._engine, request, self._joins.without_sources)
+        return lease_data(self._engine, request)

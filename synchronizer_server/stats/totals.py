@@ -139,12 +139,11 @@ def make_record(
         shards={x.learner_id: x.shard for x in learners},
         local_steps={x.learner_id: x.local_step for x in learners},
         quorum=state.quorum if state.quorum != state.settings.quorum else 0,
-        leases=state.data.leases if state.data is not None else (),
         num_tokens_merged=state.account.num_merged,
         tokens_merged_by_learner={name: x.merged for name, x in accounts},
         layout_fingerprint=fingerprint,
         data=state.data.record if state.data is not None else DataRecord(),
-        extensions=state.extensions if state.data is None else state.data.extend(state.extensions),
+        extensions=state.extensions,
         tokens_processed_by_learner={name: x.trained for name, x in accounts},
         accounts={name: x.record for name, x in accounts},
         rolled_back=summary.rolled_back if summary else "",
@@ -185,7 +184,6 @@ def restored_from(record: RoundRecord, roll: MembershipState | None, quorum: int
         tokens_processed=record.tokens_processed_by_learner,
         accounts=record.accounts,
         data=record.data,
-        leases=record.leases,
         extensions=record.extensions,
         has_just_gone_back=(
             record.data.went_back is not None and record.data.went_back.term == record.term

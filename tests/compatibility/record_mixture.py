@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 from learner_client.integrations.loading import FleetBatchSampler
 from synchronizer_server.node.restore import restore_store
 from synchronizer_server.store.paths import StorePaths
+from synchronizer_server.store.record_json import record_to_json
 from synchronizer_server.store.stored_settings import newest_record
 from tests.compatibility.versions import pack
 from tests.support.learner.reading_site import LEASES, Site
@@ -48,8 +49,10 @@ def restore(folder: Path, choice: str):
 
 def sources_in(folder: Path) -> dict[str, list]:
     """Returns each source's length, seed and merged samples, from the store's newest record."""
-    sources = newest_record(StorePaths(folder / "store", 0)).extensions.sources
-    return {x.source.name: [x.source.length, x.source.seed, x.data.num_merged] for x in sources}
+    # The JSON is the same in every release that runs this, and the record's fields are not.
+    stored = json.loads(record_to_json(newest_record(StorePaths(folder / "store", 0))))
+    rows = map(json.loads, stored["extensions"]["sources"])
+    return {name: [length, seed, counts[2]] for name, length, seed, counts, *_ in rows}
 
 
 async def next_samples(folder: Path) -> list[int]:

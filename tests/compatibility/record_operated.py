@@ -18,6 +18,7 @@ import torch
 
 from decoupled_diloco.v1.admin_pb2 import RecordEvaluationRequest
 from diloco_fleet.replay.run import hash_of
+from synchronizer_server.core.restored_data import count_merged
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.stored_settings import newest_record
 from tests.compatibility.versions import pack
@@ -75,7 +76,7 @@ async def _leased(folder: Path) -> dict:
     return {
         "settings": asdict(run),
         "marks": marks_in(folder / "store"),
-        "num_merged": newest_record(StorePaths(folder / "store", 0)).data.num_merged,
+        "num_merged": count_merged(newest_record(StorePaths(folder / "store", 0))),
         "losses": curves.current.losses,
         "evaluations": curves.current.evaluations["loss"],
     }

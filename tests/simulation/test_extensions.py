@@ -1,6 +1,6 @@
 """What a later release adds to a round record outlives the leader that wrote it."""
 
-from synchronizer_server.core.extensions import Extensions
+from synchronizer_server.core.records import Extensions
 from tests.support.marked_fleet import Site, marked_fleet
 
 

@@ -122,11 +122,11 @@ class Played:
 
 def merged_in(record: RoundRecord) -> set[Sample]:
     """The samples that a record counts as merged: issued, and neither on lease nor returned."""
-    data = record.data
+    data = record.data.sources[0]
     issued = positions(
         [*((e, 0, LENGTH) for e in range(data.epoch)), (data.epoch, 0, data.position)]
     )
-    waiting = [(x.epoch, x.merged_to, x.stop) for x in record.leases]
+    waiting = [(x.epoch, x.merged_to, x.stop) for x in data.leases]
     waiting += [(x.epoch, x.start, x.stop) for x in data.returned]
     merged = issued - positions(waiting)
     assert len(merged) == data.num_merged
@@ -183,9 +183,9 @@ def is_merged_once(played: Played) -> bool:
     lines = []
     records = played.records
     for before, record in itertools.pairwise(records):
-        data = record.data
+        data = record.data.sources[0]
         new = sorted(merged_in(record) - merged_in(before))
-        open_leases = sum(x.stop - x.merged_to for x in record.leases)
+        open_leases = sum(x.stop - x.merged_to for x in data.leases)
         free = sum(x.num_samples for x in data.returned)
         lines.append(
             RoundData(
@@ -211,9 +211,9 @@ def test_samples_of_a_learner_left_out_of_a_snapshot_are_trained_by_the_others(
     )  # fmt: skip
     first = next(x for x in played.records if x.term > 1)
     assert {x.learner_id for x in first.leases} <= {"learner-0", "learner-2"}
-    assert first.data.num_returned > 0
+    assert first.data.sources[0].num_returned > 0
     assert is_merged_once(played)
-    assert played.records[-1].data.epoch > 0
+    assert played.records[-1].data.sources[0].epoch > 0
     assert {i for e, i in played.processed if e == 0} == set(range(LENGTH))
     assert played.merged >= positions([(0, 0, LENGTH)])
     assert played.num_lost == 0
@@ -224,7 +224,7 @@ def test_a_mixture_resumes_from_a_snapshot_and_repeats_nothing(tmp_path: Path) -
     played = Played(mixed, *TAKEN, *ticks(2), *KILL_ALL, *resumed(*EVERYBODY), *ticks(6))
     assert (played.num_lost, max(played.processed.values())) == (0, 1)
     assert played.records[-1].term > 1
-    assert [x.data.num_returned for x in played.records[-1].extensions.sources] == [0, 0]
+    assert [x.num_returned for x in played.records[-1].data.sources[1:]] == [0, 0]
 
 
 @pytest.mark.integration
@@ -263,7 +263,7 @@ def test_skipped_data_is_not_trained_on_after_a_restore(tmp_path: Path) -> None:
         async with scripted_fleet(spec(tmp_path)) as fleet:
             for action in (*TAKEN, *ticks(5), *KILL_ALL):
                 await fleet.apply(action)
-            issued = {x.global_step: x.data.num_issued for x in fleet.store.records}
+            issued = {x.global_step: x.data.sources[0].num_issued for x in fleet.store.records}
             result = fleet.process.restore_snapshot("200")
             at_cut = issued[result.manifest.name.global_step]
             first = at_cut + 200
@@ -274,7 +274,7 @@ def test_skipped_data_is_not_trained_on_after_a_restore(tmp_path: Path) -> None:
             # A pass is shuffled, so only the number of its samples shows where it began.
             per_epoch = Counter(epoch for epoch, _ in itertools.chain(*batches))
             assert min(per_epoch.items()) == (first // LENGTH, LENGTH - first % LENGTH)
-            assert fleet.store.records[-1].data.num_merged > first
+            assert fleet.store.records[-1].data.sources[0].num_merged > first
 
     run_in_virtual_time(main())
 
@@ -288,7 +288,9 @@ def test_a_learner_that_ran_past_the_cut_claims_nothing(tmp_path: Path) -> None:
     assert played.num_lost > 0
     assert is_merged_once(played)
     assert played.merged >= positions([(0, 0, LENGTH)])
-    assert played.records[-1].data.num_returned > 0, "what it had at the cut goes to others"
+    assert played.records[-1].data.sources[0].num_returned > 0, (
+        "what it had at the cut goes to others"
+    )
 
 
 def test_a_part_of_a_snapshot_that_the_run_has_not_gone_back_to_claims_nothing(

@@ -52,10 +52,10 @@ def ticks(count: int, *learners: int) -> tuple[Action, ...]:
 
 def merged_in(record: RoundRecord) -> set[Sample]:
     """The positions that a record counts as merged: all issued ones except those still pending."""
-    data = record.data
+    data = record.data.sources[0]
     issued = {(e, i) for e in range(data.epoch) for i in range(LENGTH)}
     issued |= {(data.epoch, i) for i in range(data.position)}
-    waiting = [(x.epoch, x.merged_to, x.stop) for x in record.leases]
+    waiting = [(x.epoch, x.merged_to, x.stop) for x in data.leases]
     waiting += [(x.epoch, x.start, x.stop) for x in data.returned]
     return issued - {(e, i) for e, start, stop in waiting for i in range(start, stop)}
 
@@ -97,9 +97,11 @@ class Watched:
         for record in self.records:
             now = merged_in(record)
             assert before <= now, "what is merged stays merged, and is never handed out again"
-            assert len(now) == record.data.num_merged
+            assert len(now) == record.data.sources[0].num_merged
             before = now
-        closed = [e for e in range(self.records[-1].data.epoch) if len_of(before, e) == LENGTH]
+        closed = [
+            e for e in range(self.records[-1].data.sources[0].epoch) if len_of(before, e) == LENGTH
+        ]
         assert closed, "an epoch closes"
         times = Counter(x for samples in self.trained for x in samples)
         for epoch in closed:
@@ -113,7 +115,7 @@ class Watched:
         )
         assert max(survivors.values()) == 1, "who keeps its leases shares no sample"
         repeats = sum(count - 1 for count in times.values())
-        assert repeats <= self.records[-1].data.num_returned
+        assert repeats <= self.records[-1].data.sources[0].num_returned
 
 
 def len_of(samples: set[Sample], epoch: int) -> int:
@@ -125,7 +127,7 @@ def test_an_undisturbed_fleet_trains_every_sample_once_and_never_waits():
     watched.check()
     times = Counter(x for samples in watched.trained for x in samples)
     assert set(times.values()) == {1}
-    assert watched.records[-1].data.num_returned == 0
+    assert watched.records[-1].data.sources[0].num_returned == 0
     assert (watched.num_waits, watched.num_lost) == (0, 0)
 
 
@@ -134,10 +136,10 @@ def test_unmerged_samples_of_a_dead_learner_are_trained_by_the_others():
         Join(learner=0), Join(learner=1), *ticks(15, 0, 1), Kill(learner=1), *ticks(35, 0)
     )
     watched.check()
-    returned = watched.records[-1].data.num_returned
+    returned = watched.records[-1].data.sources[0].num_returned
     assert returned > 0
     assert set(watched.records[-1].data.lost) == {"learner-1"}
-    assert not watched.records[-1].data.returned, "handed out again"
+    assert not watched.records[-1].data.sources[0].returned, "handed out again"
 
 
 def test_a_learner_that_leaves_gives_back_at_once_and_its_id_goes_on_with_other_data():
@@ -146,7 +148,7 @@ def test_a_learner_that_leaves_gives_back_at_once_and_its_id_goes_on_with_other_
         Join(learner=1), *ticks(20, 0, 1),
     )  # fmt: skip
     watched.check()
-    assert watched.records[-1].data.num_returned > 0
+    assert watched.records[-1].data.sources[0].num_returned > 0
 
 
 @pytest.mark.parametrize("drain", [False, *for_release(True)])
@@ -175,7 +177,7 @@ def test_a_learner_that_dies_during_a_synchronizer_outage_keeps_its_leases_until
     )  # fmt: skip
     watched.check()
     assert {x.learner_id for x in watched.records[-1].leases} == {"learner-0"}
-    assert watched.records[-1].data.num_returned > 0
+    assert watched.records[-1].data.sources[0].num_returned > 0
 
 
 @pytest.mark.integration
@@ -263,7 +265,9 @@ def test_learners_train_through_an_outage_of_many_leases():
     assert (watched.num_waits, watched.num_lost) == (0, 0)
     times = Counter(x for samples in watched.trained for x in samples)
     assert set(times.values()) == {1}
-    assert watched.records[-1].data.num_merged > len(times) * 35 // 47, "the outage's work counts"
+    assert watched.records[-1].data.sources[0].num_merged > len(times) * 35 // 47, (
+        "the outage's work counts"
+    )
 
 
 @pytest.mark.integration

@@ -177,10 +177,10 @@ class _Link(GrpcTransport):
 
 
 def listed_as_merged(fleet: MarkedFleet) -> set[int]:
-    data = fleet.engine.deps.committer.cut.record
+    data = fleet.engine.deps.committer.cut.record.data.sources[0]
     unmerged = [range(x.merged_to, x.stop) for x in data.leases]
-    unmerged += [range(x.start, x.stop) for x in data.data.returned]
-    return set(range(data.data.num_issued)).difference(*unmerged)
+    unmerged += [range(x.start, x.stop) for x in data.returned]
+    return set(range(data.num_issued)).difference(*unmerged)
 
 
 def warnings_of(fleet: MarkedFleet) -> dict[str, str]:

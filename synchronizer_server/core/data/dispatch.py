@@ -1,4 +1,20 @@
-"""Applies learner events to the data leases."""
+"""Keeps the data leases consistent with the roster: decides who may lease, and when leases expire.
+
+While a term runs, a learner asks for leases, reports how far it has read, and may return the ends
+of some. It loses all that are unmerged when it leaves, when it has been silent for the heartbeat
+timeout, or when it holds `MAX_OPEN_LEASES`. Its incarnation is then marked ``lease_lost``, so that
+none of its work on these samples is merged after another learner has received them.
+
+A new term has a problem: a lease is granted at once, but only the next round records it. Learners
+may thus hold leases that the new leader does not know. The term therefore begins like this:
+
+1. The *claim period* starts, in which the leader grants nothing and lets no lease expire.
+2. Each learner rejoins, and lists its leases as *claims*. The shell calls `why_lost` first, and
+   refuses the join if they are unsafe. The learner then discards its work and joins without them.
+3. `on_joined` moves the claimed leases to the new incarnation, and frees the learner's others.
+4. The period ends when every possible claimant has joined or left, or else at ``claims_until``. A
+   later claim is accepted only for leases that a record lists and that have not expired.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +22,10 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from decoupled_diloco.values.data_sources import DataSource
+from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.compat.single_source import list_wishes, source_of_length
 from synchronizer_server.core.data.leases import DataLeases
-from synchronizer_server.core.data.records import DataLease, SourceClaims
+from synchronizer_server.core.data.records import LeaseWish, SourceClaims
 from synchronizer_server.core.effects import GrantData
 from synchronizer_server.core.events import (
     DataFailed,
@@ -27,10 +42,11 @@ _HERE = frozenset({LearnerState.LIVE, LearnerState.LEFT})
 
 @dataclass(slots=True)
 class DataDispatcher:
-    """Keeps the data leases consistent with the roster. It does nothing with fixed shards."""
+    """Applies the learners' events to the data leases. It does nothing with fixed shards."""
 
     state: CoreState
     _full: dict[str, Incarnation] = field(default_factory=dict)
+    """The learners that have reached `MAX_OPEN_LEASES`, until `expired` returns them."""
     _reconnects_until: float = 0.0
 
     def take(self, event: DataRequested | DataReturned | DataFailed, now: float) -> None:
@@ -38,7 +54,7 @@ class DataDispatcher:
         learner = self.state.roster.current(event.learner_id, event.incarnation)
         leases = self.state.data
         if leases is None or learner is None:
-            return
+            return  # A later incarnation has joined, and has claimed or freed this one's leases.
         if isinstance(event, DataFailed):
             leases.failed(
                 event.learner_id, event.incarnation, event.ranges, event.num_steps, event.source
@@ -48,47 +64,52 @@ class DataDispatcher:
         if isinstance(event, DataReturned):
             leases.take_back(event.learner_id, event.incarnation, event.sources)
             return
-        for wish in list_wishes(event.wishes, event.data_length):
-            name = wish.source.name
-            leases.seeds.before_wish(wish)
-            self._declare(leases, wish.source)
-            leases.seeds.after_wish(wish, leases.sources[name].source)
-            lease = None
-            # A learner that states wishes learns the run's length without a lease.
-            if not event.wishes or wish.source.length in (0, leases.sources[name].source.length):
-                lease = leases.grant(
-                    event.learner_id, event.incarnation, event.request_id, name, wish.num_samples
-                )
-            if lease is None and leases.is_full(event.learner_id, event.incarnation, name):
-                self._full[event.learner_id] = event.incarnation
-            self.state.effects.append(
-                GrantData(learner_id=event.learner_id, incarnation=event.incarnation, lease=lease)
-            )
+        for wish in event.wishes:
+            self._record_source(leases, wish)
+            self._grant(leases, event, wish)
 
-    def _declare(self, leases: DataLeases, source: DataSource) -> None:
-        """Records a script's source. It sets the default source's length, if that is open."""
-        is_other = source.length not in leases.default.source.lengths and not source.given_name
-        if source.leases_end_with_epoch and is_other and self.state.is_data_length_open:
+    def _record_source(self, leases: DataLeases, wish: LeaseWish) -> None:
+        """Records what a script declares about a source, as far as the run leaves that open."""
+        source = wish.source
+        leases.seeds.before_wish(wish)
+        if self._replaces_unnamed(leases, source) and not source.given_name:
             leases.begin_anew(source)
         elif source.name in leases.sources:
             leases.sources[source.name].grow(source)
         leases.declare(source)
+        leases.seeds.after_wish(wish, leases.sources[source.name].source)
+
+    def _replaces_unnamed(self, leases: DataLeases, source: DataSource) -> bool:
+        """Whether this is the unnamed source with another length, which the run still accepts."""
+        is_other = source.name == UNNAMED and source.length not in leases.unnamed.source.lengths
+        return is_other and self.state.is_data_length_open
+
+    def _grant(self, leases: DataLeases, event: DataRequested, wish: LeaseWish) -> None:
+        learner_id = event.learner_id
+        incarnation = event.incarnation
+        name = wish.source.name
+        lease = None
+        # Another learner may have declared another length first. This one then gets no lease, and
+        # finds the run's length in the answer.
+        if wish.source.length in (0, leases.sources[name].source.length):
+            lease = leases.grant(learner_id, incarnation, event.request_id, name, wish.num_samples)
+        if lease is None and leases.is_full(learner_id, incarnation, name):
+            self._full[learner_id] = incarnation
+        self.state.effects.append(
+            GrantData(learner_id=learner_id, incarnation=incarnation, lease=lease)
+        )
 
     def on_joined(self, event: LearnerJoined, now: float) -> None:
         """Gives a new incarnation the leases it claims, and reclaims the learner's others."""
-        state = self.state
-        if state.data is None:
+        leases = self.state.data
+        if leases is None:
             return
-        if 0 < max((x.where.stop for x in event.claims), default=0) <= event.data_length:
-            # The leader that granted these leases has died before it recorded their length.
-            self._declare(state.data, source_of_length(event.data_length))
-        state.data.joined(
-            event.learner_id,
-            event.incarnation,
-            event.previous,
-            event.claims,
-            sources=event.sources,
-        )
+        for claimed in event.sources:
+            # The leader that granted these leases may have died before it recorded their length.
+            fits = all(lease.where.stop <= claimed.source.length for lease in claimed.leases)
+            if fits and self._replaces_unnamed(leases, claimed.source):
+                leases.begin_anew(claimed.source)
+        leases.joined(event.learner_id, event.incarnation, event.previous, event.sources)
         self._stop_awaiting(event.learner_id, now)
 
     def on_left(self, learner: Learner, now: float) -> None:
@@ -136,10 +157,11 @@ class DataDispatcher:
         assert self.state.data is not None, "only leased data expires"
         if now >= self.state.claims_until:
             self.state.data.returning.over()
-        found = [(x, "silent") for x in self._away() if now >= self._until(x, now)]
-        full = [self.state.roster.current(k, v) for k, v in self._full.items()]
+        found = [(away, "silent") for away in self._away() if now >= self._expiry_of(away, now)]
+        for learner_id, incarnation in self._full.items():
+            if (learner := self.state.roster.current(learner_id, incarnation)) is not None:
+                found.append((learner, "too much unmerged data"))
         self._full.clear()
-        found += [(x, "too much unmerged data") for x in full if x is not None]
         return found
 
     def claims_end(self, now: float) -> float | None:
@@ -151,46 +173,48 @@ class DataDispatcher:
         """When the next absent learner's leases expire, seconds; None if there are none."""
         if self.state.data is None:
             return None
-        times = [self._until(x, now) for x in self._away()]
+        times = [self._expiry_of(away, now) for away in self._away()]
         return min((at for at in times if at < math.inf), default=None)
 
     def _away(self) -> Iterator[Learner]:
+        """Yields the learners that hold leases and have no open report stream."""
         leases = self.state.data
-        if leases is not None:
-            known = map(self.state.roster.find, leases.learner_ids)
-            away = (x for x in known if x is not None and x.state not in _HERE)
-            yield from (x for x in away if leases.has_leases(x.learner_id))
+        assert leases is not None, "only leased data expires"
+        for learner_id in leases.learner_ids:
+            learner = self.state.roster.find(learner_id)
+            if learner is not None and learner.state not in _HERE and leases.has_leases(learner_id):
+                yield learner
 
-    def _until(self, learner: Learner, now: float) -> float:
+    def _expiry_of(self, learner: Learner, now: float) -> float:
         """When an absent learner's leases expire; infinite while the fault may be the leader's."""
         state = self.state
         silent_at = learner.last_seen_at + state.settings.heartbeat_timeout_s
         # Silence does not count during the claim period, while learners are still rejoining.
         until = max(silent_at, state.claims_until)
         if learner.incarnation.term < state.term:
-            return until
+            return until  # It has never reached this leader, so its silence tells nothing about us.
         if now >= until and self._have_all_fallen_silent(learner):
             return math.inf  # The leader may be cut off, and has no use for the data anyway.
+        # When such a cut heals, one learner is back first. That must not expire the others' leases.
         return max(until, self._reconnects_until)
 
     def _have_all_fallen_silent(self, learner: Learner) -> bool:
         """Whether others fell silent together with this learner, and no learner is heard since."""
         roster = self.state.roster
         margin_s = self.state.settings.heartbeat_timeout_s / 2
-        if any(x.last_seen_at >= learner.last_seen_at + margin_s for x in roster.live()):
+        if any(live.last_seen_at >= learner.last_seen_at + margin_s for live in roster.live()):
             return False
-        others = (x for x in roster if x is not learner and not x.state.has_left)
-        return any(abs(x.last_seen_at - learner.last_seen_at) < margin_s for x in others)
+        others = (other for other in roster if other is not learner and not other.state.has_left)
+        return any(abs(other.last_seen_at - learner.last_seen_at) < margin_s for other in others)
 
     def why_lost(
         self,
         learner_id: str,
         previous: Incarnation | None,
-        claims: tuple[DataLease, ...],
+        claims: tuple[SourceClaims, ...],
         now: float,
         *,
         snapshot: str,
-        sources: tuple[SourceClaims, ...],
     ) -> str | None:
         """Returns why a rejoining process has lost the leases it claims, or None."""
         if self.state.data is None:
@@ -204,7 +228,6 @@ class DataDispatcher:
             may_claim=now < self.state.claims_until,
             has_missed=not snapshot and previous is not None and self._has_missed(previous, now),
             snapshot=snapshot,
-            sources=sources,
         )
 
     def _has_missed(self, previous: Incarnation, now: float) -> bool:

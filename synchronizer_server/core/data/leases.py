@@ -1,22 +1,25 @@
 """Data leases: ranges of the training data that are assigned to incarnations.
 
-A run has one default source and any number of named ones. Each has its own epochs, lease ids and
+A run has one unnamed source and any number of named ones. Each has its own epochs, lease ids and
 limits; see `source`. A learner keeps or loses its leases in all of them together, because one step
-trains on several.
+trains on several. An incarnation's leases go through these calls:
 
-Each epoch is handed out once, in ranges. A sample is settled once the step that trained on it can
-reach no further fragment. If that step has reached at least one fragment, the sample is merged.
-Otherwise it is returned and leased again, as are the remaining samples of a holder that dies. No
-sample is skipped or listed as merged twice, except that samples on which scripts keep raising are
-skipped; see `suspects`.
+1. `DataLeases.declare` records a source, and `DataLeases.grant` leases its next range.
+2. `DataLeases.reported` notes, as a *mark*, how far the learner had read at each of its steps.
+3. `DataLeases.settle` runs as each round is committed. A sample is settled once the step that
+   trained on it can reach no further fragment. If that step has reached at least one fragment, the
+   sample is merged. Otherwise it is returned and leased again.
+4. When the process rejoins, `DataLeases.why_lost` checks its claims, and `DataLeases.joined` moves
+   the leases to its new incarnation. If it dies or leaves, `DataLeases.give_back` frees them.
 
-Merged positions advance only with committed rounds, so they agree with the round records. After a
-restart, holders claim the leases granted since the last record. No new lease is granted during this
-claim period.
+No sample is skipped or listed as merged twice, except that samples on which scripts keep raising
+are skipped; see `suspects`. Merged positions advance only with committed rounds, so they agree with
+the round records. `dispatch` explains how a new leader learns of the leases that no record has.
 
-Named sources are settled lazily, because a learner advances in nearly all of them in every round.
-The round only records the packed places up to which that learner's samples are merged. A source
-catches up with these places just before anything else changes it.
+A round settles the unnamed source at once, because the journal lists its merged ranges. Named
+sources are settled lazily, because a learner advances in nearly all of them in every round. The
+round only records the packed places up to which that learner's samples are merged. A source catches
+up with these places just before anything else changes it.
 
 A training learner never waits for merges, because a merge may need its next step. Its number of
 leases is still bounded. Beyond 512 unmerged leases, new ones grow longer. At `MAX_OPEN_LEASES`, all
@@ -37,27 +40,19 @@ from decoupled_diloco.values.data_sources import (
 )
 from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.compat.single_source import (
-    Places,
-    list_claims,
-    load_sources,
-    store_sources,
-)
 from synchronizer_server.core.coverage import Coverage
-from synchronizer_server.core.data.marks import Marks
+from synchronizer_server.core.data.marks import Marks, Places
 from synchronizer_server.core.data.records import (
     DataLease,
     DataRange,
     DataRecord,
     DataTotals,
-    LeaseRecord,
     MarkRecord,
     SourceClaims,
 )
 from synchronizer_server.core.data.returning import Returning
 from synchronizer_server.core.data.seeds import Seeds
 from synchronizer_server.core.data.source import SourceLeases
-from synchronizer_server.core.extensions import Extensions
 
 MAX_UNTRAINED_LEASES: Final = 512
 """Limit on an incarnation's unstarted leases. It must train on them to get more."""
@@ -75,45 +70,36 @@ class DataLeases:
     """All data leases of a run.
 
     Args:
-        length: samples per epoch of the default source; 0 for endless data.
+        length: the unnamed source's samples per epoch, unless the record has leased some of them;
+            0 for endless data.
         lease_length: the least number of samples in its usual leases.
-        record: its state to resume from; a new run by default.
-        leases: the leases of that record.
-        extensions: the rest of that record, with the named sources.
+        record: the state to resume from; a new run by default.
 
     Attributes:
         returning: learners expected to resume from a restored snapshot.
         seeds: decides which shuffle seed each source has.
-        sources: by name, with the default one first.
+        sources: by name, with the unnamed one first.
     """
 
-    def __init__(
-        self,
-        *,
-        length: int,
-        lease_length: int,
-        record: DataRecord | None = None,
-        leases: Sequence[LeaseRecord] = (),
-        extensions: Extensions | None = None,
-    ) -> None:
-        record = record or DataRecord(length=length)
-        extensions = extensions or Extensions()
-        assert record.length == length, "checked where it was loaded"
+    def __init__(self, *, length: int, lease_length: int, record: DataRecord | None = None) -> None:
+        record = record or DataRecord()
         self._lease_length = lease_length
         self._lost: dict[str, Incarnation] = dict(record.lost)
         self.returning = Returning(record.went_back)
-        self.seeds = Seeds(extensions.seeds_agree)
-        stored = load_sources(record, leases, extensions)
-        self.sources = {x.source.name: SourceLeases(x) for x in stored}
+        self.seeds = Seeds(record.seeds_agree)
+        unnamed, *named = record.sources
+        if length != record.length and not unnamed.num_issued:
+            unnamed = replace(unnamed, source=DataSource(UNNAMED, length, unnamed.source.seed))
+        self.sources = {own.source.name: SourceLeases(own) for own in (unnamed, *named)}
         self._marks = {
             learner_id: Marks(holder.incarnation)
             for source in self.sources.values()
             for learner_id, holder in source.holders.items()
         }
-        self._merged_to = dict(extensions.merged_to)
+        self._merged_to = dict(record.merged_to)
         self._suspected: set[str] = set()
         """The sources with suspects, which every round visits."""
-        for learner_id in extensions.merged_to:
+        for learner_id in record.merged_to:
             self._catch_up_learner(learner_id)
 
     def _catch_up_source(self, name: str) -> SourceLeases:
@@ -174,7 +160,8 @@ class DataLeases:
             self._marks[learner_id] = Marks(incarnation)
         known = holder.requests.get(request_id)
         if known is not None:
-            return known
+            return known  # The answer was lost. A second lease would never be trained on.
+        # Reports leave the named sources packed, so the holder may not know its lease in use yet.
         if place := self._marks[learner_id].newest.find(name):
             holder.move_to(place[0])
         num_open = len(holder.leases)
@@ -217,12 +204,12 @@ class DataLeases:
         marks = self._marks_of(learner_id, incarnation)
         if marks is None or not marks.is_new(local_step):
             return
-        holder = self.default.holders.get(learner_id)
+        holder = self.unnamed.holders.get(learner_id)
         place = (lease_id, position)
-        if holder and place >= (marks.newest.default or place) and holder.move_to(lease_id):
+        if holder and place >= (marks.newest.unnamed or place) and holder.move_to(lease_id):
             marks.add(local_step, Places(place, named))
         elif named is not None:
-            marks.add(local_step, Places(marks.newest.default, named))
+            marks.add(local_step, Places(marks.newest.unnamed, named))
 
     def failed(
         self,
@@ -247,18 +234,19 @@ class DataLeases:
             num_fragments: P.
 
         Returns:
-            The ranges of the default source that are merged from now on, and the ranges of any
+            The ranges of the unnamed source that are merged from now on, and the ranges of any
             source that are `SetAside` with this round.
         """
         listed: list[DataRange] = []
         for learner_id in sorted(self.holders()):
             runs = self._marks[learner_id].settle(coverage_of(learner_id), num_fragments)
             for is_merged, places in runs:
-                if places.default is not None:
-                    listed += self.default.settle(learner_id, places.default, is_merged=is_merged)
+                if places.unnamed is not None:
+                    listed += self.unnamed.settle(learner_id, places.unnamed, is_merged=is_merged)
                 if places.named is not None and is_merged:
                     self._merged_to[learner_id] = places.named
                 elif places.named is not None:
+                    # Merge the earlier samples first, or they would be freed with the lost ones.
                     self._catch_up_learner(learner_id)
                     self._settle_named(learner_id, places.named, self.sources, is_merged=False)
         for name in sorted(self._suspected):
@@ -353,12 +341,11 @@ class DataLeases:
         learner_id: str,
         previous: Incarnation | None,
         current: Incarnation | None,
-        claims: Sequence[DataLease],
+        claims: Sequence[SourceClaims],
         *,
         may_claim: bool,
         has_missed: bool = False,
         snapshot: str = "",
-        sources: Sequence[SourceClaims] = (),
     ) -> str | None:
         """Returns why a rejoining process has lost the leases it claims, or None.
 
@@ -366,15 +353,13 @@ class DataLeases:
             learner_id: its id.
             previous: the incarnation under which it got them.
             current: newest known incarnation of this id; None if the id is unknown.
-            claims: the lease in use, and all others that are not known to be merged.
+            claims: by source, the lease in use and all others that are not known to be merged.
             may_claim: True during the claim period.
             has_missed: True if leases granted after its term's last record may since have been
                 granted to another learner and merged.
             snapshot: the snapshot that the process resumes from; empty for none.
-            sources: its claims in every source, which replace ``claims``. A learner that states
-                none does not choose the length of its leases.
         """
-        if not (claims or sources):
+        if not claims:
             return None
         is_older = previous is not None and current is not None and previous < current
         if previous is None or (is_older and not snapshot):
@@ -382,13 +367,14 @@ class DataLeases:
         why = self.returning.why_not(learner_id, previous, snapshot)
         if why is not None:
             return why
+        # It was cut off, and has trained on while its samples were leased to other learners.
         if self._lost.get(learner_id) == previous:
             return "it was silent for too long or held too much unmerged data"
-        longest = max(self._lease_length, MAX_LEASE_SAMPLES if sources else 0) << _MOST_DOUBLED
-        for claimed in list_claims(sources, claims):
+        longest = max(self._lease_length, MAX_LEASE_SAMPLES) << _MOST_DOUBLED
+        for claimed in claims:
             name = claimed.source.name
             source = self.sources.get(name) or SourceLeases.begin(claimed.source)
-            # A claim in the default source may lack its length, and only growth changes its order.
+            # A claim in the unnamed source may lack its length, and only growth changes its order.
             has_grown = claimed.source.length and (source.source.growth or claimed.source.growth)
             is_recent = may_claim and not has_missed
             if (name or has_grown) and not source.has_order_of(claimed, may_claim=is_recent):
@@ -399,7 +385,6 @@ class DataLeases:
                 claimed.leases,
                 longest=longest if may_claim else 0,
                 has_missed=has_missed,
-                may_be_cut=self.has_named,
             )
             if why is not None:
                 return f"in {describe_source(name)}, {why}" if name else why
@@ -410,34 +395,30 @@ class DataLeases:
         learner_id: str,
         incarnation: Incarnation,
         previous: Incarnation | None,
-        claims: Sequence[DataLease],
-        *,
-        sources: Sequence[SourceClaims] = (),
+        claims: Sequence[SourceClaims],
     ) -> int:
         """Gives a new incarnation the leases that it claims. Check ``why_lost`` first.
 
-        The learner's other leases are reclaimed. Used-up leases older than the newest claim stay
-        with it and need not be claimed. Its reported positions stay too.
+        The learner's other leases are reclaimed. Used-up leases before its oldest claim stay with
+        it and need not be claimed. Its reported positions stay too.
 
         Returns:
             The number of samples reclaimed.
         """
         self._lost.pop(learner_id, None)
         self.returning.settled(learner_id)
-        if not (claims or sources):
+        if not claims:
             return self.free_leases(learner_id)
-        for claimed in sources:  # Its leader may have died before it recorded these.
+        for claimed in claims:  # Its leader may have died before it recorded these.
             if claimed.source.name in self.sources:
                 self.sources[claimed.source.name].adopt_growth(claimed.source)
             self.declare(claimed.source)
-        by_name = {x.source.name: x.leases for x in list_claims(sources, claims)}
+        by_name = {claimed.source.name: claimed.leases for claimed in claims}
         self._catch_up_learner(learner_id)
         num_returned = 0
         for name, source in self.sources.items():
             own = by_name.get(name, ())
-            num_returned += source.hand_over(
-                learner_id, own, previous=previous, to=incarnation, may_be_cut=self.has_named
-            )
+            num_returned += source.hand_over(learner_id, own, previous=previous, to=incarnation)
         before = self._marks.pop(learner_id, None)
         if any(x.has_leases(learner_id) for x in self.sources.values()):
             marks = self._marks[learner_id] = Marks(incarnation)
@@ -448,8 +429,8 @@ class DataLeases:
     # -- queries -----------------------------------------------------------------------------------
 
     @property
-    def default(self) -> SourceLeases:
-        """The default source. Each round settles it at once, and lists its merged ranges."""
+    def unnamed(self) -> SourceLeases:
+        """The unnamed source, which the settings and the journal describe."""
         return self.sources[UNNAMED]
 
     def announce(self, name: str) -> DataSource:
@@ -465,48 +446,41 @@ class DataLeases:
 
     @property
     def length(self) -> int:
-        """The first length of the default source, by which its leases count; 0 if it is endless."""
-        return self.default.source.first_length
+        """The first length of the unnamed source, by which its leases count; 0 if it is endless."""
+        return self.unnamed.source.first_length
 
     @property
     def record(self) -> DataRecord:
-        """The field ``data`` of a round record."""
-        return replace(self.default.data, lost=dict(self._lost), went_back=self.returning.record)
-
-    @property
-    def leases(self) -> tuple[LeaseRecord, ...]:
-        """The field ``leases`` of a round record."""
-        return self.default.leases
-
-    def extend(self, extensions: Extensions) -> Extensions:
-        """Returns a round record's extensions with the present state of the sources."""
-        return replace(
-            store_sources(extensions, (x.record for x in self.sources.values())),
+        """The whole state, for a round record."""
+        return DataRecord(
+            sources=tuple([source.record for source in self.sources.values()]),
             merged_to=dict(self._merged_to),
             seeds_agree=dict(self.seeds.agree),
+            lost=dict(self._lost),
+            went_back=self.returning.record,
         )
 
     @property
     def totals(self) -> DataTotals:
-        """The totals of the default source, in samples."""
-        return self.default.count_totals({})
+        """The totals of the unnamed source, in samples."""
+        return self.unnamed.count_totals({})
 
     def totals_by_source(self) -> dict[str, DataTotals]:
-        """Returns the totals by name. Beside named sources, an unused default one is left out."""
+        """Returns the totals by name. Beside named sources, an unused unnamed one is left out."""
         totals = {
             name: source.count_totals(self._merged_to) for name, source in self.sources.items()
         }
         if self.has_named and not self.totals.merged:
-            del totals[self.default.source.name]
+            del totals[self.unnamed.source.name]
         return totals
 
     def positions(self) -> Mapping[str, tuple[int, int]]:
-        """By learner id: the last reported position in the default source, and its lease's end."""
+        """By learner id: the last reported position in the unnamed source, and its lease's end."""
         found = {}
-        for learner_id, holder in self.default.holders.items():
+        for learner_id, holder in self.unnamed.holders.items():
             if not holder.leases:
                 continue
-            lease_id, position = self._marks[learner_id].newest.default or (0, 0)
+            lease_id, position = self._marks[learner_id].newest.unnamed or (0, 0)
             in_use = holder.leases.get(lease_id) or next(iter(holder.leases.values()))
             found[learner_id] = (min(max(position, in_use.start), in_use.stop), in_use.stop)
         return found

@@ -6,16 +6,30 @@ from bisect import bisect_right
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import itemgetter
-from typing import Final
+from typing import Final, NamedTuple
 
+from decoupled_diloco.values.data_sources import UNNAMED
+from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.compat.single_source import Places
 from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.records import MarkRecord
 
 _MAX_MARKS: Final = 4096
 _MAX_PACKED_BYTES: Final = 1 << 23
 _MAX_STORED_MARKS: Final = 32
+
+
+class Places(NamedTuple):
+    """The lease in use and the first untrained position in it, in each source that has one."""
+
+    unnamed: tuple[int, int] | None = None
+    named: PackedPlaces | None = None
+
+    def find(self, name: str) -> tuple[int, int] | None:
+        """Returns the place in a source."""
+        if name == UNNAMED:
+            return self.unnamed
+        return None if self.named is None else self.named.find(name)
 
 
 @dataclass(slots=True)
@@ -76,6 +90,6 @@ class Marks:
             index = len(self.unsettled) if is_last else max(stop, index + 1)
             has_reached = stop >= index
             step, places = self.unsettled[index - 1]
-            lease_id, position = places.default or (0, 0)
+            lease_id, position = places.unnamed or (0, 0)
             records.append(MarkRecord(step, lease_id, position, has_reached, places.named))
         return tuple(records)

@@ -1,19 +1,24 @@
-"""The data leases and data totals that a round record stores."""
+"""The data sources and their leases, as events and round records hold them.
+
+A round changes few of a run's leases and sources, so consecutive round records share the others.
+Each of these objects keeps its JSON text. The leader thus encodes it once, and a standby checks it
+once.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from decoupled_diloco.values.canonical import canonical_json
-from decoupled_diloco.values.data_sources import DataSource
+from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.strict_json import corrupt, form_of_fields
+from synchronizer_server.core.strict_json import Count, corrupt, form_of_fields
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -106,9 +111,6 @@ class LeaseWish:
 class LeaseRecord:
     """A range of data leased to one incarnation, until all its samples are merged or returned.
 
-    A learner holds hundreds in reserve, and a round changes few of them. Consecutive round records
-    therefore share these objects, so that each is encoded, or checked by a standby, only once.
-
     Attributes:
         learner_id: the holder.
         incarnation: the holder's incarnation.
@@ -174,7 +176,7 @@ class MarkRecord:
 
     Attributes:
         local_step: the step.
-        lease_id: the lease in use of the default source.
+        lease_id: the lease in use of the unnamed source.
         position: the first untrained position in it.
         has_reached: whether every step since the mark before has reached a fragment.
         named: the places in the named sources, if it has any.
@@ -203,45 +205,155 @@ class WentBack:
     awaited: Mapping[str, Incarnation]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DataRecord:
-    """The state of one source's data.
-
-    The default source's state also has the run's ``lost`` and ``went_back``. With fixed shards,
-    only ``went_back`` is used.
+class SourceRow(NamedTuple):
+    """The JSON list that stands for a named source, whose ranges all have epoch 0.
 
     Attributes:
-        length: samples per epoch; 0 for endless data.
-        epoch: epoch of the first sample that was never leased.
-        position: its position.
+        counts: ``position``, ``next_lease_id``, ``num_merged`` and ``num_returned``.
+        returned, trained: the epoch, start and stop of each range.
+        leases: by holder, its incarnation and then a row for each lease. That row has the lease's
+            id, its start, its number of samples, and how many of them are merged.
+    """
+
+    name: str
+    length: Count
+    seed: str
+    counts: tuple[Count, Count, Count, Count]
+    returned: list[tuple[Count, Count, Count]]
+    trained: list[tuple[Count, Count, Count]]
+    leases: dict[str, list[tuple[Count, ...]]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class SourceRecord:
+    """Everything that a round record stores about one source.
+
+    Attributes:
+        source: its name, length and order.
+        epoch: epoch of the first sample that was never leased; see `DataSource.epoch_length`.
+        position: that sample's position.
         next_lease_id: id of the next lease.
         num_merged: samples merged into the model, skipped by a restore or set aside.
         num_returned: samples that were reclaimed, over all epochs.
         returned: reclaimed ranges and the rests of shuffle windows, which wait for a holder, in
             order.
-        lost: incarnations whose leases were taken back, by learner id.
-        went_back: the most recent snapshot restore; None if there was none.
+        leases: its leases that are not merged.
+        trained: ranges that were returned after a learner had trained them, and are not merged
+            since, in order. A restore that skips data needs them.
     """
 
-    length: int = 0
+    source: DataSource
     epoch: int = 0
     position: int = 0
     next_lease_id: int = 1
     num_merged: int = 0
     num_returned: int = 0
     returned: tuple[DataRange, ...] = ()
-    lost: Mapping[str, Incarnation] = field(default_factory=dict)
-    went_back: WentBack | None = None
+    leases: tuple[LeaseRecord, ...] = ()
+    trained: tuple[DataRange, ...] = ()
 
     @property
     def num_issued(self) -> int:
         """Samples that were ever leased, each counted once per epoch."""
-        return self.epoch * self.length + self.position
+        return self.epoch * self.source.epoch_length + self.position
 
-    def skipped_to(self, num_issued: int) -> DataRecord:
+    def skipped_to(self, num_issued: int) -> SourceRecord:
         """Returns the state in which the first ``num_issued`` samples are done and none is open."""
-        epoch, position = divmod(num_issued, self.length) if self.length else (0, num_issued)
-        return replace(self, epoch=epoch, position=position, num_merged=num_issued, returned=())
+        length = self.source.epoch_length
+        epoch, position = divmod(num_issued, length) if length else (0, num_issued)
+        emptied = replace(self, returned=(), leases=(), trained=())
+        return replace(emptied, epoch=epoch, position=position, num_merged=num_issued)
+
+    @cached_property
+    def text(self) -> str:
+        """The canonical JSON of its `SourceRow`."""
+        leases: dict[str, list[tuple[int, ...]]] = {}
+        for lease in self.leases:
+            start = lease.start
+            row = (lease.lease_id, start, lease.stop - start, lease.merged_to - start)
+            leases.setdefault(lease.learner_id, [lease.incarnation]).append(row)
+        return canonical_json(
+            SourceRow(
+                name=self.source.name,
+                length=self.source.length,
+                seed=self.source.seed,
+                counts=(self.position, self.next_lease_id, self.num_merged, self.num_returned),
+                returned=rows_of(self.returned),
+                trained=rows_of(self.trained),
+                leases=leases,
+            )
+        )
+
+    @cached_property
+    def details_text(self) -> str:
+        """The canonical JSON of its length and `DataSource.details`; empty without any details."""
+        details = self.source.details
+        return canonical_json({"length": self.source.length, **details}) if details else ""
+
+    def check(self, where: str) -> None:
+        """Checks that every issued sample is merged, leased or free, and only one of these.
+
+        Raises:
+            DilocoError: ``STORE_CORRUPT``, naming ``where``.
+        """
+        length = self.source.epoch_length
+        for index, lease in enumerate(self.leases):
+            if not lease.start <= lease.merged_to < lease.stop:
+                why = "merged_to lies outside the range, or the range is merged"
+                raise corrupt(f"{where}.leases[{index}]", why)
+        for index, returned in enumerate(self.returned):
+            if returned.start >= returned.stop:
+                raise corrupt(f"{where}.returned[{index}]", "the range is empty")
+        if (length and self.position >= length) or (not length and self.epoch):
+            raise corrupt(where, f"position {self.position} of epoch {self.epoch} is out of range")
+        # Thousands of tuples are built and sorted several times faster than as many `DataRange`.
+        ranges = [(lease.epoch, lease.merged_to, lease.stop) for lease in self.leases]
+        ranges += rows_of(self.returned)
+        ranges.sort()
+        for (epoch, _, stop), after in pairwise(ranges):
+            if after < (epoch, stop):
+                raise corrupt(where, f"{DataRange(*after)} overlaps another range")
+        for epoch, start, stop in ranges:
+            whole = epoch < self.epoch and stop <= length
+            if not whole and not (epoch == self.epoch and stop <= self.position):
+                raise corrupt(where, f"{DataRange(epoch, start, stop)} was never leased")
+        num_open = sum(stop - start for _, start, stop in ranges)
+        if num_open + self.num_merged != self.num_issued:
+            raise corrupt(
+                where,
+                f"{self.num_issued} samples were leased, {self.num_merged} are merged and "
+                f"{num_open} open: that does not add up",
+            )
+
+
+def rows_of(ranges: Iterable[DataRange]) -> list[tuple[int, int, int]]:
+    """Returns the epoch, start and stop of each range."""
+    return [(where.epoch, where.start, where.stop) for where in ranges]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DataRecord:
+    """The state of a run's training data. With fixed shards, only ``went_back`` is used.
+
+    Attributes:
+        sources: all sources. The first is the unnamed one, which every run has.
+        merged_to: by learner id, the places up to which its leases of named sources are merged. The
+            leases in ``sources`` may lag behind these.
+        seeds_agree: for each nameless source, whether all scripts gave the same seed.
+        lost: incarnations whose leases were taken back, by learner id.
+        went_back: the most recent snapshot restore; None if there was none.
+    """
+
+    sources: tuple[SourceRecord, ...] = (SourceRecord(source=DataSource(UNNAMED, 0)),)
+    merged_to: Mapping[str, PackedPlaces] = field(default_factory=dict)
+    seeds_agree: Mapping[str, bool] = field(default_factory=dict)
+    lost: Mapping[str, Incarnation] = field(default_factory=dict)
+    went_back: WentBack | None = None
+
+    @property
+    def length(self) -> int:
+        """The ``data_length`` of the run: the unnamed source's first length, or 0."""
+        return self.sources[0].source.first_length
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -263,39 +375,3 @@ class DataTotals:
     leased: int
     free: int
     returned: int
-
-
-def check_data(data: DataRecord, leases: Sequence[LeaseRecord], path: str = "record") -> None:
-    """Checks that every issued sample is merged, leased or free, and only one of these.
-
-    Raises:
-        DilocoError: ``STORE_CORRUPT``.
-    """
-    for index, lease in enumerate(leases):
-        if not lease.start <= lease.merged_to < lease.stop:
-            why = "merged_to lies outside the range, or the range is merged"
-            raise corrupt(f"{path}.leases[{index}]", why)
-    where = f"{path}.data"
-    for index, returned in enumerate(data.returned):
-        if returned.start >= returned.stop:
-            raise corrupt(f"{where}.returned[{index}]", "the range is empty")
-    if (data.length and data.position >= data.length) or (not data.length and data.epoch):
-        raise corrupt(where, f"position {data.position} of epoch {data.epoch} is out of range")
-    # Thousands of tuples are built and sorted several times faster than as many `DataRange`.
-    ranges = [(x.epoch, x.merged_to, x.stop) for x in leases]
-    ranges += [(x.epoch, x.start, x.stop) for x in data.returned]
-    ranges.sort()
-    for (epoch, _, stop), after in pairwise(ranges):
-        if after < (epoch, stop):
-            raise corrupt(where, f"{DataRange(*after)} overlaps another range")
-    for epoch, start, stop in ranges:
-        whole = epoch < data.epoch and stop <= data.length
-        if not whole and not (epoch == data.epoch and stop <= data.position):
-            raise corrupt(where, f"{DataRange(epoch, start, stop)} was never leased")
-    num_open = sum(stop - start for _, start, stop in ranges)
-    if num_open + data.num_merged != data.num_issued:
-        raise corrupt(
-            where,
-            f"{data.num_issued} samples were leased, {data.num_merged} are merged and {num_open} "
-            "open: that does not add up",
-        )

@@ -1,4 +1,19 @@
-"""The leases of one data source. Each of its samples is free, on lease or merged."""
+"""The leases of one data source. Each of its samples is free, on lease or merged.
+
+A sample moves between these states as follows:
+
+- `SourceLeases.grant` puts free samples on lease. Returned ones come before fresh ones.
+- `SourceLeases.settle` merges the samples that their holder has trained, or frees them if its steps
+  reached no fragment. A holder's leases are settled in the order of their ids.
+- `SourceLeases.give_back` frees all that a lost holder has, and `SourceLeases.take_back` frees the
+  ends of leases that a holder no longer wants.
+- `SourceLeases.skip` counts free samples as merged, because they are bad or a restore skips them.
+
+Only a round records these changes, so a new leader may know less than its learners do. It may lack
+their newest leases, or list ends that they have returned. When a learner rejoins,
+`SourceLeases.why_lost` decides whether its claims are safe, and `SourceLeases.hand_over` then
+makes the account agree with them.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +32,12 @@ from synchronizer_server.core.data.locality import choose_lease
 from synchronizer_server.core.data.records import (
     DataLease,
     DataRange,
-    DataRecord,
     DataTotals,
-    LeaseRecord,
     NamedSetAside,
     SetAside,
     SourceClaims,
+    SourceRecord,
 )
-from synchronizer_server.core.data.source_record import SourceRecord
 from synchronizer_server.core.data.suspects import Suspects
 
 MAX_CLAIM_AHEAD: Final = 4096
@@ -43,20 +56,17 @@ class SourceLeases:
         source: as the run has recorded it.
         holders: by learner id.
         num_merged_twice: samples of a named source that this leader has merged again, which is a
-            fault. For the default source, the report finds such samples from the journal's ranges.
+            fault. For the unnamed source, the report finds such samples from the journal's ranges.
     """
 
     def __init__(self, record: SourceRecord) -> None:
-        data = record.data
         self.source = record.source
         self._record: SourceRecord | None = None  # None whenever the state has changed
-        self._epoch_length = data.length
-        self._free = FreeRanges(
-            data.length, epoch=data.epoch, position=data.position, returned=data.returned
-        )
-        self._next_lease_id = data.next_lease_id
-        self._num_merged = data.num_merged
-        self._num_returned = data.num_returned
+        self._epoch_length = record.source.epoch_length
+        self._free = _free_ranges(record, record.returned)
+        self._next_lease_id = record.next_lease_id
+        self._num_merged = record.num_merged
+        self._num_returned = record.num_returned
         self._trained = list(record.trained)
         self._suspects = Suspects()
         self.holders: dict[str, Holder] = {}
@@ -65,17 +75,14 @@ class SourceLeases:
             self.holders.setdefault(lease.learner_id, holder).leases[lease.lease_id] = lease
         self.num_merged_twice = 0
         # Only a merge changes this set, so a mistake in moving or returning leases cannot hide.
-        held = (DataRange(x.epoch, x.merged_to, x.stop) for x in record.leases)
-        self._unmerged = FreeRanges(
-            data.length, epoch=data.epoch, position=data.position, returned=(*data.returned, *held)
-        )
+        held = (lease.rest for lease in record.leases)
+        self._unmerged = _free_ranges(record, (*record.returned, *held))
 
     @classmethod
     def begin(cls, source: DataSource) -> SourceLeases:
         """Returns the account of a source of which nothing has been leased."""
-        data = DataRecord(length=source.first_length if source.leases_end_with_epoch else 0)
         recorded = replace(source, suspects=(), is_trained=False, may_grow=False)
-        return cls(SourceRecord(source=recorded, data=data))
+        return cls(SourceRecord(source=recorded))
 
     # -- handing out -----------------------------------------------------------------------------
 
@@ -102,7 +109,7 @@ class SourceLeases:
 
     def _find_end_of_use(self) -> int:
         """Returns the first position from which all later positions are free."""
-        position = self.data.num_issued
+        position = self._num_issued
         for free in map(self._count_through_epochs, reversed(self._free.returned)):
             if free.stop < position:
                 break
@@ -284,24 +291,22 @@ class SourceLeases:
         *,
         longest: int,
         has_missed: bool,
-        may_be_cut: bool,
     ) -> str | None:
         """Does the part of `DataLeases.why_lost` that concerns this source.
 
-        ``longest`` bounds the samples of a claimed lease that no record lists; 0 allows none. With
-        ``may_be_cut``, the learner may have given back the end of a lease.
+        ``longest`` bounds the samples of a claimed lease that no record lists; 0 allows none.
         """
         own = self.holders.get(learner_id)
         own_leases = own.leases if own is not None and own.incarnation <= previous else {}
         others = self._rests_of_others(learner_id, previous)
         for claim in claims if has_missed else _unsettled(claims, own_leases):
             known = own_leases.get(claim.lease_id)
-            if known is not None and not _fits(claim.where, known.where, may_be_cut):
-                return f"lease {claim.lease_id} covers a different range"
             if known is None:
-                why = self._why_not(others, claim, longest, has_missed)
-                if why is not None:
+                if (why := self._why_not(others, claim, longest, has_missed)) is not None:
                     return why
+            # A claim is shorter if the learner gave back the lease's end after the last record.
+            elif claim.where != replace(known.where, stop=min(claim.where.stop, known.stop)):
+                return f"lease {claim.lease_id} covers a different range"
         return None
 
     def _rests_of_others(self, learner_id: str, previous: Incarnation) -> list[DataRange]:
@@ -325,10 +330,13 @@ class SourceLeases:
         if first < last:
             return f"another learner has a part of lease {claim.lease_id}"
         free = self._free.common(claim.where)
+        # After a whole term without this learner, a merged part may be another learner's work.
         if has_missed and free != [claim.where]:
             return f"lease {claim.lease_id} may have been handed out again, and merged"
         if not free:
             return None
+        # The previous leader granted this lease after its last record. Accepting it turns the fresh
+        # data before it into returned ranges, so a claim must not lie implausibly far ahead.
         ahead = claim.lease_id - self._next_lease_id
         longest = min(longest, self._epoch_length) if self._epoch_length else longest
         is_within = (
@@ -356,7 +364,6 @@ class SourceLeases:
         *,
         previous: Incarnation | None,
         to: Incarnation,
-        may_be_cut: bool,
     ) -> int:
         """Moves the claimed leases to a new incarnation. Returns how many samples it frees."""
         before = self.holders.pop(learner_id, None)
@@ -368,18 +375,19 @@ class SourceLeases:
             claimed = {x.lease_id for x in claims} if previous is not None else set()
             kept = before.incarnation == previous
             is_older = previous is not None and before.incarnation < previous
+            # A lease beyond the newest claim was granted, but its answer never arrived.
             lost = [
                 x for x in before.leases if x > newest or not (kept or (is_older and x in claimed))
             ]
             if kept or is_older:
                 claims = _unsettled(claims, before.leases)
             num_returned = self._return(before, lost)
-            if may_be_cut:
-                num_returned += self._free_gaps(before, claims, min(claimed, default=0))
+            num_returned += self._free_gaps(before, claims, min(claimed, default=0))
             holder.leases = {x.lease_id: replace(x, incarnation=to) for x in before.leases.values()}
         for claim in sorted(claims, key=lambda x: x.lease_id):
             if claim.lease_id in holder.leases:
                 continue
+            # No record lists this lease. Whatever part of it is not free is merged already.
             for free in self._free.common(claim.where):
                 self._free.carve(free)
                 self._open(holder, DataLease(lease_id=claim.lease_id, where=free))
@@ -412,43 +420,31 @@ class SourceLeases:
         return bool(self._suspects.ranges)
 
     @property
-    def trained(self) -> tuple[DataRange, ...]:
-        """See `SourceRecord`."""
-        return tuple(self._trained)
-
-    @property
     def record(self) -> SourceRecord:
         """The whole state, for a round record. It is the same object until the state changes."""
         if self._record is None:
+            epoch, position = self._free.fresh
+            by_holder = (holder.leases.values() for _, holder in sorted(self.holders.items()))
             self._record = SourceRecord(
-                source=self.source, data=self.data, leases=self.leases, trained=self.trained
+                source=self.source,
+                epoch=epoch,
+                position=position,
+                next_lease_id=self._next_lease_id,
+                num_merged=self._num_merged,
+                num_returned=self._num_returned,
+                returned=self._free.returned,
+                leases=tuple(chain.from_iterable(by_holder)),
+                trained=tuple(self._trained),
             )
         return self._record
 
     @property
-    def data(self) -> DataRecord:
-        """The state of the data, for a round record."""
+    def _num_issued(self) -> int:
         epoch, position = self._free.fresh
-        return DataRecord(
-            length=self._epoch_length,
-            epoch=epoch,
-            position=position,
-            next_lease_id=self._next_lease_id,
-            num_merged=self._num_merged,
-            num_returned=self._num_returned,
-            returned=self._free.returned,
-        )
-
-    @property
-    def leases(self) -> tuple[LeaseRecord, ...]:
-        """The leases that are not merged, for a round record."""
-        by_holder = (holder.leases.values() for _, holder in sorted(self.holders.items()))
-        return tuple(chain.from_iterable(by_holder))
+        return epoch * self._epoch_length + position
 
     def count_totals(self, merged_to: Mapping[str, PackedPlaces]) -> DataTotals:
         """Returns the totals, as if each learner's leases were merged up to its given places."""
-        epoch, position = self._free.fresh
-        issued = epoch * self._epoch_length + position
         free = sum(x.num_samples for x in self._free.returned)
         merged = self._num_merged
         for learner_id, places in merged_to.items():
@@ -459,7 +455,7 @@ class SourceLeases:
         num_open = sum(x.stop - x.merged_to for x in leases)
         return DataTotals(
             length=self.source.length,
-            issued=issued,
+            issued=self._num_issued,
             merged=merged,
             leased=num_open - (merged - self._num_merged),
             free=free,
@@ -467,9 +463,9 @@ class SourceLeases:
         )
 
 
-def _fits(claimed: DataRange, known: DataRange, may_be_cut: bool) -> bool:
-    is_cut = may_be_cut and claimed.stop < known.stop
-    return claimed == (replace(known, stop=claimed.stop) if is_cut else known)
+def _free_ranges(record: SourceRecord, returned: Iterable[DataRange]) -> FreeRanges:
+    length = record.source.epoch_length
+    return FreeRanges(length, epoch=record.epoch, position=record.position, returned=returned)
 
 
 def _unsettled(claims: Sequence[DataLease], open_ids: Iterable[int]) -> list[DataLease]:

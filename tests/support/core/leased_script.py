@@ -6,6 +6,7 @@ from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import DataLease
 from synchronizer_server.core.state import Restored
+from tests.support.core.leases_kit import WISHES
 from tests.support.core.script import Script, only, settings
 
 TIMEOUT_S = 5.0
@@ -22,7 +23,9 @@ def leased(**changes: object) -> Script:
 
 def lease(s: Script, name: str, request: str = "1") -> DataLease:
     effects = s.feed(
-        ev.DataRequested(learner_id=name, incarnation=s.lives[name], request_id=request)
+        ev.DataRequested(
+            learner_id=name, incarnation=s.lives[name], request_id=request, wishes=WISHES
+        )
     )
     (grant,) = only(effects, ef.GrantData)
     assert grant.lease is not None
@@ -45,7 +48,7 @@ def restored(s: Script, **changes: object) -> Restored:
     values: dict[str, object] = {
         "global_step": 0, "versions": s.seed_versions(), "incarnations": dict(s.lives),
         "shards": {"a": 0, "b": 1}, "local_steps": {}, "tokens_merged": {}, "quorum": 1,
-        "data": data_leases.record, "leases": data_leases.leases,
+        "data": data_leases.record,
     }  # fmt: skip
     return Restored(**(values | changes))  # type: ignore[arg-type]
 

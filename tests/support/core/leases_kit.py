@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from dataclasses import replace
+
+from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.data.leases import DataLease, DataLeases
-from synchronizer_server.core.data.records import check_data
-from synchronizer_server.core.strict_json import form_of
+from synchronizer_server.core.data.leases import DataLeases
+from synchronizer_server.core.data.records import DataLease, LeaseWish, SourceClaims
+from synchronizer_server.store.record_json import record_from_json, record_to_json
+from tests.support.synchronizer.example_record import EXAMPLE
 
 ONE, TWO = Incarnation(1, 1), Incarnation(1, 2)
 
-
-def through_json(value):
-    form = form_of(type(value))
-    return form.read(form.write(value), "value")
+WISHES = (LeaseWish(DataSource(UNNAMED, 0)),)
+"""Asks for one lease of the unnamed source, whatever its length."""
 
 
-def reloaded(data_leases: DataLeases, *, length: int, lease_length: int) -> DataLeases:
-    """Returns the leases as restored from their own records, through JSON."""
-    data = through_json(data_leases.record)
-    leases = [through_json(x) for x in data_leases.leases]
-    check_data(data, leases)
-    return DataLeases(length=length, lease_length=lease_length, record=data, leases=leases)
+def claimed(leases: Iterable[DataLease]) -> tuple[SourceClaims, ...]:
+    """Returns the claims of a learner that holds these leases of the unnamed source."""
+    leases = tuple(leases)
+    return (SourceClaims(DataSource(UNNAMED, 0), leases),) if leases else ()
+
+
+def reloaded(data_leases: DataLeases, *, length: int = 0, lease_length: int = 1) -> DataLeases:
+    """Returns the leases as restored from their own record, through JSON."""
+    stored = record_from_json(record_to_json(replace(EXAMPLE, data=data_leases.record)))
+    return DataLeases(length=length, lease_length=lease_length, record=stored.data)
 
 
 def grant(data_leases: DataLeases, who: str) -> DataLease:
     """Grants the next range to a learner's first incarnation."""
-    lease = data_leases.grant(who, ONE, f"r{data_leases.record.next_lease_id}")
+    lease = data_leases.grant(who, ONE, f"r{data_leases.unnamed.record.next_lease_id}")
     assert lease is not None
     return lease

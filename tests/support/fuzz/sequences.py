@@ -108,7 +108,7 @@ class Sequences:
             request.learner_id = f"newcomer-{self._rng.randrange(8)}"
         if self._rng.random() < 0.3:
             request.previous_incarnation.CopyFrom(learner.incarnation)
-            request.leases.add(lease_id=1, start=0, stop=16)
+            request.source_leases.add().leases.add(lease_id=1, start=0, stop=16)
         assert request.protocol_version == PROTOCOL_VERSION
         return [request]
 
@@ -225,7 +225,7 @@ class Sequences:
         return [
             pb.LeaseDataRequest(
                 learner_id=learner.learner_id, incarnation=learner.incarnation,
-                request_id=self._request_id(), clock=self._clock(learner),
+                request_id=self._request_id(), clock=self._clock(learner), wishes=[pb.LeaseWish()],
             )
         ]  # fmt: skip
 

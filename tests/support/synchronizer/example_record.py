@@ -5,8 +5,15 @@ from __future__ import annotations
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from decoupled_diloco.values.versions import Incarnation, Version
-from synchronizer_server.core.data.records import DataRange, DataRecord, LeaseRecord, WentBack
+from synchronizer_server.core.data.records import (
+    DataRange,
+    DataRecord,
+    LeaseRecord,
+    SourceRecord,
+    WentBack,
+)
 from synchronizer_server.core.records import (
     ContributionRecord,
     DrainRecord,
@@ -14,6 +21,27 @@ from synchronizer_server.core.records import (
     RoundRecord,
 )
 from synchronizer_server.store.record_json import record_from_json
+
+UNNAMED_SOURCE = SourceRecord(
+    source=DataSource(UNNAMED, 20),
+    epoch=1,
+    position=11,
+    next_lease_id=5,
+    num_merged=24,
+    num_returned=3,
+    returned=(DataRange(1, 9, 11),),
+    leases=(
+        LeaseRecord(
+            learner_id="a",
+            incarnation=Incarnation(1, 3),
+            lease_id=4,
+            epoch=1,
+            start=0,
+            stop=9,
+            merged_to=4,
+        ),
+    ),
+)
 
 EXAMPLE = RoundRecord(
     run_id="run-1",
@@ -38,28 +66,11 @@ EXAMPLE = RoundRecord(
     shards={"a": 0},
     local_steps={"a": 7},
     quorum=1,
-    leases=(
-        LeaseRecord(
-            learner_id="a",
-            incarnation=Incarnation(1, 3),
-            lease_id=4,
-            epoch=1,
-            start=0,
-            stop=9,
-            merged_to=4,
-        ),
-    ),
     num_tokens_merged=768,
     tokens_merged_by_learner={"a": 768},
     layout_fingerprint="f",
     data=DataRecord(
-        length=20,
-        epoch=1,
-        position=11,
-        next_lease_id=5,
-        num_merged=24,
-        num_returned=3,
-        returned=(DataRange(1, 9, 11),),
+        sources=(UNNAMED_SOURCE,),
         lost={"b": Incarnation(1, 1)},
         went_back=WentBack(snapshot="1.3", term=2, awaited={"c": Incarnation(1, 3)}),
     ),

@@ -13,9 +13,9 @@ from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRange, DataRecord, WentBack
 from synchronizer_server.stats.totals import restored_from
-from synchronizer_server.store.record_json import record_from_json, record_to_dict, record_to_json
+from synchronizer_server.store.record_json import record_from_json, record_to_json
 from synchronizer_server.tape.inputs import Start, input_from_json, input_to_json
-from tests.support.core.leases_kit import ONE, TWO, grant
+from tests.support.core.leases_kit import ONE, TWO, claimed, grant
 from tests.support.core.script import TOKENS, Script, settings
 from tests.support.core.states import record_of
 
@@ -56,13 +56,6 @@ def test_successor_has_the_same_account():
     script = trained()
     assert record_of(successor(script)).accounts == record_of(script).accounts
     assert work_of(successor(script)) == work_of(script)
-
-
-def test_record_has_no_key_that_earlier_releases_refuse():
-    stored = record_to_dict(record_of(trained()))
-    assert "accounts" not in stored
-    assert stored["tokens_processed_by_learner"]["a"] == 6 * TOKENS
-    assert stored["tokens_processed_by_learner"]["a discarded"] == 3 * TOKENS
 
 
 def test_record_of_an_earlier_release_is_completed_by_an_estimate():
@@ -125,7 +118,7 @@ def test_learner_rejoins_although_its_discarded_samples_have_a_new_holder():
     coverage.on_merged(0, 1, 2)
     assert leases.settle(lambda _: coverage, 1) == (DataRange(0, 4, 8),)
     assert grant(leases, "b").where == DataRange(0, 0, 4)
-    assert leases.why_lost("a", ONE, ONE, claims, may_claim=False) is None
-    assert leases.joined("a", TWO, ONE, claims) == 0
+    assert leases.why_lost("a", ONE, ONE, claimed(claims), may_claim=False) is None
+    assert leases.joined("a", TWO, ONE, claimed(claims)) == 0
     coverage.on_merged(0, 2, 3)
     assert leases.settle(lambda _: coverage, 1) == (DataRange(0, 8, 12),)

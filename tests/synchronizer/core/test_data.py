@@ -19,6 +19,7 @@ from tests.support.core.leased_script import (
     trained,
     with_a_lease,
 )
+from tests.support.core.leases_kit import WISHES, claimed
 from tests.support.core.script import ACTIONS, Script, answers, only, pulls, settings
 from tests.support.messages import mentions
 
@@ -33,7 +34,7 @@ def test_learner_that_returns_in_time_keeps_its_leases():
     s.heard("b")
     s.advance(1.0)
     assert "a" in s.core.state.data.holders()
-    assert s.core.state.data.record.num_returned == 0
+    assert s.core.state.data.unnamed.record.num_returned == 0
 
 
 @pytest.mark.parametrize("away", ["close", "stay"])
@@ -48,7 +49,7 @@ def test_silent_learner_loses_its_leases_and_its_pushes_are_refused(away):
         s.advance(1.0)
         s.heard("b")
     assert s.core.state.roster.find("a").state is LearnerState.GONE
-    assert s.core.state.data.record.returned == (held.where,)
+    assert s.core.state.data.unnamed.record.returned == (held.where,)
     s.open("a")
     assert not s.core.state.roster.find("a").live, "it has to join again"
     assert answers(s.push_open("a", t=1)) == ["a refused LEASE_LOST"]
@@ -72,8 +73,8 @@ def test_leaving_or_a_later_incarnation_returns_leases_at_once():
     first, second = lease(s, "a"), lease(s, "b")
     s.leave("a")
     s.join("b")
-    assert s.core.state.data.record.num_returned == 20
-    assert s.core.state.data.record.returned == (
+    assert s.core.state.data.unnamed.record.num_returned == 20
+    assert s.core.state.data.unnamed.record.returned == (
         DataRange(0, first.where.start, second.where.stop),
     )
 
@@ -92,7 +93,7 @@ def test_a_contribution_counts_once_its_round_is_persisted_and_not_before():
             (summary,) = (x.summary for x in persisting)
             seen.append((summary.global_step, summary.merged_data))
             assert summary.data_totals is not None
-            assert summary.data_totals.merged == s.core.state.data.record.num_merged
+            assert summary.data_totals.merged == s.core.state.data.unnamed.record.num_merged
             effects = s.persisted(summary.global_step)
     assert [t for t, _ in seen][:4] == [1, 2, 3, 4]
     assert seen[0][1] == seen[1][1] == (), "not in every fragment yet"
@@ -126,17 +127,17 @@ def test_after_a_restart_leases_stay_until_they_expire():
     restored = Restored(
         global_step=0, versions=s.seed_versions(), incarnations=dict(s.lives),
         shards={"a": 0, "b": 1}, local_steps={}, tokens_merged={}, tokens_processed={"a": 7},
-        quorum=1, data=data_leases.record, leases=data_leases.leases,
+        quorum=1, data=data_leases.record,
     )  # fmt: skip
     again = Script(s.settings, restored=restored, term=2)
     assert again.core.state.account.of("a").trained == 7
     previous, claims = Incarnation(1, 1), (held,)
-    assert again.core.lease_refusal("a", previous, claims, 1.0) is None
+    assert again.core.lease_refusal("a", previous, claimed(claims), 1.0) is None
     again.advance(TIMEOUT_S - 0.1)
     assert "a" in again.core.state.data.holders()
     again.advance(0.2)
     assert "a" not in again.core.state.data.holders()
-    assert "silent" in (again.core.lease_refusal("a", previous, claims, again.now) or "")
+    assert "silent" in (again.core.lease_refusal("a", previous, claimed(claims), again.now) or "")
 
 
 def test_more_learners_than_planned_take_part_in_rounds():
@@ -216,15 +217,15 @@ def test_unrecorded_lease_is_lost_once_others_could_have_taken_it(
     for _ in range(20):
         trained(again, "b", held, held.where.stop)
         again.advance(0.2)
-    assert again.core.state.data.record.num_merged == 10
+    assert again.core.state.data.unnamed.record.num_merged == 10
     lives = {"a": s.lives["a"], "b": again.lives["b"]}
     if takes_over_again:
         versions = tuple(again.core.state.lineage.current(x) for x in range(again.P))
         later = restored(again, incarnations=lives, versions=versions, ages_s={"b": 1.0})
         again = Script(s.settings, restored=later, term=3)
-    why = again.core.lease_refusal("a", s.lives["a"], claims, again.now)
+    why = again.core.lease_refusal("a", s.lives["a"], claimed(claims), again.now)
     assert "handed out again" in (why or "")
-    own = again.core.lease_refusal("b", lives["b"], (held,), again.now)
+    own = again.core.lease_refusal("b", lives["b"], claimed((held,)), again.now)
     assert own is None, "it merged it itself, and need not know"
 
 
@@ -253,13 +254,15 @@ def test_learner_at_the_lease_limit_loses_its_leases_and_continues(monkeypatch):
     for request in ("1", "2", "3"):
         held = lease(s, "a", request)
         trained(s, "a", held, held.where.stop)
-    effects = s.feed(ev.DataRequested(learner_id="a", incarnation=s.lives["a"], request_id="4"))
+    effects = s.feed(
+        ev.DataRequested(learner_id="a", incarnation=s.lives["a"], request_id="4", wishes=WISHES)
+    )
     (grant,) = only(effects, ef.GrantData)
     assert grant.lease is None
     learner = s.core.state.roster.find("a")
     assert learner.lease_lost
     assert not learner.live
-    assert s.core.state.data.record.num_returned > 0
+    assert s.core.state.data.unnamed.record.num_returned > 0
     assert answers(s.push_open("a", t=1)) == ["a refused LEASE_LOST"]
     s.up("a")
     assert lease(s, "a", "5").where.num_samples == 10

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 from hypothesis import given
@@ -16,9 +16,8 @@ from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.leases import DataLease, DataLeases
 from synchronizer_server.core.data.records import (
     DataRange,
-    check_data,
 )
-from tests.support.core.leases_kit import ONE, TWO, grant, reloaded
+from tests.support.core.leases_kit import ONE, TWO, claimed, grant, reloaded
 from tests.support.properties import examples
 
 
@@ -52,7 +51,7 @@ def test_a_repeated_request_gets_the_same_lease():
     first = data_leases.grant("a", ONE, "r")
     assert data_leases.grant("a", ONE, "r") == first
     assert data_leases.grant("b", ONE, "r") != first
-    assert data_leases.record.num_issued == 8
+    assert data_leases.unnamed.record.num_issued == 8
 
 
 def test_a_range_is_merged_up_to_the_lowest_step_contributed_to_any_fragment():
@@ -63,7 +62,7 @@ def test_a_range_is_merged_up_to_the_lowest_step_contributed_to_any_fragment():
     assert settle(data_leases, 4, 0) == ()
     assert settle(data_leases, 4, 2) == (DataRange(0, 0, 4),)
     assert settle(data_leases, 4, 9) == (DataRange(0, 4, 8),)
-    assert data_leases.record.num_merged == 8
+    assert data_leases.unnamed.record.num_merged == 8
     assert data_leases.totals.leased == 2
 
 
@@ -74,7 +73,7 @@ def test_the_rest_of_a_dead_learner_comes_first_and_in_order():
     assert settle(data_leases, 1) == (DataRange(0, 0, 2),)
     assert data_leases.give_back("a", ONE) == 2 + 4
     assert data_leases.give_back("a", ONE) == 0, "once"
-    assert data_leases.record.returned == (DataRange(0, 2, 4), DataRange(0, 8, 12))
+    assert data_leases.unnamed.record.returned == (DataRange(0, 2, 4), DataRange(0, 8, 12))
     assert [grant(data_leases, "b").where for _ in range(3)] == [
         DataRange(0, 2, 4), DataRange(0, 8, 12), DataRange(0, 12, 16),
     ]  # fmt: skip
@@ -86,7 +85,7 @@ def test_adjacent_returned_ranges_are_joined():
         grant(data_leases, f"l{i}")
     for i in (3, 1, 2):
         data_leases.give_back(f"l{i}", ONE)
-    assert data_leases.record.returned == (DataRange(0, 4, 16),)
+    assert data_leases.unnamed.record.returned == (DataRange(0, 4, 16),)
 
 
 def test_lost_incarnation_cannot_change_the_leases():
@@ -95,7 +94,7 @@ def test_lost_incarnation_cannot_change_the_leases():
     data_leases.give_back("a", ONE)
     data_leases.reported("a", ONE, local_step=1, lease_id=lease.lease_id, position=8)
     assert settle(data_leases, 1) == ()
-    assert data_leases.record.num_merged == 0
+    assert data_leases.unnamed.record.num_merged == 0
 
 
 def test_a_process_that_joins_again_keeps_what_it_claims_and_gives_back_what_it_never_saw():
@@ -107,11 +106,11 @@ def test_a_process_that_joins_again_keeps_what_it_claims_and_gives_back_what_it_
     )
     again = reloaded(data_leases, length=40, lease_length=4)
     claims = [in_use]
-    assert again.why_lost("a", ONE, ONE, claims, may_claim=False) is None
-    assert again.joined("a", TWO, ONE, claims) == 4
-    assert again.record.returned == (unseen.where,)
-    assert [x.lease_id for x in again.leases] == [used_up.lease_id, in_use.lease_id]
-    assert {x.incarnation for x in again.leases} == {TWO}
+    assert again.why_lost("a", ONE, ONE, claimed(claims), may_claim=False) is None
+    assert again.joined("a", TWO, ONE, claimed(claims)) == 4
+    assert again.unnamed.record.returned == (unseen.where,)
+    assert [x.lease_id for x in again.unnamed.record.leases] == [used_up.lease_id, in_use.lease_id]
+    assert {x.incarnation for x in again.unnamed.record.leases} == {TWO}
 
 
 def test_a_lease_handed_out_after_the_last_record_is_claimed_in_time_or_lost():
@@ -119,12 +118,14 @@ def test_a_lease_handed_out_after_the_last_record_is_claimed_in_time_or_lost():
     grant(data_leases, "b")
     again = reloaded(data_leases, length=40, lease_length=4)
     skipped, late = grant(data_leases, "b"), grant(data_leases, "a")
-    assert "not known" in (again.why_lost("a", ONE, None, [late], may_claim=False) or "")
-    assert again.why_lost("a", ONE, None, [late], may_claim=True) is None
-    again.joined("a", TWO, ONE, [late])
-    assert again.record.returned == (skipped.where,), "unclaimed, so it is leased again"
-    assert "another learner" in (again.why_lost("c", ONE, None, [late], may_claim=True) or "")
-    assert again.record.next_lease_id == late.lease_id + 1
+    assert "not known" in (again.why_lost("a", ONE, None, claimed([late]), may_claim=False) or "")
+    assert again.why_lost("a", ONE, None, claimed([late]), may_claim=True) is None
+    again.joined("a", TWO, ONE, claimed([late]))
+    assert again.unnamed.record.returned == (skipped.where,), "unclaimed, so it is leased again"
+    assert "another learner" in (
+        again.why_lost("c", ONE, None, claimed([late]), may_claim=True) or ""
+    )
+    assert again.unnamed.record.next_lease_id == late.lease_id + 1
 
 
 @pytest.mark.parametrize(
@@ -140,26 +141,30 @@ def test_a_lease_handed_out_after_the_last_record_is_claimed_in_time_or_lost():
 )
 def test_impossible_claim_is_refused(claim):
     data_leases = DataLeases(length=40, lease_length=4)
-    assert "not known" in (data_leases.why_lost("a", ONE, None, [claim], may_claim=True) or "")
+    assert "not known" in (
+        data_leases.why_lost("a", ONE, None, claimed([claim]), may_claim=True) or ""
+    )
 
 
 def test_a_process_that_was_fenced_or_silent_has_lost_its_leases():
     data_leases = DataLeases(length=40, lease_length=4)
     lease = grant(data_leases, "a")
-    assert "another process" in (data_leases.why_lost("a", ONE, TWO, [lease], may_claim=True) or "")
+    assert "another process" in (
+        data_leases.why_lost("a", ONE, TWO, claimed([lease]), may_claim=True) or ""
+    )
     data_leases.give_back("a", ONE)
     again = reloaded(data_leases, length=40, lease_length=4)
-    assert "silent" in (again.why_lost("a", ONE, ONE, [lease], may_claim=True) or "")
+    assert "silent" in (again.why_lost("a", ONE, ONE, claimed([lease]), may_claim=True) or "")
 
 
 def test_inconsistent_data_record_is_refused():
     data_leases = DataLeases(length=40, lease_length=4)
     grant(data_leases, "a")
     with pytest.raises(DilocoError, match="does not add up"):
-        check_data(data_leases.record, [])
-    (lease,) = data_leases.leases
+        replace(data_leases.unnamed.record, leases=()).check("record")
+    (lease,) = data_leases.unnamed.record.leases
     with pytest.raises(DilocoError, match="overlaps another range"):
-        check_data(data_leases.record, [lease, lease])
+        replace(data_leases.unnamed.record, leases=(lease, lease)).check("record")
 
 
 # -- against a dumb reference --------------------------------------------------------------------
@@ -300,16 +305,20 @@ class Reference:
         )
         self.pending.clear()
         self.term += 1
-        held = {x.learner_id: x.incarnation for x in self.data_leases.leases}
+        held = {x.learner_id: x.incarnation for x in self.data_leases.unnamed.record.leases}
         for name, process in list(self.processes.items()):
             if self.rng.random() < 0.2:
                 continue  # silent
             previous = process.incarnation
             known = held.get(name)
-            why = self.data_leases.why_lost(name, previous, known, process.leases, may_claim=True)
+            why = self.data_leases.why_lost(
+                name, previous, known, claimed(process.leases), may_claim=True
+            )
             if why is None:
                 process.incarnation = self.incarnation()
-                self.data_leases.joined(name, process.incarnation, previous, process.leases)
+                self.data_leases.joined(
+                    name, process.incarnation, previous, claimed(process.leases)
+                )
                 process.contributed, process.at_step, process.request = {}, {}, ""
             else:
                 fresh = self.processes[name] = Process(self.incarnation())
@@ -322,11 +331,11 @@ class Reference:
 
     def check(self) -> None:
         assert max(self.merged.values(), default=1) == 1, "merged twice"
-        record = self.data_leases.record
-        check_data(record, self.data_leases.leases)
+        record = self.data_leases.unnamed.record
+        record.check("record")
         assert record.num_merged == sum(self.merged.values())
         open_ranges = [
-            *(DataRange(x.epoch, x.merged_to, x.stop) for x in self.data_leases.leases),
+            *(DataRange(x.epoch, x.merged_to, x.stop) for x in record.leases),
             *record.returned,
         ]  # fmt: skip
         waiting = Counter((x.epoch, i) for x in open_ranges for i in range(x.start, x.stop))
@@ -352,8 +361,8 @@ def test_random_runs_cover_epoch_ends_returned_samples_and_restarts():
         world = Reference(seed)
         for _ in range(300):
             world.act()
-        closed += world.data_leases.record.epoch
-        returned += world.data_leases.record.num_returned
+        closed += world.data_leases.unnamed.record.epoch
+        returned += world.data_leases.unnamed.record.num_returned
         restarts += world.term - 1
         if min(closed, returned, restarts) > 20:
             break

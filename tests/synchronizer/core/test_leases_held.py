@@ -11,7 +11,7 @@ from synchronizer_server.core.data.leases import (
     DataLeases,
 )
 from synchronizer_server.core.data.records import DataRange
-from tests.support.core.leases_kit import ONE, TWO, grant, reloaded
+from tests.support.core.leases_kit import ONE, TWO, claimed, grant, reloaded
 
 
 def test_learner_at_the_untrained_limit_gets_more_after_reporting_progress():
@@ -56,8 +56,8 @@ def test_a_process_that_joins_again_with_all_leases_used_up_gets_more():
     data_leases = DataLeases(length=0, lease_length=1)
     claims = train_alone(data_leases, MAX_UNTRAINED_LEASES + 10)
     again = reloaded(data_leases, length=0, lease_length=1)
-    assert again.why_lost("a", ONE, ONE, claims, may_claim=True) is None
-    again.joined("a", TWO, ONE, claims)
+    assert again.why_lost("a", ONE, ONE, claimed(claims), may_claim=True) is None
+    again.joined("a", TWO, ONE, claimed(claims))
     assert again.grant("a", TWO, "more") is not None
 
 
@@ -67,17 +67,17 @@ def test_long_lease_granted_after_the_last_record_can_be_claimed():
     again = reloaded(data_leases, length=0, lease_length=1)
     late = grant(data_leases, "a")
     assert late.where.num_samples > 1
-    assert again.why_lost("a", ONE, ONE, [late], may_claim=True) is None
+    assert again.why_lost("a", ONE, ONE, claimed([late]), may_claim=True) is None
 
 
 def test_a_process_that_joined_again_since_the_last_record_keeps_what_it_claims():
     data_leases = DataLeases(length=40, lease_length=4)
     first, second = grant(data_leases, "a"), grant(data_leases, "a")
     again = reloaded(data_leases, length=40, lease_length=4)
-    assert again.why_lost("a", TWO, TWO, [first], may_claim=True) is None
-    again.joined("a", Incarnation(2, 3), TWO, [first])
-    assert [x.lease_id for x in again.leases] == [first.lease_id]
-    assert again.record.returned == (second.where,)
+    assert again.why_lost("a", TWO, TWO, claimed([first]), may_claim=True) is None
+    again.joined("a", Incarnation(2, 3), TWO, claimed([first]))
+    assert [x.lease_id for x in again.unnamed.record.leases] == [first.lease_id]
+    assert again.unnamed.record.returned == (second.where,)
 
 
 def back_at_the_cut(**participants: Incarnation) -> tuple[DataLeases, DataLease, DataLease]:
@@ -90,7 +90,9 @@ def back_at_the_cut(**participants: Incarnation) -> tuple[DataLeases, DataLease,
 
 def why_lost(data_leases: DataLeases, held: DataLease, previous: Incarnation, snapshot: str = "",
              current: Incarnation = ONE) -> str:  # fmt: skip
-    why = data_leases.why_lost("a", previous, current, [held], may_claim=True, snapshot=snapshot)
+    why = data_leases.why_lost(
+        "a", previous, current, claimed([held]), may_claim=True, snapshot=snapshot
+    )
     return why or ""
 
 
@@ -103,7 +105,7 @@ def test_after_a_restore_leases_are_claimed_only_from_the_snapshot():
     assert "was restored to" in why_lost(data_leases, held, later, current=later)
     assert "was not restored" in why_lost(data_leases, held, ONE, "1.8")
     assert "already used" in why_lost(data_leases, held, later, "1.7")
-    data_leases.joined("a", Incarnation(2, 2), ONE, [held])
+    data_leases.joined("a", Incarnation(2, 2), ONE, claimed([held]))
     assert "already used" in why_lost(data_leases, held, ONE, "1.7")
     assert data_leases.returning.awaited == ("b",)
 
@@ -111,19 +113,19 @@ def test_after_a_restore_leases_are_claimed_only_from_the_snapshot():
 def test_after_a_restore_other_leases_are_free_and_can_be_claimed():
     """The holder died, and its lease went to a learner that had not checkpointed yet."""
     data_leases, held, of_dead = back_at_the_cut(a=ONE)
-    assert data_leases.record.returned == (of_dead.where,)
+    assert data_leases.unnamed.record.returned == (of_dead.where,)
     again = DataLease(lease_id=3, where=of_dead.where)
     assert why_lost(data_leases, again, ONE, "1.7") == ""
-    assert data_leases.joined("a", Incarnation(2, 2), ONE, [held, again]) == 0
-    assert [x.lease_id for x in data_leases.leases] == [held.lease_id, 3]
-    assert data_leases.record.returned == ()
+    assert data_leases.joined("a", Incarnation(2, 2), ONE, claimed([held, again])) == 0
+    assert [x.lease_id for x in data_leases.unnamed.record.leases] == [held.lease_id, 3]
+    assert data_leases.unnamed.record.returned == ()
 
 
 def test_checkpoint_that_returns_after_its_leases_were_reclaimed_loses_them():
     data_leases, held, _ = back_at_the_cut(a=ONE, b=ONE)
     assert data_leases.give_back("a", ONE) == held.where.num_samples
     assert "too late" in why_lost(data_leases, held, ONE, "1.7")
-    assert data_leases.record.returned == (DataRange(0, 0, 4),)
+    assert data_leases.unnamed.record.returned == (DataRange(0, 0, 4),)
 
 
 def test_samples_of_discarded_work_are_known_as_trained_until_they_are_merged():
@@ -134,7 +136,7 @@ def test_samples_of_discarded_work_are_known_as_trained_until_they_are_merged():
         leases.reported("a", ONE, local_step=step, lease_id=grant(leases, "a").lease_id, position=4)
         coverage.on_merged(0, 1, step)
         leases.settle(lambda _: coverage, 1)
-        assert leases.default.trained == trained
+        assert leases.unnamed.record.trained == trained
 
 
 def test_short_returned_ranges_do_not_keep_a_large_batch_from_being_filled():

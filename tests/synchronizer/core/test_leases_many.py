@@ -8,10 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decoupled_diloco.values.data_sources import DataSource
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.free_ranges import FreeRanges
 from synchronizer_server.core.data.leases import MAX_UNTRAINED_LEASES, DataLeases
-from synchronizer_server.core.data.records import DataLease, DataRange, DataRecord
+from synchronizer_server.core.data.records import DataLease, DataRange, DataRecord, SourceRecord
+from tests.support.core.leases_kit import claimed
 from tests.support.messages import mentions
 
 FIRST = Incarnation(1, 1)
@@ -22,8 +24,10 @@ def test_a_joiner_with_a_thousand_claims_costs_no_walk_through_all_leases(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Claims of merged ranges are allowed, so the event loop has to check every one."""
-    merged = DataRecord(position=NUM_MERGED, next_lease_id=2, num_merged=NUM_MERGED)
-    data_leases = DataLeases(length=0, lease_length=10, record=merged)
+    merged = SourceRecord(
+        source=DataSource("", 0), position=NUM_MERGED, next_lease_id=2, num_merged=NUM_MERGED
+    )
+    data_leases = DataLeases(length=0, lease_length=10, record=DataRecord(sources=(merged,)))
     for i in range(8 * MAX_UNTRAINED_LEASES):
         assert data_leases.grant(f"learner-{i % 8}", FIRST, f"request-{i}") is not None
     for i in range(0, 8, 2):
@@ -38,8 +42,8 @@ def test_a_joiner_with_a_thousand_claims_costs_no_walk_through_all_leases(
 
     monkeypatch.setattr(DataRange, "common", counted)
     claims = [DataLease(lease_id=i, where=DataRange(0, i, i + 1)) for i in range(1, 1025)]
-    assert data_leases.why_lost("late", FIRST, None, claims, may_claim=True) is None
-    assert data_leases.joined("late", Incarnation(1, 2), FIRST, claims) == 0
+    assert data_leases.why_lost("late", FIRST, None, claimed(claims), may_claim=True) is None
+    assert data_leases.joined("late", Incarnation(1, 2), FIRST, claimed(claims)) == 0
     assert num_compared < 10 * len(claims)
 
 
@@ -50,7 +54,7 @@ def test_one_of_many_leases_of_others_is_found() -> None:
         data_leases.grant(f"learner-{i % 4}", FIRST, f"request-{i}")
     for start in (0, 5, 9, 495, 989, 999):
         claim = DataLease(lease_id=7, where=DataRange(0, start, start + 1))
-        why = data_leases.why_lost("late", FIRST, None, [claim], may_claim=True)
+        why = data_leases.why_lost("late", FIRST, None, claimed([claim]), may_claim=True)
         assert mentions(why, "another learner", "lease 7"), start
 
 

@@ -11,9 +11,8 @@ from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataLease, DataRange, NamedSetAside, SourceClaims
 from synchronizer_server.core.data.source import SourceLeases
-from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.leader.source_totals import describe_sources
-from tests.support.core.leases_kit import ONE, TWO
+from tests.support.core.leases_kit import ONE, TWO, reloaded
 
 WEB = DataSource("web", 8)
 CODE = DataSource("code", 1000)
@@ -38,11 +37,6 @@ def commit(leases, step, place, *, is_merged=True):
     return leases.settle(lambda _: coverage, 1)
 
 
-def reloaded(leases):
-    stored = Extensions.read_json(leases.extend(Extensions()).write_json(), "extensions")
-    return DataLeases(length=0, lease_length=1, extensions=stored)
-
-
 def count(leases):
     """Returns the merged, leased and free samples of web, on which a later leader must agree."""
     totals = leases.totals_by_source()
@@ -56,12 +50,12 @@ def of_web(*rows):
 
 
 def test_a_record_renews_only_the_sources_with_a_new_lease(leases):
-    web, code = leases.extend(Extensions()).sources
+    web, code = leases.record.sources[1:]
     commit(leases, 1, (2, 14))
     assert count(leases) == (14, 16, 0)
     leases.grant("b", ONE, "1", "web", 5)
     assert count(leases) == (14, 21, 0)
-    new_web, new_code = leases.extend(Extensions()).sources
+    new_web, new_code = leases.record.sources[1:]
     assert new_web != web
     assert new_code is code
 
@@ -90,8 +84,8 @@ def test_a_late_copy_of_a_return_does_not_free_the_next_lease(leases):
 
 def test_a_join_makes_up_for_a_return_that_no_record_has(leases):
     claims = of_web((1, 0, 10), (2, 10, 15), (4, 15, 23))
-    assert leases.why_lost("a", ONE, ONE, (), may_claim=True, sources=claims) is None
-    leases.joined("a", TWO, ONE, (), sources=claims)
+    assert leases.why_lost("a", ONE, ONE, claims, may_claim=True) is None
+    leases.joined("a", TWO, ONE, claims)
     assert count(leases) == (0, 23, 7)
 
 
@@ -138,19 +132,19 @@ def claims_after_growth(position):
 
 def test_a_new_leader_takes_a_growth_that_no_record_has_from_the_claims(leases):
     [claims] = grown = claims_after_growth(30)
-    assert leases.why_lost("b", ONE, ONE, (), may_claim=False, sources=grown) is not None
-    assert leases.why_lost("b", ONE, ONE, (), may_claim=True, sources=grown) is None
-    leases.joined("b", TWO, ONE, (), sources=grown)
+    assert leases.why_lost("b", ONE, ONE, grown, may_claim=False) is not None
+    assert leases.why_lost("b", ONE, ONE, grown, may_claim=True) is None
+    leases.joined("b", TWO, ONE, grown)
     assert leases.sources["web"].source == claims.source
     earlier = of_web((1, 0, 10), (2, 10, 20), (3, 20, 30))
-    assert leases.why_lost("a", ONE, ONE, (), may_claim=True, sources=earlier) is None
+    assert leases.why_lost("a", ONE, ONE, earlier, may_claim=True) is None
     for other in (of_web((5, 30, 40)), claims_after_growth(35)):
-        why = leases.why_lost("c", ONE, ONE, (), may_claim=True, sources=other)
+        why = leases.why_lost("c", ONE, ONE, other, may_claim=True)
         assert why == "source 'web' has another length or order"
 
 
 def test_a_claimed_growth_must_not_change_the_samples_of_other_leases(leases):
-    assert leases.why_lost("b", ONE, ONE, (), may_claim=True, sources=claims_after_growth(29))
+    assert leases.why_lost("b", ONE, ONE, claims_after_growth(29), may_claim=True)
 
 
 @pytest.mark.parametrize(
@@ -166,7 +160,7 @@ def test_merged_samples_that_are_leased_again_count_as_merged_twice(leases, star
     """A shifted range leaves every total as it should be. A new leader finds it all the same."""
     commit(leases, 1, (1, 4))
     leases.give_back("a", ONE)
-    leases = DataLeases(length=0, lease_length=1, extensions=leases.extend(Extensions()))
+    leases = DataLeases(length=0, lease_length=1, record=leases.record)
     free = leases.sources["web"]._free
     free.carve(DataRange(0, 4, 30))
     free.give(DataRange(0, start, start + 26))

@@ -8,24 +8,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.compat.single_source import Places
 from synchronizer_server.core.coverage import Coverage
-from synchronizer_server.core.data.marks import Marks
+from synchronizer_server.core.data.marks import Marks, Places
 from synchronizer_server.core.data.records import DataLease, DataRange, WentBack
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.stats.totals import restored_from
 from synchronizer_server.store.record_json import (
-    record_from_dict,
     record_from_json,
-    record_to_dict,
     record_to_json,
 )
 from synchronizer_server.tape.inputs import Start, input_from_json, input_to_json
 from tests.support.core.leased_script import lease, trained
-from tests.support.core.leases_kit import ONE
+from tests.support.core.leases_kit import ONE, claimed
 from tests.support.core.script import Script, settings
 from tests.support.core.states import record_of
 
@@ -57,7 +53,7 @@ def continued(script: Script, held: DataLease, record: RoundRecord) -> Script:
     later = Script(script.settings, restored=restored, term=2)
     later.steps, later.lives["a"] = dict(script.steps), Incarnation(2, 2)
     joined = {"learner_id": "a", "incarnation": later.lives["a"], "shard": 0}
-    later.feed(ev.LearnerJoined(**joined, previous=ONE, claims=(held,)))
+    later.feed(ev.LearnerJoined(**joined, previous=ONE, sources=claimed([held])))
     later.open("a")
     return later
 
@@ -68,7 +64,7 @@ def test_only_lost_steps_near_the_cut_are_leased_again(lost, is_restore):
     script, held = started()
     train(script, held, CUT, lost)
     record = record_of(script)
-    assert record.data.num_merged < CUT - 2, "several steps are unsettled"
+    assert record.data.sources[0].num_merged < CUT - 2, "several steps are unsettled"
     if is_restore:
         went_back = WentBack(snapshot="1.9", term=2, awaited={"a": ONE})
         data = dataclasses.replace(record.data, went_back=went_back)
@@ -76,7 +72,7 @@ def test_only_lost_steps_near_the_cut_are_leased_again(lost, is_restore):
     later = continued(script, held, record)
     for leader in (script, later):
         train(leader, held, END, lost)
-    data, undisturbed = (x.core.state.data.record for x in (later, script))
+    data, undisturbed = (x.core.state.data.unnamed.record for x in (later, script))
     assert data.returned == tuple(DataRange(0, step - 1, step) for step in sorted(lost))
     assert data.num_merged == undisturbed.num_merged > CUT
 
@@ -90,20 +86,8 @@ def test_record_without_marks_lists_no_lost_step_as_merged(lost):
     accounts = {"a": record.accounts["a"]._replace(marks=())}
     later = continued(script, held, dataclasses.replace(record, accounts=accounts))
     train(later, held, END, lost)
-    unsettled = DataRange(0, record.data.num_merged, CUT + 1)
-    assert later.core.state.data.record.returned == ((unsettled,) if lost else ())
-
-
-def test_marks_add_nothing_to_a_sum_and_are_validated():
-    script, held = started()
-    train(script, held, CUT, {CUT - 1})
-    stored = record_to_dict(record_of(script))
-    entries = stored["tokens_processed_by_learner"]
-    assert entries["a marks 8,1,8,1 9,1,9,0 10,1,10,1"] == 0
-    entries["a marks 8,1,-8,1"] = 0
-    with pytest.raises(DilocoError, match="is no mark") as refusal:
-        record_from_dict(stored)
-    assert refusal.value.reason is Reason.STORE_CORRUPT
+    unsettled = DataRange(0, record.data.sources[0].num_merged, CUT + 1)
+    assert later.core.state.data.unnamed.record.returned == ((unsettled,) if lost else ())
 
 
 @given(st.lists(st.tuples(st.integers(0, 30), st.integers(1, 8))), st.integers(1, 3))

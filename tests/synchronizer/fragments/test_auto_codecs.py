@@ -27,26 +27,31 @@ def links(**bytes_per_s: int) -> CodecChoice:
     return choice
 
 
+def choose(choice, learner_ids, interval_s):
+    return choice.choose(choice.byte_s(learner_ids), MILLION, interval_s)
+
+
 @pytest.mark.parametrize(("mb_per_s", "codec"), [(5, "exact"), (3, "middle"), (1, "small")])
 def test_the_most_exact_codec_that_is_in_time_is_chosen(mb_per_s, codec):
-    assert links(a=mb_per_s * MILLION).choose("a", MILLION, 1.0) == codec
+    assert choose(links(a=mb_per_s * MILLION), "a", 1.0) == codec
 
 
 @pytest.mark.parametrize(("mb_per_s", "codec"), [(1000, "exact"), (200, "middle"), (50, "small")])
 def test_where_none_is_in_time_the_processor_is_weighed_against_the_link(mb_per_s, codec):
-    assert links(a=mb_per_s * MILLION).choose("a", MILLION, 0.0) == codec
+    assert choose(links(a=mb_per_s * MILLION), "a", 0.0) == codec
 
 
 def test_the_slowest_measured_link_of_those_named_decides():
     choice = links(a=5 * MILLION, b=3 * MILLION)
-    chosen = [choice.choose(names, MILLION, 1.0) for names in ("a", "ab", "ac", "c")]
-    assert chosen == ["exact", "middle", "exact", "small"]
+    chosen = [choose(choice, names, 1.0) for names in ("a", "ab", "ac")]
+    assert chosen == ["exact", "middle", "exact"]
+    assert choice.byte_s("c") is None
 
 
 def test_push_without_bytes_is_measured_and_later_forgotten():
     choice, chosen = links(a=0), []
     for _ in range(RECENT_PUSHES + 1):
-        chosen.append(choice.choose("a", MILLION, 1.0))
+        chosen.append(choose(choice, "a", 1.0))
         choice.observe("a", MILLION // 10, 0.001)
     assert chosen == ["small"] * RECENT_PUSHES + ["exact"]
 

@@ -10,7 +10,7 @@ import pytest_asyncio
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from synchronizer_server.core.extensions import Extensions
+from synchronizer_server.core.records import Extensions
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.leader import joining
@@ -37,10 +37,21 @@ async def fleet() -> AsyncIterator[LoopbackLeader]:
         yield served
 
 
+def one_lease(learner: FakeLearner, request_id: str) -> pb.LeaseDataRequest:
+    request = request_of(learner, request_id)
+    request.wishes.add()
+    return request
+
+
+def claims_of(*leases: pb.DataLease, length: int = 40) -> list[pb.SourceLeases]:
+    return [pb.SourceLeases(source=pb.DataSource(length=length), leases=leases)]
+
+
 async def lease(
     fleet: LoopbackLeader, learner: FakeLearner, request_id: str
 ) -> tuple[int, int, int, int]:
-    got = await fleet.stub.LeaseData(request_of(learner, request_id), timeout=PATIENCE_S)
+    response = await fleet.stub.LeaseData(one_lease(learner, request_id), timeout=PATIENCE_S)
+    [got] = response.granted[0].leases
     return got.lease_id, got.epoch, got.start, got.stop
 
 
@@ -68,7 +79,7 @@ async def test_ranges_are_leased_on_request_and_requests_are_idempotent(fleet):
 async def test_lease_request_with_fixed_shards_is_refused_with_a_remedy():
     async with serving(settings=make_settings()) as fleet:
         learner = await fleet.learner("a")
-        error = await refused(fleet, request_of(learner, "1"))
+        error = await refused(fleet, one_lease(learner, "1"))
         assert error.reason is Reason.CONFIG_CONFLICT
         assert "data_mode = leases" in error.message
         assert (await fleet.status()).data.mode == "shards"
@@ -78,9 +89,10 @@ async def test_unknown_learners_and_invalid_requests_get_no_lease(fleet):
     learner = await fleet.learner("a")
     stranger = FakeLearner(fleet, "nobody")
     stranger.incarnation = learner.incarnation
-    assert (await refused(fleet, request_of(stranger, "1"))).reason is Reason.UNKNOWN_LEARNER
-    assert (await refused(fleet, request_of(learner, ""))).reason is Reason.MALFORMED
-    assert core_of(fleet).data.record.num_issued == 0
+    assert (await refused(fleet, one_lease(stranger, "1"))).reason is Reason.UNKNOWN_LEARNER
+    assert (await refused(fleet, one_lease(learner, ""))).reason is Reason.MALFORMED
+    assert (await refused(fleet, request_of(learner, "1"))).reason is Reason.MALFORMED
+    assert core_of(fleet).data.unnamed.record.num_issued == 0
 
 
 async def test_silent_learner_loses_its_leases_and_is_notified():
@@ -92,8 +104,8 @@ async def test_silent_learner_loses_its_leases_and_is_notified():
         fleet.skip(settings.heartbeat_timeout_s)
         await until(lambda: found.lease_lost)
         assert found.state is LearnerState.GONE
-        assert core_of(fleet).data.record.num_returned == 10
-        assert (await refused(fleet, request_of(learner, "2"))).reason is Reason.LEASE_LOST
+        assert core_of(fleet).data.unnamed.record.num_returned == 10
+        assert (await refused(fleet, one_lease(learner, "2"))).reason is Reason.LEASE_LOST
         old = learner.incarnation
         await learner.join(request_id=learner.request_id)
         assert learner.incarnation.number == old.number + 1, "the same process gets a new life"
@@ -110,15 +122,17 @@ async def test_claims_after_a_restart_are_kept_and_nothing_is_leased_before():
     async with serving(settings=settings, store=store) as fleet:
         assert core_of(fleet).term == 2
         again = FakeLearner(fleet, "a")
-        await again.join(previous_incarnation=before, leases=[claim])
-        (kept,) = core_of(fleet).data.leases
+        await again.join(previous_incarnation=before, source_leases=claims_of(claim))
+        (kept,) = core_of(fleet).data.unnamed.record.leases
         assert (kept.lease_id, kept.start, kept.stop) == (1, 0, 10)
-        error = await refused(fleet, request_of(again, "2"))
+        error = await refused(fleet, one_lease(again, "2"))
         assert error.reason is Reason.STARTING
         core_of(fleet).claims_until = 0.0
         assert (await lease(fleet, again, "2"))[2:] == (10, 20)
         other = FakeLearner(fleet, "b")
-        error = await refusal(other.join(previous_incarnation=before, leases=[claim]))
+        error = await refusal(
+            other.join(previous_incarnation=before, source_leases=claims_of(claim))
+        )
         assert error.reason is Reason.LEASE_LOST
         members = await members_of(fleet.membership)
         assert [x.learner_id for x in members] == ["a"], "who is refused leaves nothing behind"
@@ -136,9 +150,9 @@ async def test_claims_after_a_restart_are_kept_and_nothing_is_leased_before():
 )
 async def test_invalid_lease_claim_is_refused(fleet, claim):
     learner = FakeLearner(fleet, "a")
-    assert (await refusal(learner.join(leases=[claim]))).reason is Reason.MALFORMED
+    assert (await refusal(learner.join(source_leases=claims_of(claim)))).reason is Reason.MALFORMED
     many = [pb.DataLease(lease_id=i + 1, start=0, stop=1) for i in range(2049)]
-    assert (await refusal(learner.join(leases=many))).reason is Reason.MALFORMED
+    assert (await refusal(learner.join(source_leases=claims_of(*many)))).reason is Reason.MALFORMED
 
 
 async def test_claims_give_a_new_leader_the_length_that_no_record_has():
@@ -147,9 +161,11 @@ async def test_claims_give_a_new_leader_the_length_that_no_record_has():
         (learner,) = await fleet.seeded("a")
     async with serving(settings=settings, store=store) as fleet:
         again, before = FakeLearner(fleet, "a"), {"previous_incarnation": learner.incarnation}
-        later = again.join(**before, leases=[pb.DataLease(lease_id=1, epoch=1, stop=10)])
+        later = again.join(
+            **before, source_leases=claims_of(pb.DataLease(lease_id=1, epoch=1, stop=10))
+        )
         assert (await refusal(later)).reason is Reason.LEASE_LOST
-        await again.join(**before, leases=[pb.DataLease(lease_id=1, stop=10)], data_length=40)
+        await again.join(**before, source_leases=claims_of(pb.DataLease(lease_id=1, stop=10)))
         assert again.joined.settings.data_length == core_of(fleet).data.record.length == 40
 
 
@@ -224,4 +240,4 @@ async def test_claims_give_a_new_leader_a_source_and_unknown_extensions_survive(
         await again.join(previous_incarnation=learner.incarnation, source_leases=[claims])
         assert WEB in again.joined.sources
         assert core_of(fleet).data.totals_by_source()["web"].leased == 30
-        assert core_of(fleet).data.extend(core_of(fleet).extensions).unknown == {"later": "[1]"}
+        assert core_of(fleet).extensions.unknown == {"later": "[1]"}

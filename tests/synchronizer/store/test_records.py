@@ -14,16 +14,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decoupled_diloco.values.data_sources import DataSource
 from decoupled_diloco.values.versions import Incarnation, Version
-from synchronizer_server.core.data.records import DataRange, DataRecord, LeaseRecord, WentBack
+from synchronizer_server.core.data.records import (
+    DataRange,
+    DataRecord,
+    LeaseRecord,
+    SourceRecord,
+    WentBack,
+)
 from synchronizer_server.core.records import (
     ContributionRecord,
     DrainRecord,
     DropRecord,
     RoundRecord,
 )
-from synchronizer_server.store.record_json import record_from_json, record_to_dict, record_to_json
-from tests.support.synchronizer.example_record import EXAMPLE, refused
+from synchronizer_server.store.record_json import record_from_json, record_to_json
+from tests.support.synchronizer.example_record import EXAMPLE, UNNAMED_SOURCE, refused
 
 naturals = st.integers(0, 2**63 - 1)
 names = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)
@@ -42,7 +49,7 @@ contributions = st.builds(
 
 
 @st.composite
-def data_and_leases(draw: st.DrawFn) -> tuple[DataRecord, tuple[LeaseRecord, ...]]:
+def data_records(draw: st.DrawFn) -> DataRecord:
     """Pieces of the data, each merged, given back or on lease; then what was never leased."""
     length = draw(st.integers(0, 50))
     stop = draw(st.integers(0, 3 * length + 50))
@@ -67,16 +74,19 @@ def data_and_leases(draw: st.DrawFn) -> tuple[DataRecord, tuple[LeaseRecord, ...
                         merged_to=merged_to,
                     )
                 )  # fmt: skip
-    data = DataRecord(
-        length=length, epoch=epoch, position=position, next_lease_id=draw(naturals),
+    unnamed = SourceRecord(
+        source=DataSource("", length), epoch=epoch, position=position, next_lease_id=draw(naturals),
         num_merged=num_merged, num_returned=draw(naturals), returned=tuple(returned),
+        leases=tuple(leased),
+    )  # fmt: skip
+    return DataRecord(
+        sources=(unnamed,),
         lost=draw(st.dictionaries(names, incarnations, max_size=2)),
         went_back=draw(st.none() | st.builds(
             WentBack, snapshot=names, term=naturals,
             awaited=st.dictionaries(names, incarnations, max_size=2),
         )),
     )  # fmt: skip
-    return data, tuple(leased)
 
 
 @st.composite
@@ -90,7 +100,6 @@ def records(draw: st.DrawFn) -> RoundRecord:
         st.integers(0, t),
         st.binary(min_size=32, max_size=32),
     )
-    data, leased = draw(data_and_leases())
     made = [draw(older) for _ in range(count)]
     if fragment is not None:
         made[fragment] = Version(term, t, made[fragment].digest)
@@ -109,11 +118,10 @@ def records(draw: st.DrawFn) -> RoundRecord:
         shards=draw(st.dictionaries(names, naturals, max_size=3)),
         local_steps=draw(st.dictionaries(names, naturals, max_size=3)),
         quorum=draw(naturals),
-        leases=leased,
         num_tokens_merged=draw(naturals),
         tokens_merged_by_learner=draw(st.dictionaries(names, naturals, max_size=3)),
         layout_fingerprint=draw(names),
-        data=data,
+        data=draw(data_records()),
         tokens_processed_by_learner=draw(st.dictionaries(names, naturals, max_size=3)),
         drains=tuple(
             draw(
@@ -129,7 +137,7 @@ def records(draw: st.DrawFn) -> RoundRecord:
 @given(records())
 def test_a_record_survives_json_exactly(record: RoundRecord) -> None:
     text = record_to_json(record)
-    assert text == json.dumps(record_to_dict(record), sort_keys=True, separators=(",", ":"))
+    assert text == json.dumps(json.loads(text), sort_keys=True, separators=(",", ":"))
     assert record_from_json(text) == record
     assert record_from_json(text.encode()) == record
     assert record_to_json(record_from_json(text)) == text
@@ -143,8 +151,9 @@ def test_json_is_canonical_whatever_the_order_of_maps() -> None:
 
 @pytest.mark.parametrize("epoch", [1.0, True])
 def test_a_checked_lease_is_reused_only_for_the_same_types(epoch: object) -> None:
-    [lease] = record_from_json(record_to_json(EXAMPLE)).leases
-    assert record_from_json(record_to_json(replace(EXAMPLE, quorum=2))).leases[0] is lease
+    [lease] = record_from_json(record_to_json(EXAMPLE)).data.sources[0].leases
+    later = record_from_json(record_to_json(replace(EXAMPLE, quorum=2)))
+    assert later.data.sources[0].leases[0] is lease
     refused(changed(("leases", 0, "epoch"), partial(put, epoch)), "expected an integer")
 
 
@@ -172,6 +181,7 @@ def changed(path: tuple[Any, ...], change: Any) -> str:
 
 
 MAPS = {
+    "accounts",
     "incarnations",
     "shards",
     "local_steps",
@@ -194,6 +204,7 @@ def is_lawful(path: tuple[Any, ...], original: Any, value: Any) -> bool:
         or (path in (("data", "lost"), (*WENT_BACK, "awaited")) and value == {})
         or (path == WENT_BACK and value is None)
         or (len(path) == 1 and path[0] in MAPS and value == {})
+        or (path == ("extensions",) and isinstance(value, dict))
         or (path == ("fragment",) and value is None)
     )
 
@@ -254,8 +265,9 @@ def test_parts_that_contradict_each_other_are_refused(changes: dict[str, Any], m
 
 
 def test_a_lease_merged_outside_its_range_is_refused() -> None:
-    (lease,) = EXAMPLE.leases
-    bad = replace(EXAMPLE, leases=(replace(lease, merged_to=lease.stop + 1),))
+    (lease,) = UNNAMED_SOURCE.leases
+    source = replace(UNNAMED_SOURCE, leases=(replace(lease, merged_to=lease.stop + 1),))
+    bad = replace(EXAMPLE, data=DataRecord(sources=(source,)))
     refused(record_to_json(bad), r"leases\[0\]: merged_to")
 
 

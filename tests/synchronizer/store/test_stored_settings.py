@@ -12,8 +12,9 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.data_sources import DataSource
 from synchronizer_server import cli
-from synchronizer_server.core.data.records import DataRecord
+from synchronizer_server.core.data.records import DataRecord, SourceRecord
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.server import Server
@@ -45,7 +46,7 @@ def trainer(**changes) -> dict[str, str]:
 def make_store(root, settings: RunSettings, *, evidence: str = "file") -> None:
     """A store after one round of three learners; earlier versions left a tape, or nothing."""
     data = (
-        DataRecord(length=1000, position=8, num_merged=8)
+        DataRecord(sources=(SourceRecord(source=DataSource("", 1000), position=8, num_merged=8),))
         if settings.data_mode == "leases"
         else DataRecord()
     )

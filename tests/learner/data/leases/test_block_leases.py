@@ -12,8 +12,7 @@ from learner_client.data.mixture import Mixture, Source
 from learner_client.island.dealing import BlockDealer
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRange
-from synchronizer_server.core.extensions import Extensions
-from tests.support.core.leases_kit import ONE
+from tests.support.core.leases_kit import ONE, reloaded
 from tests.support.tiers import for_release
 
 SMALL = Mixture({"web": Source(100, block_size=10, open_blocks=2)}).sources[0]
@@ -29,7 +28,7 @@ def leases():
 
 def grant(leases, learner_ids, length=5):
     """Returns the starts of the leases that these learners get in turn."""
-    ids = (f"r{leases.sources['web'].data.next_lease_id}" for _ in itertools.count())
+    ids = (f"r{leases.sources['web'].record.next_lease_id}" for _ in itertools.count())
     return [leases.grant(x, ONE, next(ids), "web", length).where.start for x in learner_ids]
 
 
@@ -50,8 +49,7 @@ def test_a_learner_finishes_its_window_before_it_opens_another(leases):
 
 def test_a_new_leader_keeps_the_learners_in_their_windows(leases):
     grant(leases, "ab")
-    stored = Extensions.read_json(leases.extend(Extensions()).write_json(), "extensions")
-    assert grant(DataLeases(length=0, lease_length=1, extensions=stored), "cba") == [40, 25, 5]
+    assert grant(reloaded(leases), "cba") == [40, 25, 5]
 
 
 def test_the_window_of_a_dead_learner_comes_before_fresh_ones(leases):

@@ -1,1 +1,0 @@
-"""Converts inputs of older formats inside the core, because tapes record them unconverted."""
