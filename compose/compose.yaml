@@ -109,8 +109,6 @@ x-learner: &learner
     <<: *dials
     DILOCO_COMMAND: ${LEARNER_COMMAND:-}
     DILOCO_INTEGRATION: ${LEARNER_INTEGRATION:-}
-    # Not flags, which a LEARNER_IMAGE of release 0.7.0 would refuse.
-    HEALTH_NEEDS_STEP: "true"
     DILOCO_LEARNER_ID_POOL: /var/lib/diloco/run/learner-ids
     DILOCO_CHECKPOINTS: ${DILOCO_CHECKPOINTS:-/var/lib/diloco/run/checkpoints}
     DILOCO_CHECKPOINT_EVERY_S: ${DILOCO_CHECKPOINT_EVERY_S:-60}
@@ -143,6 +141,7 @@ x-learner: &learner
       - /var/lib/diloco/run
       - --name-file=/var/lib/diloco/self/learner-id
       - --max-age=${LEARNER_MAX_STEP_S:-60}
+      - --stepped
     interval: 20s
     timeout: 10s
     start_period: 120s

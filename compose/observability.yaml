@@ -1,6 +1,7 @@
 # Prometheus and Grafana with the dashboard:
 #   docker compose -f compose.yaml -f observability.yaml up
 # Both listen only on 127.0.0.1. Grafana is read-only and needs no login.
+# The alert rules and the dashboard are those of the Helm chart, which cannot read files outside its folder.
 x-hardened: &hardened
   init: true
   read_only: true
@@ -20,7 +21,10 @@ services:
       - --storage.tsdb.path=/prometheus
       - --storage.tsdb.retention.time=15d
     ports: ["127.0.0.1:${PROMETHEUS_PORT:-9090}:9090"]
-    volumes: [./observability:/etc/prometheus:ro, prometheus:/prometheus]
+    volumes:
+      - ./observability/prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - ../k8s/chart/files/alerts.yml:/etc/prometheus/alerts.yml:ro
+      - prometheus:/prometheus
     labels: {org.decoupled-diloco.role: prometheus}
     healthcheck:
       test: ["CMD", "wget", "-q", "--spider", "http://127.0.0.1:9090/-/healthy"]
@@ -40,7 +44,7 @@ services:
     ports: ["127.0.0.1:${GRAFANA_PORT:-3000}:3000"]
     volumes:
       - ./observability/grafana/provisioning:/etc/grafana/provisioning:ro
-      - ./observability/grafana/dashboards:/etc/grafana/dashboards:ro
+      - ../k8s/chart/files/dashboard.json:/etc/grafana/dashboards/decoupled-diloco.json:ro
       - grafana:/var/lib/grafana
     labels: {org.decoupled-diloco.role: grafana}
     depends_on:

@@ -18,10 +18,10 @@ names=$(kubectl --context "$hub" --namespace "$namespace" get secrets --output n
     sed -En "s,^secret/(${prefix}learner-tls-[0-9]+|relay-${prefix}tls)$,\1,p")
 if [[ -z $names ]]; then
     echo "error: the hub has no Secret ${prefix}learner-tls-INDEX in namespace $namespace: is $datacenter in" \
-        "learner-certificates.yaml, and are the Certificates ready?" >&2
+        "the hub's value datacenters, and are the Certificates ready?" >&2
     exit 1
 fi
-# Create the namespace only if it is missing. Applying it would remove the overlay's labels.
+# Create the namespace only if it is missing. Applying it would remove its labels.
 kubectl --context "$there" get namespace "$namespace" >/dev/null 2>&1 ||
     kubectl --context "$there" create namespace "$namespace" >/dev/null
 for original in $names; do

@@ -14,7 +14,7 @@ if [[ $# -lt 2 || $# -gt 3 ]]; then
 fi
 hub=$1 there=$2 namespace=${3:-diloco}
 
-# Create the namespace only if it is missing. Applying it would remove the overlay's labels.
+# Create the namespace only if it is missing. Applying it would remove its labels.
 kubectl --context "$there" get namespace "$namespace" >/dev/null 2>&1 ||
     kubectl --context "$there" create namespace "$namespace" >/dev/null
 names=(synchronizer synchronizer-2-tls)
@@ -26,8 +26,8 @@ for name in "${names[@]}"; do
     # Copy only the data. The Secret's metadata is of no use in the other cluster.
     if ! files=$(kubectl --context "$hub" --namespace "$namespace" get secret "$name" --output \
         'go-template={{range $key, $value := .data}}{{printf "  %s: %s\n" $key $value}}{{end}}'); then
-        echo "error: the hub has no Secret $name in namespace $namespace: is it overlays/hub-standby or a chart" \
-            "with standby.datacenter, and is the certificate of synchronizer-2 issued?" >&2
+        echo "error: the hub has no Secret $name in namespace $namespace: does its release set" \
+            "standby.datacenter, and is the certificate of synchronizer-2 issued?" >&2
         exit 1
     fi
     printf 'apiVersion: v1\nkind: Secret\nmetadata:\n  name: %s\ndata:\n%s\n' "$name" "$files" |

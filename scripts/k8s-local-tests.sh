@@ -4,7 +4,6 @@
 #   k8s-local-tests.sh [arguments for pytest]
 #
 #   K8S_BUILD      0: keep the images of the previous run, although the source has changed
-#   K8S_RELEASES   the releases whose images are built, as in "0.2.0 0.7.0"; only tests of upgrades need any [all]
 #
 # It needs root, cgroup v1, gcc and the git history. Missing programs come from Debian, and from conda-forge
 # into .make/k8s. The clusters run in their own network, mount and process namespaces, so they cannot reach

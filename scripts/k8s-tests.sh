@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The cluster tests: applies overlays/local of k8s/ in a namespace of its own, or in TEST_NAMESPACE, and runs tests/deploy/k8s.
+# The cluster tests: applies the rendered chart in a namespace of its own, or in TEST_NAMESPACE, and runs tests/deploy/k8s.
 # What it made is removed at the end, also after a failure or Ctrl-C.
 #
 #   KUBECONFIG=FILE k8s-tests.sh [arguments for pytest]
@@ -81,7 +81,9 @@ remove() {
     exit "$code"
 }
 
-command -v kubectl >/dev/null || { echo "error: kubectl is missing" >&2; exit 1; }
+for program in kubectl helm; do
+    command -v $program >/dev/null || { echo "error: $program is missing" >&2; exit 1; }
+done
 # Without input: it would ask for a name where the file has none.
 version=$(kubectl --request-timeout=20s get --raw /version </dev/null) || {
     echo "error: the cluster of $KUBECONFIG does not answer" >&2

@@ -1,7 +1,7 @@
-"""Copies the alerts, the dashboard, the settings and the version into the deployment files.
+"""Copies the settings and the version into the deployment files.
 
-Their sources are compose/observability, the settings' declarations and pyproject.toml, which
-kustomize and Helm cannot read. Tests check that the copies are current.
+Their sources are the settings' declarations and pyproject.toml, which Helm and Docker cannot read.
+Tests check that the copies are current.
 """
 
 from __future__ import annotations
@@ -20,9 +20,6 @@ from diloco_fleet.local.settings import SECTIONS
 from learner_client.config.automatic import GUESSES, SERVICES
 
 ROOT = Path(__file__).resolve().parents[1]
-SOURCE = ROOT / "compose" / "observability"
-TARGET = ROOT / "k8s" / "components" / "monitoring"
-DASHBOARD = "decoupled-diloco.json"
 CHART = ROOT / "k8s" / "chart"
 
 _DERIVED = {"run": {"trainer_json"}, "trainer": {"total_global_steps", "num_shards", "corpus_hash"}}
@@ -38,66 +35,22 @@ _SCHEMAS: dict[type, dict[str, object]] = {
     tuple: {"type": ["string", "array"], "items": {"type": "string"}},
 }
 
-_HEAD = """\
-# Made from compose/observability/alerts.yml by `make manifests`; a test compares.
-apiVersion: monitoring.coreos.com/v1
-kind: PrometheusRule
-metadata:
-  name: decoupled-diloco-{part}
-  labels:
-    app.kubernetes.io/name: decoupled-diloco
-    app.kubernetes.io/part-of: decoupled-diloco
-spec:
-  groups:
-"""
-_GROUP = "  - name: decoupled-diloco-"
 # The files that name the project's version, and a pattern for the text before it.
 _VERSION_PREFIXES = {
     "Dockerfile": r"^ARG VERSION=",
     "k8s/chart/Chart.yaml": r"^version: |^appVersion: ",
-    "k8s/**/kustomization.yaml": r"decoupled-diloco/\w+, newTag: ",
-    "k8s/components/gpu/README.md": r"build-images\.sh |newTag: ",
 }
-
-
-def alerts(part: str) -> str:
-    """A group of Prometheus's rules as a resource of its operator.
-
-    Args:
-        part: synchronizer or learner.
-    """
-    text = (SOURCE / "alerts.yml").read_text(encoding="utf-8")
-    _, *groups = text.split(_GROUP)
-    [group] = [group for group in groups if group.startswith(f"{part}\n")]
-    lines = f"{_GROUP}{group.rstrip()}".splitlines()
-    head = _HEAD.format(part=part)
-    return head + "".join(f"  {line}\n" if line else "\n" for line in lines)
 
 
 def versioned_files() -> dict[Path, str]:
     """Content of every file that names the project's version, with that of pyproject.toml."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     files = {}
-    for glob, prefix in _VERSION_PREFIXES.items():
+    for name, prefix in _VERSION_PREFIXES.items():
         pattern = re.compile(rf"({prefix})\d+\.\d+\.[\w.]+", re.MULTILINE)
-        for path in sorted(ROOT.glob(glob)):
-            text = path.read_text(encoding="utf-8")
-            if pattern.search(text):
-                files[path] = pattern.sub(rf"\g<1>{project['version']}", text)
+        text = (ROOT / name).read_text(encoding="utf-8")
+        files[ROOT / name] = pattern.sub(rf"\g<1>{project['version']}", text)
     return files
-
-
-def manifests() -> dict[Path, str]:
-    """Content of every copy from compose/observability. Helm would warn of symbolic links."""
-    dashboard = (SOURCE / "grafana" / "dashboards" / DASHBOARD).read_text(encoding="utf-8")
-    return {
-        TARGET / "hub" / "alerts.yaml": alerts("synchronizer"),
-        TARGET / "learners" / "alerts.yaml": alerts("learner"),
-        TARGET / "hub" / DASHBOARD: dashboard,
-        CHART / "files" / "synchronizer-alerts.yaml": alerts("synchronizer"),
-        CHART / "files" / "learner-alerts.yaml": alerts("learner"),
-        CHART / "files" / "dashboard.json": dashboard,
-    }
 
 
 def chart_files() -> dict[Path, str]:
@@ -155,7 +108,7 @@ def _automatic_pattern() -> str:
 
 def main() -> int:
     """Writes the manifests."""
-    for path, content in (manifests() | chart_files() | versioned_files()).items():
+    for path, content in (chart_files() | versioned_files()).items():
         path.write_text(content, encoding="utf-8")
         print(f"wrote {path.relative_to(ROOT)}")
     return 0

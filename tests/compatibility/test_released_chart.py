@@ -8,8 +8,9 @@ import shutil
 import pytest
 
 from tests.compatibility.charts import lasting_fields, schema_entries
-from tests.compatibility.versions import NEWEST, in_ci, recorded, releases_from
-from tests.support.deploy.chart import CHART, IMAGE, render_text
+from tests.compatibility.versions import NEWEST, recorded, releases_from
+from tests.support.deploy.adoption import extract_manifests
+from tests.support.deploy.chart import CHART, IMAGE, helm_template, render_text
 from tests.support.deploy.manifests import of_kind, walk
 
 READINGS = {
@@ -20,12 +21,15 @@ READINGS = {
 
 @pytest.fixture(scope="module")
 def reusing(tmp_path_factory):
-    """Today's chart with the defaults of each release, as under `helm upgrade --reuse-values`."""
-    charts = {}
-    for release in READINGS:
-        charts[release] = shutil.copytree(CHART, tmp_path_factory.mktemp(release) / "chart")
-        shutil.copy(recorded(release) / "chart/values.yaml", charts[release])
-    return charts
+    """Today's chart with the defaults of 0.8.0, as under `helm upgrade --reuse-values`."""
+    released = extract_manifests(tmp_path_factory.mktemp("released"))
+    return with_defaults(released / "chart/values.yaml", tmp_path_factory.mktemp("today"))
+
+
+def with_defaults(values, folder):
+    chart = shutil.copytree(CHART, folder / "chart")
+    shutil.copy(values, chart)
+    return chart
 
 
 @pytest.mark.parametrize("release", READINGS)
@@ -45,28 +49,33 @@ def test_values_and_their_choices_exist(release):
     ],
 )
 def test_values_render_the_same_names_and_immutable_fields(release, case, reuses_values, reusing):
-    chart = reusing[release] if reuses_values else CHART
+    chart = reusing if reuses_values else CHART
     today = lasting_fields(chart, case["values"])
     assert {name: today.get(name) for name in case["lasting"]} == case["lasting"]
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("release", in_ci("0.2.0", "0.3.0", NEWEST, first="0.2.0"))
-def test_values_that_the_release_lacks_get_todays_defaults(release, reusing):
-    chart = reusing[release]
+def test_the_defaults_of_an_older_chart_are_refused_by_name(tmp_path):
+    """Helm carries them through every upgrade with `--reuse-values`."""
+    chart = with_defaults(recorded("0.2.0") / "chart/values.yaml", tmp_path)
+    done = helm_template(json.dumps({"image": IMAGE}), chart)
+    assert "missing properties 'checkpoints'" in done.stderr
+
+
+@pytest.mark.integration
+def test_the_defaults_of_the_previous_release_render_like_todays(reusing):
     values = json.dumps({"image": IMAGE, "command": "python train.py"})
     # Each rendering draws new secrets.
     reused, fresh = (
-        [x for x in render_text(values, each) if x["kind"] != "Secret"] for each in (chart, CHART)
+        [x for x in render_text(values, each) if x["kind"] != "Secret"] for each in (reusing, CHART)
     )
     assert reused == fresh
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("release", in_ci("0.2.0", "0.3.0", NEWEST, first="0.2.0"))
-def test_a_sharded_hub_exposes_only_its_synchronizers(release, reusing):
+def test_a_sharded_hub_exposes_only_its_synchronizers(reusing):
     values = {"image": IMAGE, "role": "hub", "datacenters": {"dc-a": 2}, "tls": {"mode": "secrets"}}
-    for chart in (CHART, reusing[release]):
+    for chart in (CHART, reusing):
         resources = render_text(json.dumps(values | {"synchronizer": {"shards": 2}}), chart)
         exposed = {
             x["metadata"]["name"]

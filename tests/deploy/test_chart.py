@@ -1,4 +1,4 @@
-"""The Helm chart passes the checks of the manifests, agrees with the overlays, and obeys values."""
+"""The Helm chart passes the checks of the manifests, and obeys its values."""
 
 from __future__ import annotations
 
@@ -30,16 +30,17 @@ from tests.support.deploy.chart import (
     render_text,
 )
 from tests.support.deploy.chart_values import (
+    CASES,
     CERT_MANAGER,
     CLUSTERS,
     COMMAND,
     DATACENTER,
+    EXTERNAL,
     HUB,
-    ISLANDS,
+    SENTINEL,
 )
 from tests.support.deploy.manifests import (
     ROOT,
-    build,
     containers,
     environment,
     find,
@@ -50,21 +51,6 @@ from tests.support.deploy.manifests import (
 )
 
 pytestmark = pytest.mark.integration
-
-
-MONITORING = {"monitoring": {"enabled": True}}
-SENTINEL = {"redis": {"sentinel": True}}
-EXTERNAL = {"url": "rediss://me@redis.example.com:6380", "ports": [6380]}
-CASES = {
-    "shipped trainer": {},
-    "command": COMMAND,
-    "islands": ISLANDS | CERT_MANAGER | MONITORING,
-    "three nodes": COMMAND | SENTINEL | CERT_MANAGER | {"priorityClasses": True},
-    "shards": {"synchronizer": {"shards": 9}, "evaluator": {"enabled": False}, **SENTINEL},
-    "external Redis": {"redis": {"external": EXTERNAL}, "networkPolicy": {"allowHttps": True}},
-    "hub": COMMAND | CLUSTERS | HUB | MONITORING,
-    "datacenter": COMMAND | CLUSTERS | DATACENTER | MONITORING,
-}
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -93,134 +79,6 @@ def test_the_evaluator_gets_its_command_as_one_line():
     room = {x["mountPath"]: sizes[x["name"]] for x in evaluator["volumeMounts"]}
     assert (room["/dev/shm"], room[environment(evaluator)["HOME"]]) == ("1Gi", "2304Mi")
     assert problems(resources) == []
-
-
-def without_chaos(resources):
-    """Drops the policies' exception for partitions, which is a component for the overlays."""
-    for policy in of_kind(resources, "NetworkPolicy"):
-        selector = policy["spec"]["podSelector"]
-        if kept := [x for x in selector.pop("matchExpressions", []) if "chaos" not in x["key"]]:
-            selector["matchExpressions"] = kept
-    return resources
-
-
-STATE_VARIABLES = {
-    f"DILOCO_{x}" for x in ("CHECKPOINTS", "CHECKPOINT_EVERY_S", "STEP_TIMEOUT_S", "STOP_TIMEOUT_S")
-}
-NO_CHECKPOINTS = {"checkpoints": {"enabled": False}}
-NO_CARETAKER = {"caretaker": {"enabled": False}}
-
-
-def with_one_learner(resources):
-    """The chart has a Job for each learner, and the overlays have one Job for all."""
-    resources = [x for x in resources if not name_of(x).startswith("Job/learner-1-")]
-    for job in (x for x in resources if name_of(x).startswith("Job/learner")):
-        job["metadata"]["name"] = "learner"
-        job["spec"] |= {"completions": 1, "parallelism": 1}
-        for sources in walk(job, "sources"):
-            del sources[1:]
-        for env in walk(job, "env"):
-            env[:] = [x for x in env if x["name"] not in {"LEARNER_INDEX", *STATE_VARIABLES}]
-        [learner] = job["spec"]["template"]["spec"]["containers"]
-        if "args" in learner:
-            learner["command"] = learner.pop("args")[0].partition("exec ")[2].split()
-    return resources
-
-
-def without_redis_password(resources):
-    """The chart's synchronizers read it from a file, and those of the overlays from the URL."""
-    for workload in (x for x in resources if name_of(x) == "StatefulSet/synchronizer"):
-        for items in walk(workload, "items"):
-            items[:] = [x for x in items if x["key"] != "redis-password"]
-        for env in walk(workload, "env"):
-            env[:] = [x for x in env if "REDIS_PASSWORD" not in x["name"]]
-            for url in (x for x in env if x["name"] == "DILOCO_REDIS"):
-                url["value"] = url["value"].replace(":$(REDIS_PASSWORD)", "")
-    return resources
-
-
-def comparable(resources):
-    """Resources by name, without what may differ: order, generated names, and unused entries."""
-    resources = without_redis_password(with_one_learner(resources))
-    for job in (x["spec"] for x in resources if name_of(x).startswith("Job/evaluator-")):
-        # The chart counts failures per index, for its caretaker.
-        del job["completionMode"], job["completions"]
-        job["backoffLimit"] = job.pop("backoffLimitPerIndex")
-    settings = {x["metadata"]["name"]: x["data"] for x in of_kind(resources, "ConfigMap")}
-    for pod in pods(resources):
-        pod.spec["volumes"].sort(key=lambda x: x["name"])
-        for _, container in pod.containers():
-            for variable in container.get("env", []):
-                if ref := variable.get("valueFrom", {}).get("configMapKeyRef"):
-                    variable["value"] = settings[ref["name"]][ref["key"]]
-            variables = environment(container)
-            datacenter = variables.pop("DATACENTER", "")
-            assert variables.pop("DILOCO_PACE", "0") == "0"
-            if shards := variables.get("DILOCO_SHARD_ADDRESSES"):
-                variables["DILOCO_SHARD_ADDRESSES"] = shards.replace(", ", ",")
-            container["env"] = {
-                name: value.replace("$(DATACENTER)", datacenter)
-                for name, value in variables.items()
-            }
-            container["volumeMounts"].sort(key=lambda x: x["name"])
-            container["image"] = container["image"].partition(":")[0]
-    for claims in walk(resources, "volumeClaimTemplates"):
-        labels = claims[0]["metadata"].pop("labels")
-        assert labels["app.kubernetes.io/part-of"] == "decoupled-diloco"
-    for labels in walk(resources, "labels"):
-        labels.pop("decoupled-diloco/datacenter", None)
-    found = {}
-    for resource in without_chaos(resources):
-        spec = resource.get("spec") or resource.get("data") or {"value": resource.get("value")}
-        name = re.sub(r"(?<=Job/)(\w+)-\w{8}$", r"\1", name_of(resource))
-        if resource["kind"] == "Certificate":
-            name = f"Certificate/{spec['secretName']}"
-            if "-shard" in name:
-                del spec["dnsNames"][3:]  # The overlay names eight shards and has three.
-        if name in ("NetworkPolicy/deny-all", "NetworkPolicy/allow-dns"):
-            del spec["podSelector"]  # The chart leaves other pods of its namespace alone.
-        if name == "ConfigMap/run":
-            spec = resolve({}, spec, None, default_run_id="x").run.value
-        found[name] = (
-            spec if isinstance(spec, RunSettings) else {k: v for k, v in spec.items() if v}
-        )
-    for name in ("Namespace/diloco", "Secret/synchronizer", "ConfigMap/learner"):
-        found.pop(name, None)
-    return found
-
-
-LEASES = {"run": {"data_lease_length": 8192}}
-OVERLAYS = {
-    "tests/tls-monitoring": CERT_MANAGER | MONITORING | {"learner": {"gpus": 1}},
-    "overlays/hub": CLUSTERS | LEASES | HUB,
-    "tests/hub-shards": CLUSTERS | LEASES | HUB | {"synchronizer": {"shards": 3}},
-    "overlays/dc-a": CLUSTERS | LEASES | DATACENTER,
-}
-
-
-@pytest.mark.parametrize("folder", OVERLAYS)
-def test_the_chart_and_the_overlays_agree(folder):
-    values = {**OVERLAYS[folder], **NO_CHECKPOINTS, **NO_CARETAKER, "priorityClasses": True}
-    own = {**values.get("synchronizer", {}), "image": "decoupled-diloco/synchronizer:dev"}
-    chart, overlay = comparable(render(**values | {"synchronizer": own})), comparable(build(folder))
-    assert sorted(chart) == sorted(overlay)
-    for name, spec in chart.items():
-        assert spec == overlay[name], name
-
-
-def test_the_chart_and_the_components_run_a_command_alike():
-    values = NO_CHECKPOINTS | {"networkPolicy": {"allowHttps": True}}
-    chart = render(command="python /app/train.py", learners=3, **values)
-    overlay = build("overlays/local-own-command")
-    for kind, name, key in (("ConfigMap", "run", "data"), ("NetworkPolicy", "egress", "spec")):
-        assert find(without_chaos(chart), kind, name)[key] == find(overlay, kind, name)[key]
-    [ours, _, _], [theirs] = containers(chart, "learner"), containers(overlay, "learner")
-    for key in ("command", "readinessProbe", "volumeMounts"):
-        assert ours[key] == theirs[key]
-    differing = environment(ours).keys() ^ environment(theirs).keys()
-    assert environment(ours)["DILOCO_CHECKPOINTS"] == environment(theirs)["DILOCO_CHECKPOINTS"]
-    for_gpus = {"PET_NPROC_PER_NODE", "TRITON_CACHE_DIR", "CUDA_CACHE_PATH"}
-    assert differing - STATE_VARIABLES == for_gpus | {"DATACENTER", "DILOCO_PACE"}
 
 
 @pytest.mark.parametrize("name", INTEGRATIONS)
@@ -436,7 +294,9 @@ def test_the_users_variables_volumes_and_resources_are_applied():
         "resources": {"requests": {"memory": "64Gi"}},
     }
     learner = own | {"gpus": 1, "securityContext": {"readOnlyRootFilesystem": False}}
-    resources = render(learner=learner, synchronizer=own, evaluator=own, **NO_CARETAKER)
+    resources = render(
+        learner=learner, synchronizer=own, evaluator=own, caretaker={"enabled": False}
+    )
     for pod in (x for x in pods(resources) if x.name != "StatefulSet/redis"):
         assert pod.spec["volumes"][-1] == own["volumes"][0]
         for _, container in pod.containers():
@@ -515,6 +375,7 @@ def test_printed_secrets_hold_every_file_that_the_pods_read(tmp_path, monkeypatc
 
 def test_the_values_of_the_guide_render():
     text = (ROOT / "docs/helm.md").read_text() + (CHART / "README.md").read_text()
+    text += (ROOT / "k8s/README.md").read_text()
     blocks = re.findall(r"```yaml\n(.*?)```", text, re.DOTALL)
     assert len(blocks) > 2
     for block in blocks:

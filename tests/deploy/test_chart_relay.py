@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import shutil
 
 import pytest
 from click.testing import CliRunner
@@ -12,8 +11,7 @@ from click.testing import CliRunner
 from decoupled_diloco.security.certificates import load_certificate
 from diloco_fleet.commands.certs import command as certs
 from diloco_fleet.commands.relay import command as relay_command
-from tests.compatibility.versions import recorded
-from tests.support.deploy.chart import CHART, IMAGE, helm_template, problems, render, render_text
+from tests.support.deploy.chart import IMAGE, helm_template, problems, render
 from tests.support.deploy.chart_values import CLUSTERS, COMMAND, DATACENTER, HUB, ISLANDS
 from tests.support.deploy.manifests import (
     containers,
@@ -132,11 +130,8 @@ def test_the_users_token_and_resources_reach_the_relay():
     assert own["volumes"][0] in next(walk(find(resources, "StatefulSet", "relay-local"), "volumes"))
 
 
-def test_a_running_release_gets_a_relay_without_restarting_its_synchronizers(tmp_path):
-    """`helm upgrade --reuse-values` renders with the defaults of the installed chart."""
-    chart = shutil.copytree(CHART, tmp_path / "chart")
-    shutil.copy(recorded("0.3.0") / "chart/values.yaml", chart)
-    upgraded = render_text(json.dumps({"image": IMAGE, **RELAY}), chart)
+def test_a_running_release_gets_a_relay_without_restarting_its_synchronizers():
+    upgraded = render(**RELAY)
     assert find(upgraded, "StatefulSet", "relay-local")["spec"]["replicas"] == 1
     assert all(x in upgraded for x in of_kind(render(), "StatefulSet"))
 

@@ -1,8 +1,6 @@
 """The chart keeps the learners' state across restarts and upgrades, and restores snapshots."""
 
 import json
-import os
-import subprocess
 
 import pytest
 
@@ -10,7 +8,15 @@ from learner_client.config.environment import read_environment
 from synchronizer_server.cli import restore
 from tests.support.deploy.chart import helm_template, install_notes, problems, render
 from tests.support.deploy.chart_values import COMMAND, ISLANDS
-from tests.support.deploy.manifests import containers, environment, find, name_of, of_kind, walk
+from tests.support.deploy.manifests import (
+    containers,
+    environment,
+    find,
+    name_of,
+    of_kind,
+    pods,
+    walk,
+)
 
 pytestmark = pytest.mark.integration
 
@@ -114,15 +120,9 @@ def test_an_early_end_is_a_failure_only_on_request():
     assert environment(containers(resources, "learner")[0])[name] == "true"
 
 
-@pytest.mark.parametrize(("flags", "timeout"), [("--step-timeout-s", "3600"), ("--pace", "")])
-def test_a_shipped_trainer_gets_only_the_variables_that_it_knows(tmp_path, flags, timeout):
-    program = tmp_path / "diloco-learner"
-    program.write_text(f'#!/bin/sh\n[ "$2" ] && echo {flags} || echo $DILOCO_STEP_TIMEOUT_S\n')
-    program.chmod(0o755)
-    learner = containers(render(), "learner")[0]
-    variables = environment(learner) | {"PATH": f"{tmp_path}:{os.defpath}"}
-    command = [*learner["command"], *learner["args"]]
-    assert subprocess.check_output(command, env=variables, text=True).strip() == timeout
+def test_a_synchronizer_takes_only_the_settings_of_a_prepared_corpus():
+    [pod] = [x for x in pods(render(trainer={"data": "/data"})) if "synchronizer" in x.name]
+    assert pod.spec["initContainers"][0]["command"][-1] == "--settings-only"
 
 
 @pytest.mark.parametrize("location", ["", "s3://bucket/run"])

@@ -34,7 +34,9 @@ def apply(tmp_path):
     (chart / "templates/_live.tpl").write_text(FAKE_CLUSTER)
     (chart / "templates/notes.yaml").write_text(NOTES_AS_RESOURCE)
 
-    def apply(live, change, *flags):
+    def apply(live, change, *flags, manager="Helm"):
+        for resource in live:
+            resource["metadata"].setdefault("labels", {})["app.kubernetes.io/managed-by"] = manager
         for kind in KINDS:
             bound = ({"status": {"phase": "Bound"}} | x for x in of_kind(live, kind))
             (chart / kind).write_text(json.dumps({x["metadata"]["name"]: x for x in bound}))
@@ -179,3 +181,13 @@ def test_an_install_says_which_run_it_continues(apply):
         assert "FINISHED run" in notes
         assert "another script: the shipped trainer in train:1" in notes
     assert "another script" not in notes_of(apply(finished, "image=train:1"))
+
+
+def test_an_install_that_takes_over_a_run_must_repeat_its_settings(apply):
+    variables = {"DILOCO_RUN_ID": "run", "DILOCO_LEARNING_RATE": "1e-3", "DILOCO_BATCH_SIZE": "2"}
+    live = [{"kind": "ConfigMap", "metadata": {"name": "run"}, "data": variables}]
+    error = apply(live, "trainer.batch_size=4", manager="kubectl").stderr
+    assert 'has DILOCO_BATCH_SIZE="2", DILOCO_LEARNING_RATE="1e-3". Give' in error
+    repeated = "trainer.batch_size=2,trainer.learning_rate=1e-3"
+    assert apply(live, repeated, manager="kubectl").returncode == 0
+    assert apply(live, "trainer.batch_size=4").returncode == 0, "a stopped release may change"

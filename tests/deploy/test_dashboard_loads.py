@@ -23,9 +23,7 @@ with warnings.catch_warnings():
     from grafana_foundation_sdk.models.dashboard import Dashboard, Panel, RowPanel
 
 ROOT = Path(__file__).resolve().parents[2]
-DASHBOARD = json.loads(
-    (ROOT / "compose/observability/grafana/dashboards/decoupled-diloco.json").read_text()
-)
+DASHBOARD = json.loads((ROOT / "k8s/chart/files/dashboard.json").read_text())
 OPTIONS = {"stat": stat.Options, "timeseries": timeseries.Options}
 FIELDS = {"timeseries": timeseries.FieldConfig}
 

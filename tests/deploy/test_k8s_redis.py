@@ -1,4 +1,4 @@
-"""Access rules of a real Redis, started as the tls component starts it."""
+"""Access rules of a real Redis, started as the chart starts it with TLS."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ import pytest
 
 from diloco_fleet.chaos.kubernetes.pods import _redis_options
 from synchronizer_server.membership import RedisClient, RedisFiles, RedisLease
-from tests.support.deploy.manifests import ROOT, Resource, build, environment, find
+from tests.support.deploy.chart import render
+from tests.support.deploy.chart_values import CERT_MANAGER
+from tests.support.deploy.manifests import ROOT, Resource, containers, environment
 from tests.support.programs import require_system_redis
 from tests.support.synchronizer.lease_stores import RedisBackend, claim_of, take
 from tests.support.synchronizer.redis_server import free_port
@@ -27,8 +29,9 @@ pytestmark = pytest.mark.integration
 PASSWORD = "secret"
 
 
-def container(name: str, folder: str = "overlays/hub") -> Resource:
-    return find(build(folder), "StatefulSet", name)["spec"]["template"]["spec"]["containers"][0]
+def container(name: str) -> Resource:
+    [found] = containers(render(**CERT_MANAGER), name)
+    return found
 
 
 class RedisPod:
@@ -81,9 +84,8 @@ def test_synchronizers_are_the_user_that_they_are_in_compose() -> None:
     user = (ROOT / "compose/redis/users.acl").read_text().splitlines()[-1]
     user = user.replace("#PASSWORD_SHA256", ">$(REDIS_PASSWORD)")
     assert f"--{user} --" in " ".join(container("redis")["args"])
-    for folder in ("overlays/hub", "overlays/dc-b-standby"):
-        url = environment(container("synchronizer", folder))["DILOCO_REDIS"]
-        assert url.startswith("rediss://synchronizer:")
+    url = environment(container("synchronizer"))["DILOCO_REDIS"]
+    assert url.startswith("rediss://synchronizer@")
 
 
 @pytest.mark.redis
@@ -97,9 +99,10 @@ async def test_the_lease_outlives_a_kill_and_its_password_opens_nothing_else(
     shutil.copy(authority.ca, own.cert.parent)
     pod = RedisPod(tmp_path, own.cert.parent)
     url = pod.local(environment(container("synchronizer"))["DILOCO_REDIS"])
+    (password := tmp_path / "password").write_text(PASSWORD)
 
     def connected() -> contextlib.aclosing[RedisClient]:
-        files = RedisFiles(ca=authority.ca, cert=own.cert, key=own.key)
+        files = RedisFiles(ca=authority.ca, cert=own.cert, key=own.key, password=password)
         return contextlib.aclosing(RedisClient(url, "run", files=files, timeout_s=30.0))
 
     with pod.ready():

@@ -1,4 +1,4 @@
-"""Built manifests of k8s/ fit the strict schemas of the newest versions of Kubernetes at hand."""
+"""The chart and its examples fit the strict schemas of the newest Kubernetes versions at hand."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ import warnings
 import kubernetes_validate
 import pytest
 
-from tests.support.deploy.manifests import FOLDERS, build, name_of
+from tests.support.deploy.chart import patched, render
+from tests.support.deploy.chart_values import CASES
+from tests.support.deploy.manifests import Resource, example, jobs_of, name_of, of_kind
 
 pytestmark = pytest.mark.integration
 
@@ -48,21 +50,32 @@ CUSTOM = {
 """Kinds of which there is no schema; k8s_checks looks at them."""
 
 
-@pytest.mark.parametrize("folder", FOLDERS)
-def test_a_build_fits_the_two_newest_schemas(folder: str) -> None:
-    found = [
+def violations(resources: list[Resource]) -> list[str]:
+    return [
         f"{version} {name_of(resource)}: {what}"
-        for resource in build(folder)
+        for resource in resources
         for version in newest()
         if (what := problem(version, json.dumps(resource, sort_keys=True)))
         and not (what == "no schema" and resource["kind"] in CUSTOM)
-        and "chaos-mesh.org/" not in resource["apiVersion"]
     ]
-    assert not found, "\n".join(found)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_release_fits_the_two_newest_schemas(case: str) -> None:
+    assert violations(render(**CASES[case])) == []
+
+
+def test_the_examples_fit_the_two_newest_schemas() -> None:
+    resources = patched(render(checkpoints={"enabled": False}), "jobset", "ephemeral")
+    for jobset in of_kind(resources, "JobSet"):
+        [spec] = jobs_of(jobset)
+        resources.append(jobset | {"apiVersion": "batch/v1", "kind": "Job", "spec": spec})
+    resources += example("chaos/access.yaml") + example("chaos/nodes.yaml")
+    assert violations(resources) == []
 
 
 def test_schema_violations_are_caught() -> None:
-    [resource] = [x for x in build("overlays/local") if name_of(x) == "Job/learner"]
+    resource = of_kind(render(), "Job")[0]
     resource["spec"]["completionMod"] = "Indexed"
     assert len(newest()) == 2
     assert all("completionMod" in problem(version, json.dumps(resource)) for version in newest())

@@ -13,7 +13,7 @@ import yaml
 
 from tests.deploy.k8s.cluster import COMPONENT, NUM_LEARNERS, PATIENCE_S, Cluster
 from tests.support.deploy import k8s_checks
-from tests.support.deploy.manifests import ROOT, builder, name_of, pods
+from tests.support.deploy.manifests import ROOT, name_of, pods
 from tests.support.messages import lines_mention, mentions
 
 pytestmark = pytest.mark.integration
@@ -22,7 +22,7 @@ SCRIPTS = ROOT / "scripts"
 
 
 class Machine:
-    """A machine whose `kubectl` and `python` are programs of the test.
+    """A machine whose `kubectl`, `helm` and `python` are programs of the test.
 
     Args:
         folder: where they lie.
@@ -37,7 +37,7 @@ class Machine:
         self.config.touch()
         self.asked_file = folder / "asked"
         self.asked_file.touch()
-        for name, script in (("kubectl", kubectl), ("python", python)):
+        for name, script in (("kubectl", kubectl), ("python", python), ("helm", "")):
             path = self.folder / name
             path.write_text(f'#!/bin/sh\necho "{name} $*" >> {self.asked_file}\n{script}\n')
             path.chmod(0o755)
@@ -224,7 +224,7 @@ def test_a_hub_without_a_remote_standby_is_reported(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     done = Machine(tmp_path / "other", failing).run("k8s-copy-standby.sh", "hub", "there")
     assert done.returncode == 1
-    assert "overlays/hub-standby" in done.stderr
+    assert "standby.datacenter" in done.stderr
 
 
 @pytest.mark.parametrize(
@@ -248,14 +248,10 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
 
 @pytest.mark.parametrize("has_storage", [True, False])
 def test_the_manifests_of_the_cluster_tests_are_consistent(
-    cluster: Cluster, has_storage: bool, tmp_path: Path
+    cluster: Cluster, has_storage: bool
 ) -> None:
-    command = builder()
     cluster.__dict__["has_storage"] = has_storage
-    (tmp_path / "kustomization.yaml").write_text(json.dumps(cluster.overlay(str(tmp_path))))
-    done = subprocess.run((*command, tmp_path), capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    resources = list(yaml.safe_load_all(done.stdout))
+    resources = cluster.resources
     assert all(x["metadata"]["namespace"] == cluster.namespace for x in resources)
     found = [what for check in k8s_checks.CHECKS for what in check(resources)]
     assert not found, "\n".join(found)

@@ -1,14 +1,15 @@
-"""The component `shards`: addresses, volumes, network policies, placement and the budget."""
+"""The chart's shards: addresses, volumes, network policies, placement and the budget."""
 
 from __future__ import annotations
 
 import pytest
 
 from synchronizer_server.settings import ServerSettings
+from tests.support.deploy.chart import render, with_plain_names
+from tests.support.deploy.chart_values import CERT_MANAGER
 from tests.support.deploy.manifests import (
     Labels,
     Resource,
-    build,
     environment,
     find,
     matches,
@@ -22,6 +23,10 @@ pytestmark = pytest.mark.integration
 
 SYNCHRONIZERS = ("synchronizer-0", "synchronizer-1")
 POD_NAME = "statefulset.kubernetes.io/pod-name"
+
+
+def sharded(count: int = 2) -> list[Resource]:
+    return with_plain_names(render(**CERT_MANAGER, learners=1, synchronizer={"shards": count}))
 
 
 def container_of(resources: list[Resource], name: str) -> Resource:
@@ -43,16 +48,16 @@ def is_allowed(resources: list[Resource], pod: Labels, way: str, peer: Labels) -
         for policy in of_kind(resources, "NetworkPolicy")
         if matches(policy["spec"]["podSelector"], pod)
         for rule in policy["spec"].get(way, [])
-        if {"protocol": "TCP", "port": 50051} in rule["ports"]
+        if {"protocol": "TCP", "port": 50051} in rule.get("ports", ())
         for allowed in rule["from" if way == "ingress" else "to"]
         if "podSelector" in allowed
     )
 
 
 @pytest.mark.parametrize("name", SYNCHRONIZERS)
-@pytest.mark.parametrize(("folder", "count"), [("tests/local-shards", 2), ("tests/hub-shards", 3)])
-def test_a_synchronizer_lists_every_pod_of_its_stateful_set(folder, count, name) -> None:
-    resources = build(folder)
+@pytest.mark.parametrize("count", [2, 3])
+def test_a_synchronizer_lists_every_pod_of_its_stateful_set(count, name) -> None:
+    resources = sharded(count)
     listed = environment(container_of(resources, "synchronizer"))["DILOCO_SHARD_ADDRESSES"]
     addresses = ServerSettings(shard_addresses=listed.replace("$(POD_NAME)", name)).shards
     spec = find(resources, "StatefulSet", f"{name}-shard")["spec"]
@@ -69,18 +74,18 @@ def test_a_synchronizer_lists_every_pod_of_its_stateful_set(folder, count, name)
 
 @pytest.mark.parametrize("name", SYNCHRONIZERS)
 def test_shards_mount_a_certificate_for_their_names(name: str) -> None:
-    resources = build("tests/hub-shards")
+    resources = sharded(3)
     spec = find(resources, "StatefulSet", f"{name}-shard")["spec"]
     certificate = find(resources, "Certificate", f"{name}-shard")["spec"]
     assert [*walk(spec, "secretName")] == [certificate["secretName"]]
-    assert certificate["dnsNames"] == [f"{name}-shard-{i}.{spec['serviceName']}" for i in range(8)]
+    assert certificate["dnsNames"] == [f"{name}-shard-{i}.{spec['serviceName']}" for i in range(3)]
     assert certificate["uris"] == [f"spiffe://diloco/synchronizer/{name}-shard"]
     assert {"server auth", "client auth"} <= {*certificate["usages"]}
 
 
 @pytest.mark.parametrize("name", SYNCHRONIZERS)
 def test_a_shard_is_connected_only_with_those_that_need_it(name: str) -> None:
-    resources = build("tests/local-shards")
+    resources = sharded()
     everybody = labels_by_pod(resources)
     shard, shards = everybody[f"{name}-shard-1"], {x for x in everybody if "shard" in x}
 
@@ -89,13 +94,13 @@ def test_a_shard_is_connected_only_with_those_that_need_it(name: str) -> None:
         return all(is_allowed(resources, *end) for end in ends)
 
     clients = {x for x, labels in everybody.items() if reaches(labels, shard)}
-    assert clients == {"learner", "evaluator", name, *shards}
+    assert clients == {"learner-0", "evaluator", name, *shards}
     assert {x for x, labels in everybody.items() if reaches(shard, labels)} == shards
 
 
 @pytest.mark.parametrize(("name", "other"), [SYNCHRONIZERS, SYNCHRONIZERS[::-1]])
 def test_shards_avoid_the_nodes_of_the_other_replica_most(name: str, other: str) -> None:
-    resources = build("tests/local-shards")
+    resources = sharded()
     [terms] = walk(
         find(resources, "StatefulSet", f"{name}-shard"),
         "preferredDuringSchedulingIgnoredDuringExecution",
@@ -108,7 +113,7 @@ def test_shards_avoid_the_nodes_of_the_other_replica_most(name: str, other: str)
 
 def test_one_budget_covers_synchronizers_and_shards() -> None:
     """The API refuses to evict a pod that two budgets select."""
-    resources = build("tests/local-shards")
+    resources = sharded()
     for name, labels in labels_by_pod(resources).items():
         budgets = of_kind(resources, "PodDisruptionBudget")
         found = [x["metadata"]["name"] for x in budgets if matches(x["spec"]["selector"], labels)]
@@ -116,7 +121,3 @@ def test_one_budget_covers_synchronizers_and_shards() -> None:
     noticing = container_of(resources, "synchronizer")["readinessProbe"]
     probe = container_of(resources, "synchronizer-0-shard")["readinessProbe"]
     assert probe["initialDelaySeconds"] > noticing["periodSeconds"] * noticing["failureThreshold"]
-
-
-def test_ephemeral_shards_need_no_claim() -> None:
-    assert not [*walk(build("tests/local-shards-namespaced"), "volumeClaimTemplates")]

@@ -1,4 +1,4 @@
-"""Sizes that docs/scale-out.md names follow from its formulas; k8s/ asks for them."""
+"""Sizes that docs/scale-out.md names follow from its formulas; the chart asks for them."""
 
 from __future__ import annotations
 
@@ -6,20 +6,13 @@ import math
 import re
 
 import pytest
-import yaml
 
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.doctor.machine import synchronizer_footprint
 from synchronizer_server.capacity import costs
-from tests.support.deploy.manifests import (
-    FOLDERS,
-    ROOT,
-    build,
-    environment,
-    pods,
-    quantity,
-)
+from tests.support.deploy.chart import render
+from tests.support.deploy.manifests import ROOT, containers, environment, find, quantity
 
 pytestmark = pytest.mark.integration
 
@@ -58,14 +51,11 @@ def test_the_formulas_follow_from_the_unit_costs(column: int, recipe: str) -> No
     assert stated("per learner and sync") == round(costs.wire_bytes(run.codec_up), 2)
 
 
-@pytest.mark.parametrize("folder", FOLDERS)
-def test_a_synchronizer_has_room_for_the_pushes_that_it_takes(folder: str) -> None:
-    for pod in pods(build(folder)):
-        for _, container in pod.containers():
-            staged = environment(container).get("DILOCO_MAX_STAGED_MB")
-            if staged is not None:
-                limit = quantity(container["resources"]["limits"]["memory"])
-                assert PROCESS + int(staged) * 2**20 <= limit, "and for the model what is left"
+def test_a_synchronizer_has_room_for_the_pushes_that_it_takes() -> None:
+    [container] = containers(render(), "synchronizer")
+    staged = int(environment(container)["DILOCO_MAX_STAGED_MB"])
+    limit = quantity(container["resources"]["limits"]["memory"])
+    assert PROCESS + staged * 2**20 <= limit, "and for the model what is left"
 
 
 def test_the_doctor_uses_the_figures_of_the_document() -> None:
@@ -75,10 +65,7 @@ def test_the_doctor_uses_the_figures_of_the_document() -> None:
 
 
 def test_the_hub_has_room_for_the_models_that_its_comments_name() -> None:
-    path = ROOT / "k8s/base/synchronizer/synchronizer.yaml"
-    (spec,) = (
-        x["spec"] for x in yaml.safe_load_all(path.read_text()) if x["kind"] == "StatefulSet"
-    )
+    spec = find(render(), "StatefulSet", "synchronizer")["spec"]
     (container,) = spec["template"]["spec"]["containers"]
     (claim,) = spec["volumeClaimTemplates"]
     assert quantity(container["resources"]["limits"]["memory"]) >= memory(45e6, 8)

@@ -1,4 +1,4 @@
-"""Structural checks of the built manifests of k8s/, and that each check catches its fault."""
+"""The chart's network policies hold together, and each structural check catches its fault."""
 
 from __future__ import annotations
 
@@ -8,30 +8,17 @@ from typing import Any
 import pytest
 
 from tests.support.deploy import k8s_checks
-from tests.support.deploy.manifests import (
-    FOLDERS,
-    Resource,
-    build,
-    find,
-    jobs_of,
-    of_kind,
-    pods,
-)
+from tests.support.deploy.chart import render, with_plain_names
+from tests.support.deploy.chart_values import CASES, CERT_MANAGER, MONITORING
+from tests.support.deploy.manifests import Resource, find, jobs_of, of_kind, pods
 
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize("folder", FOLDERS)
-def test_a_build_holds_together(folder: str) -> None:
-    resources = build(folder)
-    found = [what for check in k8s_checks.CHECKS for what in check(resources)]
-    assert not found, "\n".join(found)
-
-
 def test_every_network_policy_peer_matches_a_pod() -> None:
-    everybody = list(pods(build("tests/local-shards")))
-    for folder in FOLDERS:
-        for policy in of_kind(build(folder), "NetworkPolicy"):
+    everybody = list(pods(render(synchronizer={"shards": 2})))
+    for case, values in CASES.items():
+        for policy in of_kind(render(**values), "NetworkPolicy"):
             peers = [
                 peer
                 for way in ("ingress", "egress")
@@ -40,12 +27,12 @@ def test_every_network_policy_peer_matches_a_pod() -> None:
                 if "podSelector" in peer and "namespaceSelector" not in peer
             ]
             for peer in peers:
-                assert any(x.matches(peer["podSelector"]) for x in everybody), (folder, policy)
+                assert any(x.matches(peer["podSelector"]) for x in everybody), (case, policy)
 
 
-@pytest.mark.parametrize("folder", FOLDERS)
-def test_everything_is_denied_first(folder: str) -> None:
-    resources = build(folder)
+@pytest.mark.parametrize("case", CASES)
+def test_everything_is_denied_first(case: str) -> None:
+    resources = render(**CASES[case])
     spec = find(resources, "NetworkPolicy", "deny-all")["spec"]
     assert sorted(spec["policyTypes"]) == ["Egress", "Ingress"]
     assert not {"ingress", "egress"} & {*spec}
@@ -58,7 +45,7 @@ def pod_of(resources: list[Resource], component: str) -> Any:
 
 
 def learner_job(resources: list[Resource]) -> Any:
-    return jobs_of(find(resources, "Job", "learner"))[0]
+    return jobs_of(find(resources, "Job", "learner-0"))[0]
 
 
 def service(resources: list[Resource], name: str = "synchronizer-0") -> Any:
@@ -109,11 +96,11 @@ BREAKS: dict[str, tuple[str, Break]] = {
         "ports",
         lambda x: find(x, "NetworkPolicy", "learner")["spec"]["egress"].append({}),
     ),
-    "Job/learner may run as root": (
+    "Job/learner-0 may run as root": (
         "hardening",
         lambda x: pod_of(x, "learner")["securityContext"].pop("runAsUser"),
     ),
-    "Job/learner/prepare is not hardened": (
+    "Job/learner-0/prepare is not hardened": (
         "hardening",
         lambda x: pod_of(x, "learner")["initContainers"][-1].pop("securityContext"),
     ),
@@ -121,7 +108,7 @@ BREAKS: dict[str, tuple[str, Break]] = {
         "hardening",
         lambda x: pod_of(x, "redis")["containers"][0].update(image="redis"),
     ),
-    "Job/learner/learner asks for more cpu than it may have": (
+    "Job/learner-0/learner asks for more cpu than it may have": (
         "bounds",
         lambda x: pod_of(x, "learner")["containers"][0]["resources"]["requests"].update(cpu="99"),
     ),
@@ -137,33 +124,33 @@ BREAKS: dict[str, tuple[str, Break]] = {
         "budgets",
         lambda x: (budget(x).pop("maxUnavailable"), budget(x).update(minAvailable=1)),
     ),
-    "PodDisruptionBudget/redis holds up every drain of a node of Job/learner": (
+    "PodDisruptionBudget/redis holds up every drain of a node of Job/learner-0": (
         "budgets",
         lambda x: budget(x).update(
             selector={"matchLabels": {"app.kubernetes.io/component": "learner"}}
         ),
     ),
-    "Job/learner: there is no ConfigMap run": (
+    "Job/learner-0: there is no ConfigMap run": (
         "references",
         lambda x: x.remove(find(x, "ConfigMap", "run")),
     ),
-    "Job/learner: ConfigMap learner has no PACE": (
+    "StatefulSet/redis: Secret synchronizer has no redis-password": (
         "references",
-        lambda x: find(x, "ConfigMap", "learner")["data"].pop("PACE"),
+        lambda x: find(x, "Secret", "synchronizer")["data"].pop("redis-password"),
     ),
     "StatefulSet/redis: there is no Secret redis-tls": (
         "references",
         lambda x: x.remove(find(x, "Certificate", "redis")),
     ),
-    "Job/learner: there is no account learner": (
+    "Job/learner-0: there is no account learner": (
         "references",
         lambda x: x.remove(find(x, "ServiceAccount", "learner")),
     ),
-    "Job/learner: there is no volume tls": (
+    "Job/learner-0: there is no volume tls": (
         "references",
-        lambda x: pod_of(x, "learner")["volumes"].pop(0),
+        lambda x: pod_of(x, "learner")["volumes"].pop(2),
     ),
-    "Job/learner/learner: DILOCO_LEARNER_ID needs LEARNER_INDEX before it": (
+    "Job/learner-0/learner: DILOCO_LEARNER_ID needs LEARNER_INDEX before it": (
         "references",
         lambda x: pod_of(x, "learner")["containers"][0]["env"].reverse(),
     ),
@@ -193,15 +180,15 @@ BREAKS: dict[str, tuple[str, Break]] = {
         "rights",
         lambda x: x.append(role("ClusterRole", resources=["pods"], verbs=["get"])),
     ),
-    "Job/learner: a disruption counts as a failure": (
+    "Job/learner-0: a disruption counts as a failure": (
         "failure_policies",
         lambda x: learner_job(x)["podFailurePolicy"]["rules"].reverse(),
     ),
-    "Job/learner: exit codes [80, 65, 64] are not in order": (
+    "Job/learner-0: exit codes [80, 65, 64] are not in order": (
         "failure_policies",
         lambda x: learner_job(x)["podFailurePolicy"]["rules"][1]["onExitCodes"]["values"].reverse(),
     ),
-    "Job/learner: FailIndex needs backoffLimitPerIndex": (
+    "Job/learner-0: FailIndex needs backoffLimitPerIndex": (
         "failure_policies",
         lambda x: learner_job(x).pop("backoffLimitPerIndex"),
     ),
@@ -211,6 +198,7 @@ BREAKS: dict[str, tuple[str, Break]] = {
 @pytest.mark.parametrize("what", BREAKS)
 def test_inconsistent_manifests_are_caught(what: str) -> None:
     check, broken = BREAKS[what]
-    resources = build("tests/tls-monitoring")
+    resources = with_plain_names(render(**CERT_MANAGER, **MONITORING, caretaker={"enabled": False}))
+    assert what not in list(getattr(k8s_checks, check)(resources))
     broken(resources)
     assert what in list(getattr(k8s_checks, check)(resources))

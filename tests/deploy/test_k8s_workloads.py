@@ -1,4 +1,4 @@
-"""k8s/ runs on slow, small and strict clusters, and each check catches what it is for."""
+"""Each check of the workloads catches its fault in a release of the chart."""
 
 from __future__ import annotations
 
@@ -8,24 +8,11 @@ from typing import Any
 import pytest
 
 from tests.support.deploy import k8s_workload_checks as checks
-from tests.support.deploy.manifests import (
-    FOLDERS,
-    Resource,
-    build,
-    find,
-    jobs_of,
-    of_kind,
-    pods,
-)
+from tests.support.deploy.chart import render, with_plain_names
+from tests.support.deploy.chart_values import CERT_MANAGER
+from tests.support.deploy.manifests import Resource, example, find, jobs_of, of_kind, pods
 
 pytestmark = pytest.mark.integration
-
-
-@pytest.mark.parametrize("folder", FOLDERS)
-def test_workloads_run_on_clusters_that_are_not_at_their_best(folder: str) -> None:
-    resources = build(folder)
-    found = [what for check in checks.CHECKS for what in check(resources)]
-    assert not found, "\n".join(found)
 
 
 def pod(resources: list[Resource], role: str) -> Any:
@@ -41,13 +28,13 @@ def spec(resources: list[Resource], kind: str, name: str) -> Any:
 
 
 def job(resources: list[Resource]) -> Any:
-    return jobs_of(find(resources, "Job", "learner"))[0]
+    return jobs_of(find(resources, "Job", "learner-0"))[0]
 
 
 SYNCHRONIZER = "StatefulSet/synchronizer/synchronizer"
 Break = Callable[[list[Resource]], object]
 BREAKS: dict[str, tuple[Callable[[list[Resource]], Any], Break]] = {
-    "Job/learner/prepare looks for its image elsewhere though its node has it": (
+    "Job/learner-0/prepare looks for its image elsewhere though its node has it": (
         checks.starting,
         lambda x: pod(x, "learner")["initContainers"][-1].update(imagePullPolicy="Always"),
     ),
@@ -59,7 +46,7 @@ BREAKS: dict[str, tuple[Callable[[list[Resource]], Any], Break]] = {
         checks.starting,
         lambda x: pod(x, "evaluator").pop("shareProcessNamespace"),
     ),
-    "Job/learner has no priority, or one that nobody makes": (
+    "Job/learner-0 has no priority, or one that nobody makes": (
         checks.starting,
         lambda x: [x.remove(y) for y in of_kind(x, "PriorityClass")],
     ),
@@ -71,7 +58,7 @@ BREAKS: dict[str, tuple[Callable[[list[Resource]], Any], Break]] = {
         checks.probes,
         lambda x: container(x, "evaluator").pop("readinessProbe"),
     ),
-    "Job/learner/learner would lose its work for being slow": (
+    "Job/learner-0/learner would lose its work for being slow": (
         checks.probes,
         lambda x: container(x, "learner").update(livenessProbe={"exec": {"command": ["true"]}}),
     ),
@@ -121,9 +108,9 @@ BREAKS: dict[str, tuple[Callable[[list[Resource]], Any], Break]] = {
         checks.stateful,
         lambda x: spec(x, "Service", "synchronizer-0").pop("publishNotReadyAddresses"),
     ),
-    "Job/learner: volume tmp may fill its node": (
+    "Job/learner-0: volume tmp may fill its node": (
         checks.volumes,
-        lambda x: pod(x, "learner")["volumes"][-1].update(emptyDir={}),
+        lambda x: pod(x, "learner")["volumes"][1].update(emptyDir={}),
     ),
     "StatefulSet/synchronizer: volume key is readable for others": (
         checks.volumes,
@@ -140,11 +127,11 @@ BREAKS: dict[str, tuple[Callable[[list[Resource]], Any], Break]] = {
         checks.volumes,
         lambda x: [y.pop("readOnly", None) for y in container(x, "synchronizer")["volumeMounts"]],
     ),
-    "Job/learner is not spread over nodes and zones": (
+    "Job/learner-0 is not spread over nodes and zones": (
         checks.spreading,
         lambda x: pod(x, "learner")["topologySpreadConstraints"].pop(),
     ),
-    "Job/learner is not spread where nodes have no zone": (
+    "Job/learner-0 is not spread where nodes have no zone": (
         checks.spreading,
         lambda x: pod(x, "learner").pop("affinity"),
     ),
@@ -152,15 +139,15 @@ BREAKS: dict[str, tuple[Callable[[list[Resource]], Any], Break]] = {
         checks.spreading,
         lambda x: pod(x, "redis").pop("affinity"),
     ),
-    "Job/learner starts a learner whose pod has not ended": (
+    "Job/learner-0 starts a learner whose pod has not ended": (
         checks.jobs,
         lambda x: job(x).pop("podReplacementPolicy"),
     ),
-    "Job/learner: its pods do not know which learner they are": (
+    "Job/learner-0: its pods do not know which learner they are": (
         checks.jobs,
         lambda x: job(x).pop("completionMode"),
     ),
-    "Job/learner: a rule is about other codes than it names": (
+    "Job/learner-0: a rule is about other codes than it names": (
         checks.jobs,
         lambda x: job(x)["podFailurePolicy"]["rules"][1]["onExitCodes"].update(operator="NotIn"),
     ),
@@ -172,7 +159,7 @@ BREAKS: dict[str, tuple[Callable[[list[Resource]], Any], Break]] = {
         checks.accounts,
         lambda x: x.remove(find(x, "ServiceAccount", "diloco-chaos")),
     ),
-    "port 50051 from Job/learner to StatefulSet/synchronizer is open at one end alone": (
+    "port 50051 from Job/learner-0 to StatefulSet/synchronizer is open at one end alone": (
         checks.both_ends,
         lambda x: x.remove(find(x, "NetworkPolicy", "learner")),
     ),
@@ -199,10 +186,10 @@ BREAKS: dict[str, tuple[Callable[[list[Resource]], Any], Break]] = {
         lambda x: [y.update(value="/var/lib/diloco/store") for y in
                    container(x, "synchronizer")["env"] if y["name"] == "DILOCO_STORE"],
     ),
-    "Job/learner/learner: /etc/diloco/tls/1/tls.key is in no volume": (
+    "Job/learner-0/learner: /etc/diloco/tls/0/tls.key is in no volume": (
         checks.files,
-        lambda x: [y["projected"]["sources"].pop(1) for y in pod(x, "learner")["volumes"]
-                   if "projected" in y],
+        lambda x: [y["projected"]["sources"][0]["secret"]["items"].pop(1)
+                   for y in pod(x, "learner")["volumes"] if "projected" in y],
     ),
     "StatefulSet/redis/redis: /etc/redis-tls/tls.crt is in no volume": (
         checks.files,
@@ -219,6 +206,9 @@ BREAKS: dict[str, tuple[Callable[[list[Resource]], Any], Break]] = {
 @pytest.mark.parametrize("what", BREAKS)
 def test_workloads_that_would_not_run_are_caught(what: str) -> None:
     check, broken = BREAKS[what]
-    resources = build("tests/tls" if check is checks.files else "tests/local-chaos")
+    values = CERT_MANAGER | {"priorityClasses": True, "caretaker": {"enabled": False}}
+    resources = with_plain_names(render(**values))
+    resources += example("chaos/access.yaml") + example("chaos/nodes.yaml")
+    assert list(check(resources)) == []
     broken(resources)
     assert what in list(check(resources))

@@ -35,7 +35,7 @@ FOLDER = ROOT / "compose" / "observability"
 OPERATIONS = (ROOT / "docs/operations.md").read_text(encoding="utf-8")
 REFERENCE = (ROOT / "docs/reference.md").read_text(encoding="utf-8")
 RULES_TEST = Path(__file__).with_name("alert_cases.yml")
-DASHBOARD = json.loads((FOLDER / "grafana/dashboards/decoupled-diloco.json").read_text())
+DASHBOARD = json.loads((ROOT / "k8s/chart/files/dashboard.json").read_text())
 ALERTS = [
     rule
     for group in yaml.safe_load((FOLDER / "alerts.yml").read_text())["groups"]

@@ -46,7 +46,7 @@ _NEVER: Final[Mapping[FaultKind, str]] = {
     **dict.fromkeys(
         (FaultKind.LATENCY, FaultKind.BANDWIDTH, FaultKind.LOSS),
         "a NetworkPolicy cannot shape traffic; use the manifests for Chaos "
-        "Mesh in k8s/components/chaos/mesh, or another injector",
+        "Mesh in k8s/examples/chaos/mesh, or another injector",
     ),
 }
 _SCALED: Final = "statefulsets"
@@ -146,11 +146,7 @@ class KubernetesInjector(Injector):
             ]
         if not lacking:
             return ""
-        extra = "-nodes" if any("nodes" in x for x in lacking) else ""
-        return (
-            f"no permission to {', '.join(lacking)} in {cluster.where}; see "
-            f"k8s/components/chaos{extra}"
-        )
+        return f"no permission to {', '.join(lacking)} in {cluster.where}; see k8s/examples/chaos"
 
     def _freeze_refusal(self, fault: Fault) -> str:
         """Returns a message if a possible target cannot be frozen; otherwise empty."""
@@ -159,7 +155,7 @@ class KubernetesInjector(Injector):
             if not shares_processes(pod):
                 return (
                     f"the process of {name} is PID 1 of its container, which ignores "
-                    "signals from within; set shareProcessNamespace (k8s/components/chaos)"
+                    "signals from within; set shareProcessNamespace in its podSpec"
                 )
         return ""
 

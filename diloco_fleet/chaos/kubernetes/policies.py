@@ -58,8 +58,7 @@ class PolicyBarrier:
         lacking = [f"{x} {what}" for x, what, of in RIGHTS if not cluster.may(x, what, group=of)]
         if lacking:
             return (
-                f"no permission to {', '.join(lacking)} in {cluster.where}; see "
-                "k8s/components/chaos"
+                f"no permission to {', '.join(lacking)} in {cluster.where}; see k8s/examples/chaos"
             )
         pods = self._fleet.pods(self._fleet.names_in(cluster)).values()
         labels = [pod["metadata"].get("labels") or {} for pod in pods]
@@ -73,7 +72,7 @@ class PolicyBarrier:
             ):
                 return (
                     f"NetworkPolicy {name} in {cluster.where} must not select pods with the label "
-                    f"{CUT}, or traffic would cross the partition; k8s/components/chaos shows how"
+                    f"{CUT}, or traffic would cross the partition; the chart's policies show how"
                 )
         return ""
 

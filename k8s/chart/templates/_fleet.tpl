@@ -6,14 +6,14 @@
 {{- define "diloco.hasShards" }}{{ if gt (int .Values.synchronizer.shards) 1 }}true{{ end }}{{ end }}
 {{- define "diloco.hasRedis" }}{{ if and (include "diloco.hasHub" .) (not .Values.redis.external.url) }}true{{ end }}{{ end }}
 {{- define "diloco.hasEvaluator" }}{{ if and (include "diloco.hasHub" .) .Values.evaluator.enabled }}true{{ end }}{{ end }}
-{{- define "diloco.hasRelay" }}{{ if and (include "diloco.hasLearners" .) (.Values.relay).enabled }}true{{ end }}{{ end }}
-{{- define "diloco.hasTotalTokens" }}{{ if ne (toString ((.Values.run).total_tokens | default 0)) "0" }}true{{ end }}{{ end }}
+{{- define "diloco.hasRelay" }}{{ if and (include "diloco.hasLearners" .) .Values.relay.enabled }}true{{ end }}{{ end }}
+{{- define "diloco.hasTotalTokens" }}{{ if ne (toString (.Values.run.total_tokens | default 0)) "0" }}true{{ end }}{{ end }}
 {{- define "diloco.pinsHosts" }}{{ if and (eq .Values.role "all") .Values.redis.sentinel }}true{{ end }}{{ end }}
 {{- define "diloco.secretName" }}{{ .Values.existingSecret | default "synchronizer" }}{{ end }}
 {{- define "diloco.hasOwnSecret" }}{{ if and (include "diloco.hasHub" .) (not .Values.existingSecret) }}true{{ end }}{{ end }}
-{{- define "diloco.hasCaretaker" }}{{ if (.Values.caretaker).enabled }}true{{ end }}{{ end }}
-{{- define "diloco.isRouted" }}{{ if (.Values.router).enabled }}true{{ end }}{{ end }}
-{{- define "diloco.standbyDatacenter" }}{{ (.Values.standby).datacenter | default "" }}{{ end }}
+{{- define "diloco.hasCaretaker" }}{{ if .Values.caretaker.enabled }}true{{ end }}{{ end }}
+{{- define "diloco.isRouted" }}{{ if .Values.router.enabled }}true{{ end }}{{ end }}
+{{- define "diloco.standbyDatacenter" }}{{ .Values.standby.datacenter }}{{ end }}
 {{- define "diloco.hasStandby" }}{{ if and (eq .Values.role "datacenter") (eq .Values.datacenter (include "diloco.standbyDatacenter" .)) }}true{{ end }}{{ end }}
 {{- define "diloco.hasSynchronizers" }}{{ or (include "diloco.hasHub" .) (include "diloco.hasStandby" .) }}{{ end }}
 {{- define "diloco.addresses" }}{{ include "diloco.allSynchronizers" . | fromJsonArray | join ":50051," }}:50051{{ end }}
@@ -40,13 +40,10 @@
 {{- ternary (dict .Values.datacenter .Values.learners) .Values.datacenters (eq .Values.role "all") | toJson }}
 {{- end }}
 
-{{/* `helm upgrade --reuse-values` renders with the defaults of a chart that may have had no relay. */}}
-{{- define "diloco.relayReplicas" }}{{ .Values.relay.replicas | default 1 | int }}{{ end }}
-
 {{/* The names at which learners dial their relays, as JSON. Arguments: the root context, datacenter. */}}
 {{- define "diloco.relayHosts" }}
 {{- $hosts := list }}
-{{- range include "diloco.relayReplicas" (first .) | int | until }}{{ $hosts = append $hosts (printf "relay-%s-%d" (last $) .) }}{{ end }}
+{{- range int (first .).Values.relay.replicas | until }}{{ $hosts = append $hosts (printf "relay-%s-%d" (last $) .) }}{{ end }}
 {{- toJson $hosts }}
 {{- end }}
 
@@ -85,6 +82,13 @@
 {{- if and (include "diloco.hasTotalTokens" .) (eq (get $variables "DILOCO_TOTAL_GLOBAL_STEPS") "800") }}
 {{- $_ := unset $variables "DILOCO_TOTAL_GLOBAL_STEPS" }}
 {{- end }}
+{{- toJson $variables }}
+{{- end }}
+
+{{/* The data of ConfigMap `run`, in JSON. */}}
+{{- define "diloco.runVariables" }}
+{{- $variables := include "diloco.settings" . | fromJson }}
+{{- with include "diloco.command" . }}{{ $_ := set $variables "DILOCO_COMMAND" . }}{{ end }}
 {{- toJson $variables }}
 {{- end }}
 

@@ -1,4 +1,4 @@
-{{/* Parts that the workloads share. The comments in k8s/base give the reasons for their fields. */}}
+{{/* Parts that the workloads share. */}}
 
 {{/* Arguments: the root context, name, component. An empty component leaves that label out. */}}
 {{- define "diloco.metadata" }}
@@ -39,17 +39,20 @@ automountServiceAccountToken: false
 {{- $root := index . 0 }}
 {{- $component := index . 1 }}
 {{- $own := index . 2 }}
-{{- $graces := dict "redis" 30 "evaluator" 120 "learner" (add 10 (include "diloco.stopTimeout" $root)) }}
+{{- $graces := dict "redis" 30 "evaluator" 120 "learner" (add 10 (int $root.Values.learner.stopTimeoutSeconds)) }}
 {{- $user := ternary 999 10001 (eq $component "redis") -}}
 serviceAccountName: {{ $component }}
 automountServiceAccountToken: {{ eq $component "caretaker" }}
+{{- /* A Service called diloco-... would become variables DILOCO_..., which no setting knows. */}}
 enableServiceLinks: false
 {{- if ne $component "redis" }}
+{{- /* PID 1 ignores SIGTERM until it has a handler. With the pause container as PID 1, a stop works at once. */}}
 shareProcessNamespace: true
 {{- end }}
 {{- if $root.Values.priorityClasses }}
 priorityClassName: {{ $root.Release.Namespace }}-{{ ternary "learner" "synchronizer" (has $component (list "learner" "evaluator")) }}
 {{- end }}
+{{- /* The default exceeds drain_s, so that a leader finishes its rounds and releases its lease. */}}
 terminationGracePeriodSeconds: {{ $own.graceSeconds | default (get $graces $component) | default 60 | int }}
 securityContext:
   runAsNonRoot: true
@@ -277,6 +280,14 @@ volumeClaimTemplates:
 {{/*
 A Job's rules for exit codes. Arguments: the action after a permanent failure, and its codes.
 The Job needs backoffLimitPerIndex, which keeps its back-off on the pods, where the caretaker clears it.
+
+A replacement starts only after the old pod is gone, so two pods never share a learner id. The first
+matching rule applies:
+  1. A pod that was evicted, drained or preempted, or whose node was lost, has not failed.
+  2. A restart would fail again after 64 (bad settings) or 65 (wrong model, corpus or run, or fenced).
+     A custom training loop exits with 80 when an operator drains it.
+  3. 75 means no leader within join_timeout_s, and 143 is SIGTERM, as from `kubectl delete pod`.
+Other codes count towards the limit: 70 (internal), 74 (disk) and 137 (killed, as for lack of memory).
 */}}
 {{- define "diloco.failurePolicy" -}}
 podReplacementPolicy: Failed

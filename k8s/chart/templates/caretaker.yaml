@@ -19,7 +19,7 @@ volumeMounts:
 {{- end }}
 
 {{- define "diloco.caretakerDeployment" }}
-{{- $own := .Values.caretaker | default dict -}}
+{{- $own := .Values.caretaker -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -48,7 +48,7 @@ spec:
 {{- end }}
 
 {{- if include "diloco.hasCaretaker" . }}
-{{- $own := .Values.caretaker | default dict }}
+{{- $own := .Values.caretaker }}
 {{ include "diloco.customized" (list . $own (include "diloco.caretakerDeployment" .)) }}
 ---
 {{ include "diloco.serviceAccount" (list . "caretaker" $own) }}

@@ -76,7 +76,7 @@ spec:
 {{- $secret := printf "%slearner-tls-%d" (ternary (print $datacenter "-") "" (eq $.Values.role "hub")) . }}
 {{- include "diloco.certificate" (dict "root" $ "name" (print "learner-" $id) "secret" $secret "identity" (print "learner/" $id)) }}
 {{- end }}
-{{- if ($.Values.relay).enabled }}
+{{- if $.Values.relay.enabled }}
 {{- $hosts := include "diloco.relayHosts" (list $ $datacenter) | fromJsonArray }}
 {{- include "diloco.certificate" (dict "root" $ "name" (print "relay-" $datacenter) "identity" (print "relay/" $datacenter) "hosts" $hosts) }}
 {{- end }}

@@ -1,11 +1,9 @@
-{{- $settings := include "diloco.settings" . | fromJson }}
-{{- with include "diloco.command" . }}{{ $_ := set $settings "DILOCO_COMMAND" . }}{{ end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
   {{- include "diloco.metadata" (list . "run" "") | nindent 2 }}
 data:
-  {{- toYaml $settings | nindent 2 }}
+  {{- include "diloco.runVariables" . | fromJson | toYaml | nindent 2 }}
 {{- if include "diloco.hasOwnSecret" . }}
 {{- $kept := (lookup "v1" "Secret" .Release.Namespace "synchronizer").data | default dict }}
 ---

@@ -1,6 +1,6 @@
 {{/* GiB in /tmp beyond small files: a downloaded checkpoint, and a command's compiled kernels. */}}
 {{- define "diloco.tmpGi" }}
-{{- add (include "diloco.downloadGi" .) (ternary (include "diloco.compileCacheGi" .) 0 (not (empty .Values.command)) | int) }}
+{{- add (include "diloco.downloadGi" .) (ternary (int .Values.learner.compileCacheGi) 0 (not (empty .Values.command)) | int) }}
 {{- end }}
 
 {{- define "diloco.cpuLearnerResources" -}}
@@ -60,17 +60,7 @@ volumeMounts:
 {{- $metricsPort := ternary 29480 8080 (empty $own.hostNetwork | not) -}}
 name: learner
 image: {{ $v.image | quote }}
-{{- if $v.command }}
 command: [diloco-learner, train]
-{{- else }}
-# The shipped trainer of release 0.2.0 refuses variables that it does not know.
-command: [sh, -c]
-args:
-  - |
-    diloco-learner train --help | grep -q -e --step-timeout-s ||
-      unset DILOCO_CHECKPOINTS DILOCO_STEP_TIMEOUT_S DILOCO_STOP_TIMEOUT_S
-    exec diloco-learner train
-{{- end }}
 env:
   - {name: LEARNER_INDEX, value: "{{ .index }}"}
   - {name: DILOCO_LEARNER_ID, value: "{{ $v.datacenter }}-$(LEARNER_INDEX)"}
@@ -80,9 +70,8 @@ env:
   {{- end }}
   - {name: DILOCO_RUN_DIR, value: /var/lib/diloco/run}
   - {name: DILOCO_METRICS_ADDRESS, value: "0.0.0.0:{{ $metricsPort }}"}
+  {{- /* `diloco drain` then completes the learner's Job, instead of failing it. */}}
   - {name: DILOCO_DRAINED_EXIT_CODE, value: "0"}
-  # For the probe. It is no flag, which an image of release 0.7.0 would refuse.
-  - {name: HEALTH_NEEDS_STEP, value: "true"}
   {{- include "diloco.stateVariables" .root | nindent 2 }}
   - {name: OMP_NUM_THREADS, value: "1"}
   {{- if include "diloco.pinsHosts" .root }}
@@ -132,13 +121,17 @@ ports:
   # The scheduler then avoids nodes on which another pod has torchrun's port.
   - {name: rendezvous, containerPort: 29500}
   {{- end }}
+{{- /*
+Ready means a recent step. There is no liveness probe: a partitioned learner waits when its leased
+data runs out, and a restart would discard its work.
+*/}}
 readinessProbe:
   exec:
     command:
       - sh
       - -c
       # Only an island's first pod writes a journal.
-      - {{ if $isSpread }}test "$PET_NODE_RANK" != 0 || {{ end }}diloco-health writing /var/lib/diloco/run --name="$DILOCO_LEARNER_ID" --max-age={{ int $own.maxStepSeconds }}
+      - {{ if $isSpread }}test "$PET_NODE_RANK" != 0 || {{ end }}diloco-health writing /var/lib/diloco/run --name="$DILOCO_LEARNER_ID" --max-age={{ int $own.maxStepSeconds }} --stepped
   initialDelaySeconds: 10
   periodSeconds: 20
   timeoutSeconds: 15
@@ -188,6 +181,7 @@ template:
     labels:
       {{- include "diloco.labels" "learner" | nindent 6 }}
       decoupled-diloco/datacenter: {{ $v.datacenter | quote }}
+      decoupled-diloco/learner-index: "{{ .index }}"
     {{- with $own.podAnnotations }}
     annotations: {{ toJson . }}
     {{- end }}
@@ -209,6 +203,7 @@ template:
               matchLabels: {batch.kubernetes.io/job-name: {{ quote .job }}}
     {{- end }}
     {{- else }}
+    {{- /* For nodes without a zone, where the scheduler ignores both spread constraints below. */}}
     affinity:
       podAntiAffinity:
         preferredDuringSchedulingIgnoredDuringExecution:
@@ -280,7 +275,7 @@ template:
 {{- $name := printf "learner-%d-%s" $index $digest }}
 {{- if include "diloco.hasCheckpointClaims" $ }}
 ---
-{{ include "diloco.keptClaim" (dict "root" $ "name" (print "checkpoints-learner-" $index) "component" "learner" "size" (include "diloco.checkpointStorage" $) "value" "checkpoints.storage" "live" $claims) }}
+{{ include "diloco.keptClaim" (dict "root" $ "name" (print "checkpoints-learner-" $index) "component" "learner" "size" $.Values.checkpoints.storage "value" "checkpoints.storage" "live" $claims) }}
 {{- end }}
 ---
 # Each learner is a Job, because Kueue admits and evicts whole Jobs. A Job is immutable, so its name

@@ -11,6 +11,16 @@ metadata:
 spec:
 {{- end }}
 
+{{- /*
+One group of the alert rules. In a cluster without the hub, those of the synchronizers would report a
+missing leader. Arguments: the root context, the group's name.
+*/}}
+{{- define "diloco.alerts" }}
+{{- range ((first .).Files.Get "files/alerts.yml" | fromYaml).groups }}
+{{- if eq .name (last $) }}{{ dict "groups" (list .) | toYaml }}{{ end }}
+{{- end }}
+{{- end }}
+
 {{- if and .Values.monitoring.enabled (include "diloco.hasHub" .) }}
 {{- include "diloco.monitor" (list . "ServiceMonitor" "synchronizer") }}
   jobLabel: app.kubernetes.io/component
@@ -21,7 +31,7 @@ spec:
   endpoints:
     - {port: http, path: /metrics, interval: 15s, scrapeTimeout: 10s}
 {{- include "diloco.monitor" (list . "PrometheusRule" "decoupled-diloco-synchronizer") }}
-  {{- (.Files.Get "files/synchronizer-alerts.yaml" | fromYaml).spec | toYaml | nindent 2 }}
+  {{- include "diloco.alerts" (list . "decoupled-diloco-synchronizer") | nindent 2 }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -50,5 +60,5 @@ data:
           regex: "0"
       {{- end }}
 {{- include "diloco.monitor" (list . "PrometheusRule" "decoupled-diloco-learner") }}
-  {{- (.Files.Get "files/learner-alerts.yaml" | fromYaml).spec | toYaml | nindent 2 }}
+  {{- include "diloco.alerts" (list . "decoupled-diloco-learner") | nindent 2 }}
 {{- end }}

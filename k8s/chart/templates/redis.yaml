@@ -81,6 +81,7 @@ spec:
 ---
 {{ include "diloco.serviceAccount" (list . "redis" $own) }}
 ---
+# With one replica, `minAvailable: 1` would hold up every drain of its node.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

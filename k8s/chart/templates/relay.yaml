@@ -59,7 +59,7 @@ metadata:
   {{- include "diloco.metadata" (list . $name "relay") | nindent 2 }}
 spec:
   serviceName: {{ $name }}
-  replicas: {{ include "diloco.relayReplicas" . }}
+  replicas: {{ int .Values.relay.replicas }}
   podManagementPolicy: Parallel
   selector:
     matchLabels:

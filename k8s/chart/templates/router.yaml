@@ -48,7 +48,7 @@ backend {{ $host }}:{{ . }}
 {{- $ports := include "diloco.portsOf" (include "diloco.ownRoutes" .) | fromJson }}
 {{- $probed := keys $ports | sortAlpha | first -}}
 name: router
-image: {{ .Values.router.image | default "haproxy:3.2" | quote }}
+image: {{ .Values.router.image | quote }}
 command: [sh, -c]
 # By default it would start a thread for each core of the node.
 args:
@@ -92,7 +92,7 @@ kind: Deployment
 metadata:
   {{- include "diloco.metadata" (list . "router" "router") | nindent 2 }}
 spec:
-  replicas: {{ $own.replicas | default 2 | int }}
+  replicas: {{ int $own.replicas }}
   selector:
     matchLabels:
       {{- include "diloco.selector" "router" | nindent 6 }}

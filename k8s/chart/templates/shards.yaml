@@ -4,6 +4,7 @@ image: {{ include "diloco.synchronizerImage" . | quote }}
 command: [diloco-synchronizer, shard]
 env:
   - {name: DILOCO_ADDRESS, value: "0.0.0.0:50051"}
+  {{- /* For probes, which have no certificate. */}}
   - {name: DILOCO_HEALTH_ADDRESS, value: "0.0.0.0:50052"}
   - {name: DILOCO_STORE, value: /var/lib/diloco/state/store}
   - {name: OMP_NUM_THREADS, value: "1"}
@@ -20,6 +21,10 @@ startupProbe:
   failureThreshold: 120
 readinessProbe:
   grpc: {port: 50052}
+  {{- /*
+  Longer than the synchronizer's probe needs to notice the restart, so that the disruption budget
+  never counts both as ready too early.
+  */}}
   initialDelaySeconds: 20
   periodSeconds: 5
   timeoutSeconds: 5
@@ -70,6 +75,7 @@ spec:
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
+            {{- /* Merging pauses while a lost node holds parts of both replicas. */}}
             {{- range list "decoupled-diloco/shard-of" "statefulset.kubernetes.io/pod-name" }}
             - weight: 100
               podAffinityTerm:
@@ -78,6 +84,7 @@ spec:
                   matchExpressions:
                     - {key: {{ . }}, operator: In, values: [{{ $other }}]}
             {{- end }}
+            {{- /* A shard adds bandwidth only with a link of its own. */}}
             - weight: 20
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname

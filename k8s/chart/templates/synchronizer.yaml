@@ -1,16 +1,19 @@
 {{- define "diloco.synchronizerImage" }}{{ .Values.synchronizer.image | default .Values.image }}{{ end }}
 
+{{- /*
+Enough for 45M parameters; docs/scale-out.md has the formulas. The request equals the limit, so that
+a node's memory pressure does not evict the leader.
+*/}}
 {{- define "diloco.synchronizerResources" -}}
 requests: {cpu: 500m, memory: 1536Mi, ephemeral-storage: 512Mi}
 limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: 4Gi}
 {{- end }}
 
-{{- /* A synchronizer needs no copy of a prepared corpus. An image of release 0.2.0 lacks the flag. */}}
+{{- /* A synchronizer needs no copy of a prepared corpus. */}}
 {{- define "diloco.prepareSettings" }}
 {{- $container := include "diloco.prepare" (list (include "diloco.synchronizerImage" .) (include "diloco.synchronizerResources" .)) | fromYaml }}
 {{- if (.Values.trainer).data }}
-{{- $flag := "$(diloco prepare --help | grep -o -m1 -e --settings-only)" }}
-{{- $_ := set $container "command" (list "sh" "-c" (printf "exec %s %s" (join " " $container.command) $flag)) }}
+{{- $_ := set $container "command" (append $container.command "--settings-only") }}
 {{- end }}
 {{- toYaml $container }}
 {{- end }}
@@ -94,6 +97,11 @@ env:
 ports:
   - {name: grpc, containerPort: 50051}
   - {name: http, containerPort: 8080}
+{{- /*
+Liveness passes from the first second, even while a large store is loading. It checks neither Redis
+nor the disk, since a restart mends neither. The leader and an in-sync standby are ready, unless their
+disk hangs. A drain or an update waits for that before it takes the other pod.
+*/}}
 startupProbe:
   httpGet: {path: /healthz, port: http}
   periodSeconds: 5
@@ -152,7 +160,9 @@ spec:
   {{- else }}
   replicas: 2
   {{- end }}
+  {{- /* After a cold start, neither leads or is ready before it has heard from the other, so both start at once. */}}
   podManagementPolicy: Parallel
+  {{- /* A rolling update replaces the second pod only after the first has stayed in sync. */}}
   minReadySeconds: 10
   selector:
     matchLabels:
@@ -172,6 +182,7 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             - {{ include "diloco.nodesOf" "synchronizer" | fromYaml | toJson }}
           {{- end }}
+          {{- /* A lost node should take only one synchronizer, or Redis. */}}
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
@@ -180,6 +191,7 @@ spec:
               podAffinityTerm:
                 {{- include "diloco.nodesOf" "redis" | nindent 16 }}
       topologySpreadConstraints:
+        {{- /* On separate nodes, as long as there are two that take pods. */}}
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: DoNotSchedule
@@ -262,6 +274,7 @@ spec:
     - {name: http, port: 8080, targetPort: http}
 {{- range $name := include "diloco.ownSynchronizers" . | fromJsonArray }}
 ---
+# Clients ask each synchronizer whether it leads, so each has a Service, also while it is not ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -284,6 +297,8 @@ spec:
 ---
 {{ include "diloco.serviceAccount" (list . "synchronizer" $own) }}
 ---
+# One budget covers synchronizers and shards. A synchronizer is not ready until its shards have caught
+# up, so a drain leaves the other replica alone until then. A pod that is not ready holds up no drain.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -8,10 +8,24 @@ An upgrade that cannot succeed must therefore fail here, before anything is appl
 {{- $fleet := "--selector app.kubernetes.io/part-of=decoupled-diloco" }}
 {{- $stop := printf "Stop it with `%s delete job,statefulset %s --cascade=foreground`, which keeps the stores, and try again" $kubectl $fleet }}
 
+{{- /* An install that takes over a run from plain manifests must not change a setting by omitting it. */}}
+{{- with (include "diloco.live" (list . "v1" "ConfigMap") | fromJson).run }}
+{{- if ne (dig "labels" "app.kubernetes.io/managed-by" "" .metadata) "Helm" }}
+{{- $variables := include "diloco.runVariables" $ | fromJson }}
+{{- $missing := list }}
+{{- range $name, $value := .data }}
+{{- if ne $value (get $variables $name) }}{{ $missing = append $missing (printf "%s=%q" $name $value) }}{{ end }}
+{{- end }}
+{{- with $missing }}
+{{- fail (printf "the run in this namespace has %s. Give the same text in run, trainer or command, or remove the variable with `%s edit configmap run`" (join ", " .) $kubectl) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- if include "diloco.hasSynchronizers" . }}
 {{- $sets := include "diloco.live" (list . "apps/v1" "StatefulSet") | fromJson }}
 {{- /* A branch may choose other data. */}}
-{{- if not ($v.snapshots).branchFrom }}
+{{- if not $v.snapshots.branchFrom }}
 {{- with (include "diloco.storedRun" . | default "{}" | fromJson).settings }}{{ include "diloco.checkFixedSettings" (list $ .) }}{{ end }}
 {{- end }}
 {{- with $sets.synchronizer }}

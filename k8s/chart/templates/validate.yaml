@@ -21,7 +21,7 @@
 {{- if not (regexMatch `^$|^rediss?(\+sentinel|\+cluster)?://\S+$` ($v.redis.external.url | default "")) }}
 {{- fail "redis.external.url is not a Redis URL; give one such as redis://host:6379, or see docs/redis.md" }}
 {{- end }}
-{{- range $value, $addresses := dict "hub.addresses" $v.hub.addresses "router.address" (compact (list ($v.router).address)) "standby.address" (compact (list ($v.standby).address)) }}
+{{- range $value, $addresses := dict "hub.addresses" $v.hub.addresses "router.address" (compact (list $v.router.address)) "standby.address" (compact (list $v.standby.address)) }}
 {{- range $addresses }}
 {{- if not (or (regexMatch `^[a-z0-9.-]*[a-z][a-z0-9.-]*$` .) (include "diloco.isIpAddress" .)) }}
 {{- fail (printf "%s has %q; give an IPv4 address or a DNS name in lower case, without a port" $value .) }}
@@ -31,7 +31,7 @@
 {{- if and $v.learner.hostNetwork $v.networkPolicy.enabled (not $v.networkPolicy.nodes) (or (eq $v.role "all") (include "diloco.hasRelay" .) (include "diloco.hasStandby" .)) }}
 {{- fail "the network policies would block learners with learner.hostNetwork; set networkPolicy.nodes to their nodes' networks, as in [10.0.0.0/16]" }}
 {{- end }}
-{{- $locations := dict "snapshots.location" (include "diloco.snapshots" .) "checkpoints.location" ($v.checkpoints).location "evaluator.uploadTo" $v.evaluator.uploadTo }}
+{{- $locations := dict "snapshots.location" (include "diloco.snapshots" .) "checkpoints.location" $v.checkpoints.location "evaluator.uploadTo" $v.evaluator.uploadTo }}
 {{- range $name, $location := $locations }}
 {{- if contains "://" ($location | default "") }}
 {{- if and $v.networkPolicy.enabled (not $v.networkPolicy.allowHttps) (not $v.networkPolicy.egress) }}
@@ -49,7 +49,7 @@
 {{- end }}
 {{- end }}
 {{- end }}
-{{- with ($v.snapshots).restore }}
+{{- with $v.snapshots.restore }}
 {{- if not (and (kindIs "string" .) (regexMatch `^\d+\.\d+$` .)) }}
 {{- fail "snapshots.restore must be a name from `diloco snapshot list`, in quotes, such as \"1.200\"" }}
 {{- end }}
@@ -57,7 +57,7 @@
 {{- fail "snapshots.restore needs snapshots.location, from which both synchronizers read the snapshot" }}
 {{- end }}
 {{- end }}
-{{- with ($v.snapshots).branchFrom }}
+{{- with $v.snapshots.branchFrom }}
 {{- if and (contains "://" .) $v.networkPolicy.enabled (not $v.networkPolicy.allowHttps) (not $v.networkPolicy.egress) }}
 {{- fail "the network policies would block snapshots.branchFrom; set networkPolicy.allowHttps or networkPolicy.egress" }}
 {{- end }}
@@ -118,7 +118,7 @@
 {{- if and $planned (eq (lower $run.DILOCO_DATA_MODE) "shards") (lt $planned (atoi (include "diloco.allLearners" .))) }}
 {{- fail "run.num_learners is below the number of learners, so some would get no data; remove it, or set run.data_mode to leases" }}
 {{- end }}
-{{- if and ($v.snapshots).skipData (ne (toString ($v.snapshots).skipData) "discarded") (ne (lower $run.DILOCO_DATA_MODE) "leases") }}
+{{- if and $v.snapshots.skipData (ne (toString $v.snapshots.skipData) "discarded") (ne (lower $run.DILOCO_DATA_MODE) "leases") }}
 {{- fail "a number in snapshots.skipData needs a run with run.data_mode leases; set it to discarded" }}
 {{- end }}
 {{- with $v.learner.minPods }}
@@ -162,7 +162,7 @@
   "synchronizer" (include "diloco.synchronizerSet" . | fromYaml).spec
   "evaluator" (include "diloco.evaluatorJob" . | fromYaml) }}
 {{- if include "diloco.hasRelay" . }}{{ $_ := set $specs "relay" (include "diloco.relaySet" . | fromYaml).spec }}{{ end }}
-{{- $resources := dict "synchronizer.shardResources" $v.synchronizer.shardResources "router.resources" ($v.router).resources "caretaker.resources" ($v.caretaker).resources }}
+{{- $resources := dict "synchronizer.shardResources" $v.synchronizer.shardResources "router.resources" $v.router.resources "caretaker.resources" $v.caretaker.resources }}
 {{- range keys $specs }}{{ $_ := set $resources (print . ".resources") (get $v .).resources }}{{ end }}
 {{- range $value, $given := $resources }}
 {{- range $kind, $amounts := pick ($given | default dict) "requests" "limits" }}

@@ -59,7 +59,7 @@ def leftovers(cluster: LocalCluster) -> list[str]:
     return [*cordoned(cluster), *(x for x in names if x.startswith("diloco"))]
 
 
-def test_the_overlay_survives_deletions_drains_and_updates(start_cluster, report):
+def test_the_fleet_survives_deletions_drains_and_updates(start_cluster, report):
     cluster = start_cluster("two", nodes=2)
     code, output = run_tests()
     assert code == 0, output

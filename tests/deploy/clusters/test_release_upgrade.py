@@ -1,4 +1,4 @@
-"""A fleet of a release's manifests or chart, and its images, is upgraded as the manual says."""
+"""A fleet of the previous release's manifests or chart is upgraded as the manual says."""
 
 from __future__ import annotations
 
@@ -10,24 +10,29 @@ import pytest
 import yaml
 
 from diloco_fleet.report.lineage import leaderships
-from tests.compatibility.versions import NEWEST, RELEASES
-from tests.deploy.k8s.cluster import COMPONENT, PATIENCE_S, wait_for
+from tests.deploy.k8s.cluster import PATIENCE_S, wait_for
 from tests.support.clusters import images
-from tests.support.clusters.fleet import Fleet
+from tests.support.clusters.fleet import VALUES, Fleet
 from tests.support.clusters.host import ROOT, require_sandbox, run
+from tests.support.deploy import adoption
+from tests.support.deploy.adoption import COMMIT
+from tests.support.deploy.manifests import build, find
 
 require_sandbox()
 
 WHOLE = {"redis": 1, "synchronizer": 2, "learner": 3, "evaluator": 1}
 
 
-def apply(fleet: Fleet, tree: Path, tag: str, *flags: str) -> None:
-    """Applies a tree's local overlay with images of that tag, for a run without an end."""
-    text = run("kubectl", "kustomize", tree / "k8s/overlays/local").replace(":dev\n", f":{tag}\n")
-    resources = list(yaml.safe_load_all(text))
-    [settings] = [x for x in resources if x["metadata"]["name"] == "run"]
-    settings["data"]["DILOCO_TOTAL_GLOBAL_STEPS"] = "0"
-    fleet.kubectl.run("apply", "--filename=-", *flags, given=yaml.safe_dump_all(resources))
+def apply_overlay(fleet: Fleet, folder: Path) -> None:
+    """Applies the release's local overlay with its images, for a run without an end."""
+    resources = build(adoption.extract_manifests(folder) / "overlays/local")
+    find(resources, "ConfigMap", "run")["data"]["DILOCO_TOTAL_GLOBAL_STEPS"] = "0"
+    text = yaml.safe_dump_all(resources).replace(":dev\n", f":{COMMIT}\n")
+    fleet.kubectl.run("apply", "--filename=-", given=text)
+
+
+def uids(fleet: Fleet, kinds: str) -> set[str]:
+    return {found["metadata"]["uid"] for found in fleet.kubectl.get(kinds)["items"]}
 
 
 def tags(fleet: Fleet, component: str) -> set[str]:
@@ -62,39 +67,58 @@ def assert_no_round_was_lost(fleet: Fleet, report) -> None:
     assert lost == set()
 
 
-@pytest.mark.parametrize("commit", RELEASES.values())
-def test_a_rolling_upgrade_from_a_release_loses_no_round(commit, start_cluster, tmp_path, report):
+def test_the_chart_takes_over_a_fleet_of_the_manifests(start_cluster, tmp_path, report):
     fleet = Fleet(start_cluster("two", nodes=2))
-    apply(fleet, images.extract_release(commit, tmp_path), commit)
+    apply_overlay(fleet, tmp_path)
     fleet.wait_ready(**WHOLE)
     fleet.wait_merging(3, since=0)
-    assert tags(fleet, "synchronizer") == {commit}
+    assert tags(fleet, "synchronizer") == {COMMIT}
+    volumes = uids(fleet, "namespaces,persistentvolumeclaims")
+    services = uids(fleet, "services")
+    public = fleet.kubectl.get("secret", "synchronizer")["data"]
+    before = max(done.global_step for done in fleet.metrics().rounds)
 
-    began = time.time()
-    fleet.kubectl.run("delete", "job", "evaluator")
-    apply(fleet, ROOT, images.TAG, f"--selector={COMPONENT}!=learner")
-    wait_for_the_synchronizers(fleet)
-    fleet.wait_merging(3, since=time.time())
-    assert (tags(fleet, "synchronizer"), tags(fleet, "learner")) == ({images.TAG}, {commit})
-    report(f"upgrading the hub paused merging for {fleet.longest_pause_s(began):.1f} s")
+    (folder := tmp_path / "checkout").mkdir()
+    (folder / "k8s").symlink_to(ROOT / "k8s")
+    small = {"resources": VALUES["learner"]["resources"]}
+    values = adoption.LOCAL_VALUES | {"image": images.LEARNER}
+    values["learner"] = small | {"env": [{"name": "DILOCO_PACE", "value": "0.5"}]}
+    values["synchronizer"] = small
 
-    fleet.kubectl.run("delete", "job", "learner", "--cascade=foreground")
-    apply(fleet, ROOT, images.TAG)
-    fleet.wait_merging(3, since=time.time())
+    def follow_the_manual() -> None:
+        (folder / "run.yaml").write_text(yaml.safe_dump(values))
+        run("bash", "-ec", adoption.COMMANDS, cwd=folder)
+
+    with pytest.raises(AssertionError, match='has DILOCO_TOTAL_GLOBAL_STEPS="0"'):
+        follow_the_manual()
+    values["run"] = {"total_global_steps": 0}
+    follow_the_manual()
+    moved = time.time()
+    fleet.wait_merging(3, since=moved)
     fleet.wait_ready(**WHOLE)
-    assert tags(fleet, "learner") == tags(fleet, "evaluator") == {images.TAG}
+
+    assert {tag for name in WHOLE if name != "redis" for tag in tags(fleet, name)} == {images.TAG}
+    assert uids(fleet, "services") == services
+    drawn = fleet.kubectl.get("secret", "synchronizer")["data"]
+    assert all(drawn[key] != value for key, value in public.items())
+    rounds = fleet.metrics().rounds
+    assert min(done.global_step for done in rounds if done.time > moved) > before
+    steps = sorted(done.global_step for done in rounds)
+    assert steps == list(range(1, len(steps) + 1))
     assert_no_round_was_lost(fleet, report)
 
+    fleet.upgrade(synchronizer={"image": images.SYNCHRONIZER})
+    fleet.helm("uninstall", "run")
+    assert volumes <= uids(fleet, "namespaces,persistentvolumeclaims")
+    claims = fleet.kubectl.get("persistentvolumeclaims")["items"]
+    assert not any("deletionTimestamp" in claim["metadata"] for claim in claims)
 
-@pytest.mark.parametrize("release", ["0.2.0", NEWEST])
-def test_helm_upgrades_a_release_after_refusing_without_a_change(
-    release, start_cluster, tmp_path, report
-):
+
+def test_helm_upgrades_a_release_after_refusing_without_a_change(start_cluster, tmp_path, report):
     fleet = Fleet(start_cluster("one", nodes=1))
-    commit = RELEASES[release]
-    learner, synchronizer = images.RELEASED[commit]
+    learner, synchronizer = images.RELEASED
     fleet.install(
-        images.extract_release(commit, tmp_path),
+        images.extract_release(tmp_path),
         image=learner,
         command=[],
         trainer={"batch_size": 2, "sequence_length": 64},
@@ -117,7 +141,7 @@ def test_helm_upgrades_a_release_after_refusing_without_a_change(
     assert resources_of(fleet) == before
 
     upgrade(f"synchronizer.image={images.SYNCHRONIZER}")
-    assert (tags(fleet, "synchronizer"), tags(fleet, "learner")) == ({images.TAG}, {commit})
+    assert (tags(fleet, "synchronizer"), tags(fleet, "learner")) == ({images.TAG}, {COMMIT})
     upgrade(f"image={images.LEARNER}")
     assert tags(fleet, "learner") == {images.TAG}
     assert_no_round_was_lost(fleet, report)

@@ -5,11 +5,9 @@ from __future__ import annotations
 import re
 
 import pytest
-import yaml
 
 from tests.support.clusters.host import ROOT, require_sandbox, run
 from tests.support.clusters.local import LocalCluster
-from tests.support.deploy.manifests import build, find
 
 require_sandbox()
 
@@ -38,19 +36,18 @@ def test_certificates_are_copied_again_after_a_renewal(hub, start_cluster):
 
 def test_copying_keeps_the_labels_that_restrict_pods(hub, start_cluster):
     there = start_cluster("there", nodes=0).kubectl("diloco")
-    overlay = find(build("overlays/dc-a"), "Namespace", "diloco")
-    there.run("apply", "--filename=-", given=yaml.safe_dump(overlay))
+    there.run("create", "namespace", "diloco")
+    there.run("label", "namespace", "diloco", "pod-security.kubernetes.io/enforce=restricted")
     run("scripts/k8s-copy-certificates.sh", "hub", "there", "dc-a")
     run("scripts/k8s-copy-standby.sh", "hub", "there")
     copied = {x["metadata"]["name"] for x in there.get("secrets")["items"]}
     assert copied >= {"learner-tls-0", "synchronizer"}
     labels = there.get("namespace", "diloco")["metadata"]["labels"]
-    assert overlay["metadata"]["labels"].items() <= labels.items()
     assert labels["pod-security.kubernetes.io/enforce"] == "restricted"
 
 
 def test_an_operator_gets_its_certificate_as_documented(hub, tmp_path):
-    document = (ROOT / "k8s/README.md").read_text(encoding="utf-8")
+    document = (ROOT / "k8s/chart/README.md").read_text(encoding="utf-8")
     [script] = re.findall(r"(?ms)^mkdir .*?^done$", document)
     run("bash", "-euc", script, cwd=tmp_path)
     found = {x.name: x.read_text() for x in (tmp_path / "operator").iterdir()}

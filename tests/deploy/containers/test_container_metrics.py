@@ -25,7 +25,7 @@ from tests.deploy.containers.compose_fleet import (
 require_containers()
 
 FOLDER = COMPOSE / "observability"
-DASHBOARD = json.loads((FOLDER / "grafana/dashboards/decoupled-diloco.json").read_text())
+DASHBOARD = json.loads((COMPOSE.parent / "k8s/chart/files/dashboard.json").read_text())
 QUERIES = [
     (f"{panel['title']}, {target['refId']}", target["expr"])
     for panel in DASHBOARD["panels"]

@@ -6,12 +6,10 @@ import functools
 import json
 import os
 import subprocess
-import tempfile
 import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,10 +18,11 @@ from benchmarks.harness import polling
 from diloco_fleet.report.lineage import leaderships, lost_rounds
 from diloco_fleet.report.records import parse_metrics
 from tests.deploy.k8s.trouble import is_away, is_hopeless, not_started
+from tests.support.deploy.chart import patched, render_text, with_plain_names
+from tests.support.deploy.manifests import walk
 
 Object = dict[str, Any]
 
-ROOT = Path(__file__).resolve().parents[3]
 PATIENCE_S = float(os.environ.get("K8S_PATIENCE", "600"))
 COMPONENT = "app.kubernetes.io/component"
 DEFAULT_CLASS = tuple(f"storageclass.{x}kubernetes.io/is-default-class" for x in ("", "beta."))
@@ -119,39 +118,38 @@ class Cluster:
     # -- the fleet ---------------------------------------------------------------------------
 
     def apply(self) -> None:
-        """Applies overlays/local in this namespace, with the images that are on the nodes."""
-        with tempfile.TemporaryDirectory(prefix="k8s-") as folder:
-            (Path(folder) / "kustomization.yaml").write_text(json.dumps(self.overlay(folder)))
-            self.run("apply", "--kustomize", folder)
+        """Applies the fleet's resources. Those that exist stay as they are."""
+        manifests = "\n---\n".join(map(json.dumps, self.resources))
+        self.run("apply", "--filename=-", given=manifests)
 
-    def overlay(self, folder: str) -> dict[str, Any]:
-        """The kustomization of a folder that makes it."""
-        k8s = os.path.relpath(ROOT / "k8s", Path(folder).resolve())
-        image, redis = os.environ["IMAGE"], os.environ["REDIS_IMAGE"]
-        key, _, value = self.own.partition("=")
-        components = ["namespaced", *([] if self.has_storage else ["ephemeral"])]
-        return {
-            "apiVersion": "kustomize.config.k8s.io/v1beta1",
-            "kind": "Kustomization",
-            "namespace": self.namespace,
-            "resources": [f"{k8s}/overlays/local"],
-            "components": [f"{k8s}/components/{name}" for name in components],
-            "images": [
-                _image("decoupled-diloco/synchronizer", image),
-                _image("decoupled-diloco/learner", image),
-                _image("redis", redis),
-            ],
-            "labels": [{"pairs": {key: value}, "includeTemplates": True}],
-            "generatorOptions": {"disableNameSuffixHash": True},
-            # The run has no end.
-            "configMapGenerator": [
-                {
-                    "name": "run",
-                    "behavior": "merge",
-                    "literals": ["DILOCO_TOTAL_GLOBAL_STEPS=0"],
-                }
-            ],
+    @functools.cached_property
+    def resources(self) -> list[Object]:
+        """A small release without an end, labeled as ours. Each rendering draws new secrets."""
+        values = {
+            "image": os.environ["IMAGE"],
+            "learners": NUM_LEARNERS,
+            "run": {"total_global_steps": 0},
+            "trainer": {"batch_size": 2, "sequence_length": 64},
+            "learner": {**_sized("768Mi"), "env": [{"name": "DILOCO_PACE", "value": "0.5"}]},
+            "checkpoints": {"enabled": False},
+            "synchronizer": {
+                **_sized("512Mi"),
+                "env": [{"name": "DILOCO_MAX_STAGED_MB", "value": "128"}],
+                "storage": "1Gi",
+                # Volumes may be tied to a node, and both synchronizers may then have to share it.
+                "podSpec": {"topologySpreadConstraints": None},
+            },
+            "evaluator": {**_sized("768Mi"), "storage": "1Gi"},
+            "redis": {"image": os.environ["REDIS_IMAGE"]},
         }
+        release = with_plain_names(render_text(json.dumps(values)))
+        resources = release if self.has_storage else patched(release, "ephemeral")
+        key, _, value = self.own.partition("=")
+        for labels in walk(resources, "labels"):
+            labels[key] = value
+        for resource in resources:
+            resource["metadata"]["namespace"] = self.namespace
+        return resources
 
     def pods(self, component: str) -> list[Object]:
         """Pods of a component that are not over."""
@@ -338,12 +336,8 @@ def _names(pods: Iterable[Object]) -> list[str]:
     return [x["metadata"]["name"] for x in pods]
 
 
-def _image(name: str, image: str) -> dict[str, str]:
-    """The entry of a kustomization that puts another image in place of one."""
-    if "@" in image:
-        new, _, digest = image.partition("@")
-        return {"name": name, "newName": new, "digest": digest}
-    new, colon, tag = image.rpartition(":")
-    if not colon or "/" in tag:  # the port of a registry
-        return {"name": name, "newName": image, "newTag": "latest"}
-    return {"name": name, "newName": new, "newTag": tag}
+def _sized(memory: str) -> Object:
+    """The values of a workload that may share two cores with all others."""
+    requests = {"cpu": "100m", "memory": memory, "ephemeral-storage": "64Mi"}
+    limits = {"cpu": "2", "memory": memory, "ephemeral-storage": "4Gi"}
+    return {"resources": {"requests": requests, "limits": limits}}

@@ -143,14 +143,14 @@ def test_an_evicted_learner_comes_back_and_its_job_counts_no_failure(
     fleet: Cluster, watcher: Watcher
 ) -> None:
     fleet.wait_whole()
-    before = fleet.get("job", "learner")["status"].get("failed", 0)
+    before = fleet.get("job", "learner-1")["status"].get("failed", 0)
     pod = learner_of(fleet, "1")
     fleet.keep(pod)
     assert fleet.evict(pod) == ""
     wait_for(lambda: learner_of(fleet, "1") != pod, "another pod is learner 1")
     fleet.wait_whole()
     fleet.rises()
-    assert fleet.get("job", "learner")["status"].get("failed", 0) == before
+    assert fleet.get("job", "learner-1")["status"].get("failed", 0) == before
 
 
 def test_draining_the_leaders_node_loses_nothing(fleet: Cluster, watcher: Watcher) -> None:
@@ -202,10 +202,12 @@ def test_a_rolling_update_stops_nothing(fleet: Cluster, watcher: Watcher) -> Non
         wait_for(is_new, "both are new", timeout_s=2 * PATIENCE_S)
     fleet.wait_whole()
     fleet.rises()
-    # Jobs cannot change: another one with the same learners takes the place of this one.
+    # Jobs cannot change: others with the same learners take their place.
     fleet.keep()
     once = ("--cascade=foreground", "--ignore-not-found")
-    fleet.run("delete", "job", "learner", *once, timeout_s=PATIENCE_S)
+    fleet.run(
+        "delete", "job", *(f"learner-{i}" for i in range(NUM_LEARNERS)), *once, timeout_s=PATIENCE_S
+    )
     assert fleet.pods("learner") == []
     fleet.apply()
     fleet.wait_whole()
@@ -213,7 +215,7 @@ def test_a_rolling_update_stops_nothing(fleet: Cluster, watcher: Watcher) -> Non
     assert fleet.lost() == set()
 
 
-def test_a_drained_learner_stays_away_and_its_job_goes_on(fleet: Cluster) -> None:
+def test_a_drained_learner_stays_away_and_the_others_go_on(fleet: Cluster) -> None:
     fleet.wait_whole()
     fleet.keep()
     # Ask the pod directly: some networks do not route a pod to itself through its Service.
@@ -221,12 +223,15 @@ def test_a_drained_learner_stays_away_and_its_job_goes_on(fleet: Cluster) -> Non
     fleet.run("exec", leader_of(fleet)[0], "--", *drain)
 
     def is_done() -> bool:
-        return fleet.get("job", "learner")["status"].get("completedIndexes") == "2"
+        return fleet.get("job", "learner-2")["status"].get("succeeded") == 1
 
-    wait_for(is_done, "index 2 is done")
+    wait_for(is_done, "learner 2 is done")
     wait_for(lambda: len(fleet.ready("learner")) == NUM_LEARNERS - 1, "the others are ready")
     fleet.rises()
-    assert not fleet.get("job", "learner")["status"].get("failedIndexes")
+    assert not any(
+        job["status"].get("failedIndexes")
+        for job in fleet.get("jobs", "--selector", fleet.own)["items"]
+    )
 
 
 def test_the_global_step_never_went_back(

@@ -46,12 +46,7 @@ class Fleet:
     def install(self, tree: Path = ROOT, /, **values: object) -> str:
         """Installs a source tree's chart with VALUES, and these on top. Returns Helm's notes."""
         base = self.cluster.plane.folder / "values.json"
-        settings = dict(VALUES["run"])
-        declared = tree / "k8s/chart/files/settings.yaml"
-        if not (declared.exists() and "recipe:" in declared.read_text()):
-            del settings["recipe"]  # A chart before release 0.6.0 would refuse it.
-        known = {name: x for name, x in VALUES.items() if tree == ROOT or name != "caretaker"}
-        base.write_text(json.dumps(known | {"run": settings}))
+        base.write_text(json.dumps(VALUES))
         flags = ("--create-namespace", f"--values={base}", "--values=-")
         chart = str(tree / "k8s/chart")
         return self.helm("install", "run", chart, *flags, given=json.dumps(values))

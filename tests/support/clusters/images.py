@@ -7,14 +7,13 @@ imports nothing, and all nodes share one copy of PyTorch in memory.
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import tempfile
 from pathlib import Path
 
-from tests.compatibility.versions import RELEASES
 from tests.deploy.k8s.cluster import wait_for
 from tests.support.clusters.host import HERE, ROOT, STATE, background, run
+from tests.support.deploy.adoption import COMMIT
 from tests.support.deploy.readme_image import build_readme_image
 
 STORE = STATE / "images"
@@ -23,24 +22,21 @@ LEARNER, SYNCHRONIZER, TRAIN, NEXT_TRAIN, PAUSE, COREDNS = (
     f"decoupled-diloco/{name}:{TAG}"
     for name in ("learner", "synchronizer", "train", "next-train", "pause", "coredns")
 )
-RELEASED = {
-    commit: tuple(f"decoupled-diloco/{name}:{commit}" for name in ("learner", "synchronizer"))
-    for release, commit in RELEASES.items()
-    if release in os.environ.get("K8S_RELEASES", release).split()
-}
+RELEASED = tuple(f"decoupled-diloco/{name}:{COMMIT}" for name in ("learner", "synchronizer"))
+"""The images of the previous release."""
 REDIS = "redis:7-bookworm"
 ROUTER = "haproxy:3.2"
 PROMETHEUS = "prom/prometheus:v3.5.0"
 ALL = (
     *(LEARNER, SYNCHRONIZER, TRAIN, NEXT_TRAIN, PAUSE, COREDNS, REDIS, ROUTER, PROMETHEUS),
-    *(name for names in RELEASED.values() for name in names),
+    *RELEASED,
 )
 
 
-def extract_release(commit: str, parent: Path) -> Path:
-    """Writes the whole tree of a released commit into a new folder, and returns that folder."""
-    (folder := parent / commit).mkdir()
-    run("bash", "-o", "pipefail", "-c", 'git archive "$0" | tar -xC "$1"', commit, folder)
+def extract_release(parent: Path) -> Path:
+    """Writes the whole tree of the previous release into a new folder, and returns that folder."""
+    (folder := parent / COMMIT).mkdir()
+    run("bash", "-o", "pipefail", "-c", 'git archive "$0" | tar -xC "$1"', COMMIT, folder)
     return folder
 
 
@@ -57,12 +53,11 @@ def build() -> None:
             _pack(PAUSE, folder / "pause")
         if COREDNS not in known:
             _pack(COREDNS, Path(str(shutil.which("coredns"))))
-        for commit, names in RELEASED.items():
-            if not known.issuperset(names):
-                tree = extract_release(commit, folder)
-                for wheel in ROOT.glob("wheels/*.whl"):
-                    (tree / "wheels" / wheel.name).hardlink_to(wheel)
-                run(tree / "scripts/build-images.sh", commit)
+        if not known.issuperset(RELEASED):
+            tree = extract_release(folder)
+            for wheel in ROOT.glob("wheels/*.whl"):
+                (tree / "wheels" / wheel.name).hardlink_to(wheel)
+            run(tree / "scripts/build-images.sh", COMMIT)
 
 
 def _pack(image: str, program: Path) -> None:

@@ -10,11 +10,9 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-import yaml
-
 from k8s.chart.files import caretaker
 from tests.support.deploy import k8s_checks, k8s_workload_checks
-from tests.support.deploy.manifests import K8S, Resource, of_kind
+from tests.support.deploy.manifests import K8S, Resource, build, of_kind, parse
 from tests.support.programs import require
 
 CHART = K8S / "chart"
@@ -64,13 +62,32 @@ def render_text(values: str, chart: Path = CHART, version: str = _OLDEST) -> lis
     """The resources for the text of a values file, new ones every time."""
     done = helm_template(values, chart, version)
     assert done.returncode == 0, done.stderr
-    loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
-    return [x for x in yaml.load_all(done.stdout, Loader=loader) if x]
+    return parse(done.stdout)
 
 
 def render(**values: object) -> list[Resource]:
     """The resources for some values, on top of an image and the recommended caretaker."""
     return render_text(json.dumps(_RECOMMENDED | values))
+
+
+def patched(resources: list[Resource], *components: str) -> list[Resource]:
+    """Builds k8s/examples/kustomize from a release, with some of the examples beside it."""
+    with tempfile.TemporaryDirectory() as parent:
+        folder = shutil.copytree(K8S / "examples", Path(parent, "examples")) / "kustomize"
+        (folder / "chart.yaml").write_text("\n---\n".join(map(json.dumps, resources)))
+        listed = json.dumps([f"../{name}" for name in components])
+        text = (folder / "kustomization.yaml").read_text()
+        assert "components: []" in text
+        text = text.replace("components: []", f"components: {listed}")
+        (folder / "kustomization.yaml").write_text(text)
+        return build(folder)
+
+
+def with_plain_names(resources: list[Resource]) -> list[Resource]:
+    """Removes the digests from the Jobs' names, leaving ``learner-INDEX`` and ``evaluator``."""
+    for job in of_kind(resources, "Job"):
+        job["metadata"]["name"] = job["metadata"]["name"].rpartition("-")[0]
+    return resources
 
 
 def install_notes(**values: object) -> str:

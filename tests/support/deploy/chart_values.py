@@ -9,3 +9,17 @@ CLUSTERS = {"datacenters": {"dc-a": 2, "dc-b": 2}, "hub": {"addresses": HOSTS}, 
 HUB, DATACENTER = {"role": "hub"}, {"role": "datacenter", "datacenter": "dc-a"}
 
 ISLANDS = {"command": ["torchrun", "train.py"], "learner": {"pods": 3, "gpus": 8, "queue": "gpus"}}
+MONITORING = {"monitoring": {"enabled": True}}
+SENTINEL = {"redis": {"sentinel": True}}
+EXTERNAL = {"url": "rediss://me@redis.example.com:6380", "ports": [6380]}
+CASES = {
+    "shipped trainer": {},
+    "command": COMMAND,
+    "islands": ISLANDS | CERT_MANAGER | MONITORING,
+    "three nodes": COMMAND | SENTINEL | CERT_MANAGER | {"priorityClasses": True},
+    "shards": {"synchronizer": {"shards": 9}, "evaluator": {"enabled": False}, **SENTINEL},
+    "external Redis": {"redis": {"external": EXTERNAL}, "networkPolicy": {"allowHttps": True}},
+    "hub": COMMAND | CLUSTERS | HUB | MONITORING,
+    "datacenter": COMMAND | CLUSTERS | DATACENTER | MONITORING,
+}
+"""Releases that together have every kind of workload."""

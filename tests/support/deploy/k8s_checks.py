@@ -35,13 +35,11 @@ REQUIRED = {
     "ServiceMonitor": ("selector.matchLabels", "endpoints", "jobLabel"),
     "PodMonitor": ("selector.matchLabels", "podMetricsEndpoints", "jobLabel"),
     "PrometheusRule": ("groups",),
-    "JobSet": ("replicatedJobs", "failurePolicy.maxRestarts", "failurePolicy.rules"),
+    "JobSet": ("replicatedJobs", "network.enableDNSHostnames"),
 }
 """Fields of custom resources, of which no schema is at hand."""
-CLUSTER_WIDE = {"Namespace", "PriorityClass", "ClusterRole", "ClusterRoleBinding"}
+CLUSTER_WIDE = {"PriorityClass", "ClusterRole", "ClusterRoleBinding"}
 """Kinds that may be in no namespace."""
-OTHERS = ("chaos-mesh.org/",)
-"""Groups whose resources are checked where they are made."""
 
 
 def selectors(resources: list[Resource]) -> Iterator[str]:
@@ -250,7 +248,7 @@ def custom_resources(resources: list[Resource]) -> Iterator[str]:
         kind, spec, name = resource["kind"], resource.get("spec"), name_of(resource)
         group = resource["apiVersion"].partition("/")[0]
         is_ours = ("." in group and not group.endswith(".k8s.io")) or kind in REQUIRED
-        if not is_ours or resource["apiVersion"].startswith(OTHERS):
+        if not is_ours:
             continue
         if kind not in REQUIRED:
             yield f"{name}: nothing is known of its kind"

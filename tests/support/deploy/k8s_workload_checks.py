@@ -1,4 +1,4 @@
-"""Checks that the workloads of k8s/ can run on slow, small or strict clusters."""
+"""Checks that the chart's workloads can run on slow, small or strict clusters."""
 
 from __future__ import annotations
 
@@ -225,7 +225,7 @@ def both_ends(resources: list[Resource]) -> Iterator[str]:
 def files(resources: list[Resource]) -> Iterator[str]:
     """Every path that a process is given is a file of a volume, or where it may write."""
     for pod in pods(resources):
-        for values in _lives(pod, resources):
+        for values in _lives(pod):
             for name, container in pod.containers():
                 yield from _missing(name, container, pod, values)
         folders = [
@@ -240,14 +240,10 @@ def files(resources: list[Resource]) -> Iterator[str]:
             yield f"{pod.name}: nobody prepares the folder of the run"
 
 
-def _lives(pod: Pod, resources: list[Resource]) -> Iterator[dict[str, str]]:
+def _lives(pod: Pod) -> Iterator[dict[str, str]]:
     """What each pod of a workload knows of itself."""
-    if pod.name.startswith("StatefulSet/"):
-        yield from ({"POD_NAME": x["statefulset.kubernetes.io/pod-name"]} for x in pod.labels)
-        return
-    for resource in resources:
-        for job in jobs_of(resource) if name_of(resource) == pod.name else []:
-            yield from ({"LEARNER_INDEX": str(i)} for i in range(job.get("completions", 1)))
+    for labels in pod.labels:
+        yield {"POD_NAME": labels.get("statefulset.kubernetes.io/pod-name", "")}
 
 
 def _missing(name: str, container: Resource, pod: Pod, known: dict[str, str]) -> Iterator[str]:

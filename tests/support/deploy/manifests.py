@@ -1,4 +1,4 @@
-"""Built manifests of k8s/ as tests see them: resources, pods, containers, what selects what."""
+"""Kubernetes manifests as tests see them: resources, pods, containers, what selects what."""
 
 from __future__ import annotations
 
@@ -18,14 +18,8 @@ from tests.support.programs import report_missing
 
 ROOT = Path(__file__).resolve().parents[3]
 K8S = ROOT / "k8s"
-FOLDERS = sorted(
-    path.parent.relative_to(K8S).as_posix()
-    for part in ("overlays", "tests")
-    for path in (K8S / part).glob("*/kustomization.yaml")
-)
-"""Everything that is built: overlays, and combinations of components."""
 NEEDED = (5, 0)
-"""Version of kustomize that has all that k8s/ uses: components, and patches with a target."""
+"""Version of kustomize with all that the examples use: components, and patches with a target."""
 
 Resource = dict[str, Any]
 Labels = Mapping[str, str]
@@ -52,23 +46,29 @@ def builder() -> tuple[str, ...]:
     return report_missing("kubectl", f"kustomize {needed} or later is missing: {why}")
 
 
-@functools.cache
-def _text(folder: str) -> str:
-    """The built manifests, as JSON."""
-    done = subprocess.run(
-        (*builder(), str(K8S / folder)), capture_output=True, text=True, check=False
-    )
+def parse(text: str) -> list[Resource]:
+    """The resources in a stream of YAML documents."""
+    loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+    return [resource for resource in yaml.load_all(text, Loader=loader) if resource]
+
+
+def build(folder: Path) -> list[Resource]:
+    """The resources that kustomize builds from a folder."""
+    done = subprocess.run((*builder(), folder), capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{folder}: {done.stderr}"
     # Deprecated fields are reported here.
     assert not done.stderr, f"{folder}: {done.stderr}"
-    loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
-    # JSON is read many times faster.
-    return json.dumps(list(yaml.load_all(done.stdout, Loader=loader)))
+    return parse(done.stdout)
 
 
-def build(folder: str) -> list[Resource]:
-    """The resources of a folder of k8s/, new ones every time."""
-    return [dict(x) for x in json.loads(_text(folder))]
+def example(name: str) -> list[Resource]:
+    """The resources of a file in k8s/examples, as ``kubectl -n diloco apply`` creates them."""
+    resources = parse((K8S / "examples" / name).read_text(encoding="utf-8"))
+    for resource in resources:
+        if not resource["kind"].startswith("Cluster"):
+            for named in (resource["metadata"], *resource.get("subjects", ())):
+                named["namespace"] = "diloco"
+    return resources
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,11 +23,12 @@ from diloco_fleet.chaos.targets import is_shard
 from tests.support.chaos.bench import CUT as CUT_OFF
 from tests.support.chaos.bench import FREEZE, NO_REDIS
 from tests.support.chaos.fake_cluster import NOWHERE, FakeCluster
-from tests.support.deploy.manifests import build
+from tests.support.deploy.chart import render
+from tests.support.deploy.manifests import K8S, example, find, of_kind, pods, walk
 
-COMPONENTS: Final = Path(__file__).parents[4] / "k8s" / "components"
 IN_CLUSTERS: Final = [name for name in SHIPPED if name not in ON_FILES]
-MESH: Final = COMPONENTS / "chaos" / "mesh"
+MESH: Final = K8S / "examples/chaos/mesh"
+SHARED_REDIS: Final = {"podSpec": {"shareProcessNamespace": True}}
 KINDS: Final = {
     "container-kill": FaultKind.KILL,
     "pod-failure": FaultKind.REDIS_LOSS,
@@ -45,8 +46,8 @@ def documents(path: Path) -> list[dict[str, Any]]:
     return list(yaml.safe_load_all(path.read_text(encoding="utf-8")))
 
 
-def rules(folder: str, kind: str) -> list[dict[str, Any]]:
-    [role] = [x for x in documents(COMPONENTS / folder / "access.yaml") if x["kind"] == kind]
+def rules(name: str, kind: str) -> list[dict[str, Any]]:
+    [role] = of_kind(example(f"chaos/{name}.yaml"), kind)
     found: list[dict[str, Any]] = role["rules"]
     return found
 
@@ -59,7 +60,7 @@ def granted(rules: list[dict[str, Any]], verb: str, resource: str, group: str) -
 
 
 def test_the_role_grants_whatever_is_asked_for() -> None:
-    found = rules("chaos", "Role")
+    found = rules("access", "Role")
     wanted = [*kubernetes_injector._WATCHING, ("create", "pods/portforward", ""), *RIGHTS]
     wanted += [x for rights in kubernetes_injector._RIGHTS.values() for x in rights]
     assert [x for x in wanted if not granted(found, *x)] == []
@@ -67,20 +68,15 @@ def test_the_role_grants_whatever_is_asked_for() -> None:
         x["resourceNames"] for x in found if "get" in x["verbs"] and "leases" in x["resources"]
     ]
     assert lease == [LEASE]
-    nodes = rules("chaos-nodes", "ClusterRole")
+    nodes = rules("nodes", "ClusterRole")
     assert all(granted(nodes, *right, "") for right in kubernetes_injector._OF_NODES)
-
-
-def test_policies_pass_over_the_label_by_which_pods_are_cut_off() -> None:
-    text = (COMPONENTS / "chaos" / "kustomization.yaml").read_text(encoding="utf-8")
-    assert f"{{key: {CUT}, operator: DoesNotExist}}" in text
 
 
 @pytest.mark.integration
 def test_the_shipped_fleet_is_known_by_its_names_and_what_it_writes_is_found(
     fake: FakeCluster, cluster: Cluster
 ) -> None:
-    fake.lay_out(build("tests/local-chaos"))
+    fake.lay_out(render(learners=3, redis=SHARED_REDIS))
     fleet = KubernetesFleet([cluster])
     learners = {f"learner-{index}" for index in range(3)}
     synchronizers = {"synchronizer-0", "synchronizer-1"}
@@ -96,10 +92,10 @@ def test_the_shipped_fleet_is_known_by_its_names_and_what_it_writes_is_found(
 
 
 @pytest.mark.integration
-def test_shards_of_the_component_have_the_names_of_diloco_run_and_can_be_killed(
+def test_shards_of_the_chart_have_the_names_of_diloco_run_and_can_be_killed(
     fake: FakeCluster, cluster: Cluster
 ) -> None:
-    fake.lay_out(build("tests/local-shards"))
+    fake.lay_out(render(synchronizer={"shards": 2}))
     fleet = KubernetesFleet([cluster])
     assert {x: fleet.pod(x)["metadata"]["name"] for x in fleet.names() if is_shard(x)} == {
         "shard-0": "synchronizer-0-shard-0",
@@ -116,22 +112,17 @@ def test_shards_of_the_component_have_the_names_of_diloco_run_and_can_be_killed(
     assert {name for name, count in fleet.restarts().items() if count} == {"shard-0-replica-1"}
 
 
-@pytest.mark.parametrize(
-    ("folder", "refused"),
-    [("overlays/local", True), ("tests/local-chaos", False), ("tests/local-shards", False)],
-)
 @pytest.mark.integration
-def test_the_component_lets_the_shipped_fleet_be_cut(
-    fake: FakeCluster,
-    cluster: Cluster,
-    folder: str,
-    refused: bool,
+@pytest.mark.parametrize("shards", [1, 2])
+def test_the_chart_lets_its_fleet_be_cut_and_frozen(
+    fake: FakeCluster, cluster: Cluster, shards: int
 ) -> None:
-    fake.lay_out(build(folder))
+    resources = render(synchronizer={"shards": shards}, redis=SHARED_REDIS)
+    fake.lay_out(resources)
     pod_injector = KubernetesInjector([cluster], NOWHERE)
-    assert ("k8s/components/chaos" in pod_injector.refusal(CUT_OFF)) == refused
-    if not refused:
-        assert pod_injector.refusal(FREEZE) == pod_injector.refusal(NO_REDIS) == ""
+    assert [pod_injector.refusal(fault) for fault in (CUT_OFF, FREEZE, NO_REDIS)] == [""] * 3
+    del find(resources, "NetworkPolicy", "learner")["spec"]["podSelector"]["matchExpressions"]
+    assert CUT in KubernetesInjector([cluster], NOWHERE).refusal(CUT_OFF)
 
 
 # -- Chaos Mesh -----------------------------------------------------------------------------------
@@ -204,3 +195,12 @@ def test_manifest_targets_only_the_fleet_and_has_a_deadline(name: str) -> None:
                 assert selector["namespaces"] == ["diloco"]
                 assert selector["labelSelectors"]["app.kubernetes.io/part-of"] == "decoupled-diloco"
     assert used == set(templates)
+
+
+@pytest.mark.integration
+def test_manifests_select_pods_by_the_labels_of_the_chart() -> None:
+    values = {"synchronizer": {"shards": 2}, "relay": {"enabled": True}}
+    fleet = list(pods(render(**values)))
+    for name in IN_CLUSTERS:
+        for labels in walk(workflow(name)[1], "labelSelectors"):
+            assert any(pod.matches({"matchLabels": labels}) for pod in fleet), (name, labels)

@@ -1,4 +1,0 @@
-# For scenarios that drain nodes, beside components/chaos; see README.md.
-apiVersion: kustomize.config.k8s.io/v1alpha1
-kind: Component
-resources: [access.yaml]
