@@ -8,8 +8,9 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
+
+import psutil
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _KILL_WAIT_S: Final = 10.0
@@ -28,26 +29,24 @@ def adopt_orphans() -> None:
 
 def parent_of(pid: int) -> int | None:
     """Returns the pid of a process's parent; None if the process is gone."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text(encoding="ascii", errors="replace")
-    except OSError:
-        return None
-    return int(stat.rpartition(")")[2].split()[1])
+    with suppress(psutil.Error):
+        return int(psutil.Process(pid).ppid())
+    return None
 
 
 def file_bytes(pid: int) -> int:
     """Returns the bytes that a process has read and written so far; 0 if that is unknown."""
-    try:
-        lines = Path(f"/proc/{pid}/io").read_text(encoding="ascii").splitlines()
-    except OSError:
-        return 0
-    return sum(int(line.split()[1]) for line in lines if line.startswith(("rchar", "wchar")))
+    with suppress(psutil.Error, AttributeError):  # Not every system counts them.
+        counters = psutil.Process(pid).io_counters()
+        return int(counters.read_chars + counters.write_chars)
+    return 0
 
 
 def descendants(root: int) -> dict[int, int]:
     """Returns the parent of every descendant of a process, by pid; parents come first."""
+    # psutil's own `children` compares start times, so it misses some while the clock is being set.
     children: dict[int | None, list[int]] = {}
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+    for pid in psutil.pids():
         children.setdefault(parent_of(pid), []).append(pid)
     found: dict[int, int] = {}
     pending = [root]

@@ -27,10 +27,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final, Self, TypeVar
 
+import psutil
+
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import Address, parse_address
 from diloco_fleet.chaos.network.pipe import Direction, Pipe
-from diloco_fleet.chaos.network.sockets import has_connection
 
 T = TypeVar("T")
 
@@ -200,7 +201,7 @@ class _Forwarder:
             return True
         pid = self.client_pid()
         ports = (client.getpeername()[1], client.getsockname()[1])
-        return pid is not None and await asyncio.to_thread(has_connection, pid, *ports)
+        return pid is not None and await asyncio.to_thread(_has_connection, pid, *ports)
 
     async def _carry(self, client: socket.socket) -> None:
         """Relays one connection until both directions end. A reset is passed on."""
@@ -324,3 +325,15 @@ class Proxies:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
             await forwarder.close()
+
+
+def _has_connection(pid: int, local_port: int, remote_port: int) -> bool:
+    """Returns whether a process of this user holds the TCP connection between two ports."""
+    try:
+        connections = psutil.Process(pid).net_connections("tcp")
+    except psutil.Error:  # The process has ended.
+        return False
+    return any(
+        held.raddr and (held.laddr.port, held.raddr.port) == (local_port, remote_port)
+        for held in connections
+    )
