@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from types import MappingProxyType
 from typing import Final
 
@@ -12,7 +11,6 @@ import click
 
 from decoupled_diloco.config.flags import CONTEXT_SETTINGS
 from decoupled_diloco.config.loading import cli_errors
-from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, refuse_running
 
 _SECTIONS: Final[Mapping[str, Mapping[str, str]]] = {
     "Everyday commands": {
@@ -51,33 +49,6 @@ COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
 )
 """Summary of each command, by name. ``commands/NAME.py`` defines the command as ``command``."""
 
-_RUN_LOCATION: Final = click.Command(
-    "run",
-    params=[
-        click.Option(["--resume"], is_flag=True),
-        click.Option(["--name", "--run-id"]),
-        click.Option(["--run-dir"], type=click.Path(path_type=Path)),
-    ],
-    context_settings={**CONTEXT_SETTINGS, "ignore_unknown_options": True, "allow_extra_args": True},
-    add_help_option=False,
-)
-"""Parses only the options of ``diloco run`` that locate the run."""
-
-
-def _refuse_resume_of_running(arguments: Sequence[str]) -> None:
-    """Rejects ``diloco run --resume`` of a running fleet, before the command is imported.
-
-    Other mistakes in ``arguments`` are left to the command.
-
-    Raises:
-        UsageError: CONFIG_CONFLICT.
-    """
-    given = _RUN_LOCATION.make_context("run", list(arguments), resilient_parsing=True).params
-    name = given["name"]
-    run_dir = given["run_dir"]
-    if given["resume"] and (run_dir or name):
-        refuse_running(RunFiles((run_dir or RUNS_FOLDER / name).resolve()))
-
 
 class _Commands(click.Group):
     """Imports each command only when it is used, which keeps startup fast."""
@@ -91,13 +62,6 @@ class _Commands(click.Group):
         module = importlib.import_module(f"diloco_fleet.commands.{cmd_name}")
         command: click.Command = module.command
         return command
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[:1] == ["run"]:
-            _refuse_resume_of_running(args[1:])
-        return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         # Click's implementation would import every command to read its summary.
