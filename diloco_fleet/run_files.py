@@ -13,7 +13,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
+
+import msgspec
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.files import storage_errors, write_file
@@ -257,17 +259,14 @@ def read_fleet(path: Path) -> FleetFile:
         UsageError: RUN_NOT_FOUND when it is missing or is not such a file.
     """
     try:
-        values: Any = json.loads(path.read_text(encoding="utf-8"))
-        processes = tuple(ProcessInfo(**info) for info in values.pop("processes"))
-        pages = tuple(str(page) for page in values.pop("pages", ()))
-        return FleetFile(processes=processes, pages=pages, **values)
+        return msgspec.json.decode(path.read_bytes(), type=FleetFile)
     except OSError as error:
         raise UsageError(
             Reason.RUN_NOT_FOUND,
             f"{path} cannot be read ({error.strerror}); name a run directory of `diloco run`",
             path=path,
         ) from error
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise UsageError(
             Reason.RUN_NOT_FOUND,
             f"{path} does not describe a fleet; name a run directory of `diloco run`",

@@ -15,6 +15,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, Final, TypedDict, Unpack
 
+import click
+
 from decoupled_diloco.config import spellings
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.urls import Url, is_url
@@ -277,30 +279,30 @@ def check_native(setting: Setting, value: object, where: str) -> object:
 
 
 def parse_value(setting: Setting, value: object, where: str) -> object:
-    """Reads the value of a flag or a file, in any of the usual spellings, as the field's type."""
+    """Reads the value of a flag or a file, which may be text with a unit, as the field's type."""
     if setting.allows_url and is_url(value):
         return Url(str(value))  # Its own error says more, and does not repeat a password.
     try:
         return check_native(setting, _respelled(setting, value), where)
-    except (ValueError, UsageError) as error:
+    except (ValueError, UsageError, click.BadParameter) as error:
         raise _wrong(setting, value, where) from error
 
 
 def _respelled(setting: Setting, value: Any) -> object:  # noqa: ANN401 - any TOML value
     if setting.kind is bool:
-        return spellings.switch(value)
+        return click.BOOL(str(value))
     if setting.kind is int:
         return spellings.whole_number(value, setting.units)
     if setting.kind is float:
         return spellings.number(value, spellings.TIME if setting.is_duration else setting.units)
     items = value if isinstance(value, list | tuple) else [value]
     if setting.kind is tuple and setting.is_choice:
-        return [part.strip() for item in items for part in spellings.keyword(item).split(",")]
+        return [spellings.keyword(part) for item in items for part in str(item).split(",")]
     if setting.kind is tuple and setting.name.endswith("_weights"):
         return [str(x) if type(x) in (int, float) else x for x in items]
     if setting.kind is tuple:
         return items
-    if setting.is_choice:
+    if setting.is_choice and isinstance(value, str):
         return spellings.keyword(value)
     if _ADDRESSES.fullmatch(setting.name) and all(isinstance(item, str) for item in items):
         return spellings.addresses(",".join(items))

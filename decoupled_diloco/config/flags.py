@@ -1,4 +1,4 @@
-"""Types and context settings that make click accept the usual spellings of flags and values."""
+"""Types that let click read flags as variables and files are read."""
 
 from __future__ import annotations
 
@@ -10,21 +10,12 @@ import click
 
 from decoupled_diloco.config import spellings
 
-
-def _normalized(name: str) -> str:
-    # Single letters keep their case: -H and -h are different flags.
-    return name.lower().replace("_", "-") if len(name) > 1 else name
-
-
-CONTEXT_SETTINGS: Final[dict[str, Any]] = {
-    "help_option_names": ["-h", "--help"],
-    "token_normalize_func": _normalized,
-}
-"""For the group of every program. Commands, flags and choices then ignore case and underscores."""
+CONTEXT_SETTINGS: Final[dict[str, Any]] = {"help_option_names": ["-h", "--help"]}
+"""For the group of every program."""
 
 
 class _Spelled(click.ParamType):  # type: ignore[type-arg]  # not generic in click 8.2
-    """Reads the usual spellings first, and leaves ranges and error messages to click's type."""
+    """Reads our spellings first, and leaves ranges and error messages to click's type."""
 
     read: Callable[[Any], object]
 
@@ -35,12 +26,6 @@ class _Spelled(click.ParamType):  # type: ignore[type-arg]  # not generic in cli
 
 
 class _Integer(_Spelled, click.types.IntParamType):
-    read = staticmethod(spellings.whole_number)
-
-
-class IntegerRange(_Spelled, click.IntRange):
-    """Like ``click.IntRange``, and accepts ``1e4``."""
-
     read = staticmethod(spellings.whole_number)
 
 
@@ -60,11 +45,7 @@ class _Addresses(_Spelled, click.types.StringParamType):
     read = staticmethod(spellings.addresses)
 
 
-class _Keyword(_Spelled, click.types.StringParamType):
-    read = staticmethod(spellings.keyword)
-
-
 INTEGER: Final = _Integer()
 SECONDS: Final = _Seconds()
 ADDRESSES: Final = _Addresses()
-KEYWORD: Final = _Keyword()
+KEYWORD: Final = click.STRING

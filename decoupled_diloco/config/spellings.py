@@ -1,4 +1,4 @@
-"""Reads numbers, durations, switches, keywords and addresses as people write them.
+"""Reads numbers with units, such as ``20B`` or ``30s``, keywords and lists of addresses.
 
 Flags, variables, configuration files and scenarios all go through these functions.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from contextlib import suppress
 from decimal import Decimal
 from typing import Final
 
@@ -15,51 +14,35 @@ DAY_S: Final = 86400.0
 TIME: Final = {"ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": DAY_S, "y": 365 * DAY_S}
 TOKENS: Final = {"k": 1e3, "M": 1e6, "B": 1e9, "T": 1e12}
 
-_LONG_UNITS: Final = {
-    **dict.fromkeys(("sec", "secs", "second", "seconds"), "s"),
-    **dict.fromkeys(("m", "mins", "minute", "minutes"), "min"),
-    **dict.fromkeys(("hr", "hour", "hours"), "h"),
-    **dict.fromkeys(("day", "days"), "d"),
-}
-_SWITCHES: Final = {
-    **dict.fromkeys(("1", "true", "yes", "y", "on"), True),
-    **dict.fromkeys(("0", "false", "no", "n", "off"), False),
-}
-_DTYPES: Final = {"bfloat16": "bf16", "float32": "fp32"}
-_DURATION_PART: Final = r"[\d.]+ ?(?![eE])[A-Za-z]+ ?"
-_WITH_UNIT: Final = r"(.*[\d.])\s*([A-Za-z]+)"
 _LARGEST_EXPONENT: Final = 18
 _DIGITS: Final = "[0-9][0-9_]*"
 _DECIMAL: Final = rf"({_DIGITS}(\.[0-9_]*)?|\.{_DIGITS})"
-_EXPONENT: Final = "e[+-]?[0-9]+"
+_EXPONENT: Final = "[eE][+-]?[0-9]+"
 
 
 def whole_number(value: object, units: Mapping[str, float] | None = None) -> int:
-    """Reads ``10000``, ``10_000``, ``1e4``, ``10000.0`` or ``10k``. Raises ValueError."""
-    text = _bare(value)
-    with suppress(ValueError):
-        return int(text)
-    if units and (match := re.fullmatch(_WITH_UNIT, text)):
-        with suppress(ArithmeticError):
-            text = str(_decimal(match[1]) * Decimal(repr(_factor(match[2], units))))
-    number = _decimal(text)
-    if not number.is_finite() or number.adjusted() > _LARGEST_EXPONENT or number != int(number):
+    """Reads ``10000``, ``10k``, or ``1e+04`` as Helm writes large numbers. Raises ValueError."""
+    exact = _exact(value, units or {})
+    # The integer of 1e999999999 would fill the memory.
+    if not exact.is_finite() or exact.adjusted() > _LARGEST_EXPONENT or exact != int(exact):
         raise ValueError(f"{value!r} is not a whole number")
-    return int(number)
+    return int(exact)
 
 
 def number(value: object, units: Mapping[str, float] | None = None) -> float:
-    """Reads a number, which may end in a unit, or a sum such as ``1m30s``. Raises ValueError."""
-    if isinstance(value, float):
-        return value
-    text = _bare(value)
-    if units is TIME and re.fullmatch(f"(?:{_DURATION_PART}){{2,}}", text):
-        return sum(number(part, units) for part in re.findall(_DURATION_PART, text))
-    if units and (match := re.fullmatch(_WITH_UNIT, text)):
-        factor = _factor(match[2], units)
-        with suppress(ArithmeticError):
-            return float(_decimal(match[1]) * Decimal(repr(factor)))
-    return float(text)
+    """Reads a number, which may end in a unit. Raises ValueError."""
+    return float(_exact(value, units or {}))
+
+
+def _exact(value: object, units: Mapping[str, float]) -> Decimal:
+    """A float would round a seed, and make ``700ms`` differ from ``0.7``."""
+    with_unit = re.fullmatch(r"(.*[\d.]) *([A-Za-z]+) *", str(value))
+    try:
+        if with_unit:
+            return Decimal(with_unit[1]) * Decimal(repr(units[with_unit[2]]))
+        return Decimal(str(value))
+    except (ArithmeticError, KeyError) as error:
+        raise ValueError(f"{value!r} is not a number") from error
 
 
 def number_pattern(units: Mapping[str, float] | None = None, *, is_whole: bool = False) -> str:
@@ -72,57 +55,15 @@ def number_pattern(units: Mapping[str, float] | None = None, *, is_whole: bool =
     if not is_whole:
         forms = [f"{_DECIMAL}({_EXPONENT})?"]
     if units:
-        names = [*units, *(name for name, unit in _LONG_UNITS.items() if unit in units)]
-        with_unit = f"{_DECIMAL}({_EXPONENT})? *({'|'.join(names)})"
-        forms.append(f"({with_unit} ?)+" if units is TIME else with_unit)
-    return f"(?i)^({'|'.join(forms)}) *$"
+        forms.append(f"{_DECIMAL}({_EXPONENT})? *({'|'.join(units)})")
+    return f"^({'|'.join(forms)}) *$"
 
 
-def _factor(unit: str, units: Mapping[str, float]) -> float:
-    ignoring_case = {name.lower(): factor for name, factor in units.items()}
-    factor = units.get(unit) or ignoring_case.get(unit.lower())
-    factor = factor or units.get(_LONG_UNITS.get(unit.lower(), ""))
-    if factor is None:
-        raise ValueError(f"{unit!r} is not one of {', '.join(units)}")
-    return factor
-
-
-def switch(value: object) -> bool:
-    """Reads ``true``, ``Yes``, ``on``, ``1`` and their opposites. Raises ValueError."""
-    found = _SWITCHES.get(_bare(value).lower())
-    if found is None:
-        raise ValueError(f"{value!r} is neither true nor false")
-    return found
-
-
-def keyword(value: object) -> str:
-    """Returns the usual spelling of a choice: ``On_Failure`` gives ``on-failure``."""
-    if isinstance(value, bool):
-        return "on" if value else "off"
-    text = " ".join(_bare(value).lower().split()).replace("_", "-")
-    return "+".join(_DTYPES.get(part.strip(), part.strip()) for part in text.split("+"))
+def keyword(text: str) -> str:
+    """Returns a choice as the chart compares it: ``On_Failure`` gives ``on-failure``."""
+    return text.strip().lower().replace("_", "-")
 
 
 def addresses(text: str) -> str:
-    """Removes spaces and URL schemes from comma-separated addresses.
-
-    ``https://`` stays and is refused later, because only certificates turn TLS on.
-    """
-    parts = (
-        re.sub(r"(?i)^(?:grpc|http|tcp)://(.*?)/?$", r"\1", x.strip()) for x in text.split(",")
-    )
-    return ",".join(part for part in parts if part)
-
-
-def _bare(value: object) -> str:
-    """Removes spaces, and the quotes that ``docker --env-file`` leaves in a value."""
-    if not isinstance(value, str | int | float):
-        raise ValueError(f"{value!r} is not a single value")  # noqa: TRY004 - bad input, not a bug
-    return re.sub(r"""^(["'])(.*)\1$""", r"\2", str(value).strip())
-
-
-def _decimal(text: str) -> Decimal:
-    try:
-        return Decimal(text)
-    except ArithmeticError as error:
-        raise ValueError(f"{text!r} is not a number") from error
+    """Removes spaces and empty entries from comma-separated addresses."""
+    return ",".join(filter(None, map(str.strip, text.split(","))))

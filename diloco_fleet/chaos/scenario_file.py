@@ -20,24 +20,23 @@
 
 from __future__ import annotations
 
-import typing
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import MISSING, fields
-from enum import StrEnum
+from dataclasses import fields
 from importlib import resources
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from decoupled_diloco.config import spellings
 from decoupled_diloco.config.loading import refuse_unknown
+from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.config.text_files import parse_toml, read_text
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.chaos.scenario import (
-    POINTS,
     AbortWhen,
-    Event,
+    Direction,
     Fault,
+    FaultKind,
     FleetShape,
     Hypothesis,
     Scenario,
@@ -59,9 +58,7 @@ SHIPPED: Final = (
 SECTIONS: Final = ("run", "trainer", "fleet")
 """The sections of a fleet's settings. Importing their definitions would take seconds."""
 
-_KEYWORDS: Final = ("who", "between", "on")
-_TRIGGERS: Final = {spellings.keyword(x): str(x) for x in (*Event, *POINTS)}
-_LARGEST: Final = (1 << 63) - 1
+_CHOICES: Final = {"fault": FaultKind, "direction": Direction}
 _SHORT: Final = "short"
 _TOP: Final = ("about", "duration_s", "ready_s", "settle_s")
 _TABLES: Final = ("fleet", "steady", "abort")
@@ -87,7 +84,6 @@ def load_scenario(name: str, *, short: bool = False) -> Scenario:
                 Reason.CONFIG_INVALID, f"scenario {path} cannot be read: {error}", path=path
             ) from error
         return parse_scenario(text, path.stem, where=str(path), short=short)
-    name = spellings.keyword(name)
     refuse_unknown([name], SHIPPED, "diloco chaos (a file ends in .toml)", "scenario")
     shipped = resources.files("diloco_fleet.chaos") / "scenarios" / f"{name}.toml"
     text = shipped.read_text(encoding="utf-8")
@@ -119,7 +115,6 @@ def parse_scenario(text: str, name: str, *, where: str, short: bool = False) -> 
             f"{where}: it has no end: give duration_s, the seconds within which faults begin",
         )
     faults = document.pop("faults", [])
-    faults = [faults] if isinstance(faults, dict) else faults
     if not isinstance(faults, list) or not faults:
         raise UsageError(
             Reason.CONFIG_INVALID, f"{where}: it has no fault; faults are tables: [[faults]]"
@@ -162,55 +157,23 @@ def _table(value: object, where: str) -> Table:
 def _merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> Table:
     merged = dict(base)
     for key, value in changes.items():
-        old = merged.get(key)
-        both = isinstance(old, dict) and isinstance(value, dict)
-        merged[key] = _merged(typing.cast("Table", old), value) if both else value
+        both = isinstance(base.get(key), dict) and isinstance(value, dict)
+        merged[key] = _merged(base[key], value) if both else value
     return merged
 
 
 def _build(cls: type[T], table: Mapping[str, Any], where: str) -> T:
     """Builds a dataclass from a table. Errors name their location in the file."""
-    items = fields(cls)  # type: ignore[arg-type]
-    refuse_unknown(table, [item.name for item in items], where, "key")
-    hints = typing.get_type_hints(cls)
-    values = {key: _convert(hints[key], value, where, key) for key, value in table.items()}
-    for item in items:
-        if item.name not in table and item.default is item.default_factory is MISSING:
-            raise UsageError(Reason.CONFIG_INVALID, f"{where}: {item.name} is missing")
-    try:
-        return cls(**values)
-    except UsageError as error:
-        raise UsageError(error.reason, f"{where}: {error.message}") from error
+    for key in _CHOICES.keys() & table.keys():
+        refuse_unknown([str(table[key])], _CHOICES[key], where, key)
+    durations = {key: _seconds(table[key]) for key in table if key.endswith("_s")}
+    return from_table(cls, {**table, **durations}, where)
 
 
-def _convert(hint: Any, value: object, where: str, key: str) -> object:  # noqa: ANN401 - a type hint
-    """Reads a TOML value, in any of the usual spellings, as its field's type."""
-    kinds = [kind for kind in typing.get_args(hint) if kind is not type(None)] or [hint]
-    if typing.get_origin(hint) is tuple:
-        if isinstance(value, tuple):
-            return value
-        items = value if isinstance(value, list) else [value]
-        return tuple(_convert(kinds[0], item, where, key) for item in items)
-    if typing.get_origin(hint) is not None and len(kinds) > 1:
-        return value  # a mapping: checked where it is read
-    [kind] = kinds
-    if isinstance(value, int) and abs(value) > _LARGEST:
-        raise UsageError(Reason.CONFIG_INVALID, f"{where}: {key} is a number of more than 64 bits")
-    if isinstance(kind, type) and issubclass(kind, StrEnum):
-        members = {spellings.keyword(member): member for member in kind}
-        name = spellings.keyword(str(value))
-        refuse_unknown([] if name in members else [str(value)], list(kind), where, key)
-        return members[name]
+def _seconds(value: object) -> object:
+    """Reads a duration such as ``"30s"``, or a list of them. `from_table` refuses what is left."""
+    if isinstance(value, list):
+        return list(map(_seconds, value))
     with suppress(ValueError):
-        if kind is float:
-            return spellings.number(value, spellings.TIME if key.endswith("_s") else None)
-        if kind in {int, bool}:
-            return spellings.whole_number(value) if kind is int else spellings.switch(value)
-        if isinstance(value, str) and key in _KEYWORDS:
-            return _TRIGGERS.get(spellings.keyword(value), spellings.keyword(value))
-        if isinstance(value, kind):
-            return value
-    words = {float: "a number", int: "a whole number", str: "a string", bool: "true or false"}
-    raise UsageError(
-        Reason.CONFIG_INVALID, f"{where}: {key} is {value!r}; expected {words.get(kind, 'a table')}"
-    )
+        return spellings.number(value, spellings.TIME)
+    return value

@@ -11,7 +11,6 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from decoupled_diloco.config.flags import IntegerRange
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.security.identity import Role, check_site
@@ -146,7 +145,7 @@ def issue_command(
     "relay-SITE-1, ...; repeatable",
 )  # fmt: skip
 @click.option(
-    "--shards", "num_shards", type=IntegerRange(min=1, max=MAX_SHARDS), default=1, metavar="N",
+    "--shards", "num_shards", type=click.IntRange(min=1, max=MAX_SHARDS), default=1, metavar="N",
     help="one certificate NAME-shard for the N shards of each synchronizer, at the hosts "
     "NAME-shard-0, NAME-shard-1, ... and at each --host",
 )  # fmt: skip

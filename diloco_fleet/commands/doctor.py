@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from decoupled_diloco.config.flags import ADDRESSES, KEYWORD, SecondsRange
+from decoupled_diloco.config.flags import ADDRESSES, SecondsRange
 from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.settings import RunSettings
@@ -66,7 +66,6 @@ _COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"
 )
 @click.option(
     "--device",
-    type=KEYWORD,
     envvar="DILOCO_DEVICE",
     default="auto",
     help="auto, cpu, cuda or cuda:0",

@@ -19,7 +19,6 @@ from rich.table import Column, Table
 
 from decoupled_diloco import open_files
 from decoupled_diloco.config.fields import settings_of, with_unit
-from decoupled_diloco.config.flags import IntegerRange
 from decoupled_diloco.config.help import GroupedCommand
 from decoupled_diloco.config.loading import click_options, load_settings
 from decoupled_diloco.config.spellings import DAY_S, TIME, TOKENS
@@ -67,7 +66,7 @@ from synchronizer_server.capacity import costs
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_POSITIVE: Final = IntegerRange(min=1)
+_POSITIVE: Final = click.IntRange(min=1)
 _COLUMNS: Final = (
     "M", "K", "H", "codec", "goodput", "uptime", "particip.", "measured H", "link/s", "hub/s",
     "memory",

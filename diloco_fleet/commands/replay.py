@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from decoupled_diloco.config.flags import INTEGER, KEYWORD, IntegerRange
+from decoupled_diloco.config.flags import INTEGER
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.v1.tape_pb2 import TapeRound
 from diloco_fleet.commands.tape import open_tape, tape_argument, warn_of_open_end
@@ -29,10 +29,10 @@ _MOST_AHEAD: Final = 8
 @tape_argument
 @click.option("--processes", is_flag=True, help="run each learner in its own process")
 @click.option("--decisions", is_flag=True, help="compare only the leader's decisions")
-@click.option("--until", type=IntegerRange(min=1), help="stop after this global step")
+@click.option("--until", type=click.IntRange(min=1), help="stop after this global step")
 @click.option("--data", multiple=True, help="run directory, corpus or text [default: the run's]")
-@click.option("--device", type=KEYWORD, default="cpu", show_default=True, help="device to train on")
-@click.option("--preset", type=KEYWORD, help="size of the model, for a synthetic tape")
+@click.option("--device", default="cpu", show_default=True, help="device to train on")
+@click.option("--preset", help="size of the model, for a synthetic tape")
 @click.option("--batch-size", type=INTEGER, help="sequences per inner step, for a synthetic tape")
 @click.option("--sequence-length", type=INTEGER, help="tokens per sequence, for a synthetic tape")
 @click.option("--learning-rate", type=float, help="peak inner learning rate, for a synthetic tape")

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import click
 
-from decoupled_diloco.config.flags import IntegerRange, SecondsRange
+from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.admin.operator_client import open_operator
 from diloco_fleet.admin.target import fleet_options
 
 
 @click.command()
-@click.argument("fragment", type=IntegerRange(min=0, max=2**32 - 1))
+@click.argument("fragment", type=click.IntRange(min=0, max=2**32 - 1))
 @click.option("--reason", required=True, help="reason to store in the round record")
 @click.option(
     "--timeout", "timeout_s", type=SecondsRange(min=0.0), show_default="600 without progress",

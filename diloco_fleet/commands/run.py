@@ -17,7 +17,7 @@ import click
 from rich.console import Console
 
 from decoupled_diloco.config.fields import Group, settings_of
-from decoupled_diloco.config.flags import INTEGER, KEYWORD
+from decoupled_diloco.config.flags import INTEGER
 from decoupled_diloco.config.help import GroupedCommand, GroupedOption
 from decoupled_diloco.config.loading import CommandT, click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
@@ -138,7 +138,6 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     "--snapshot",
     cls=GroupedOption,
     group=Group.SAVING,
-    type=KEYWORD,
     help="restore this snapshot of the fleet: latest, TERM.STEP or STEP; needs --resume, or "
     "--name and --snapshots if the run directory is lost",
 )

@@ -10,7 +10,6 @@ from typing import Final
 
 import click
 
-from decoupled_diloco.config.flags import IntegerRange
 from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.v1.tape_pb2 import TapeRecord
 from diloco_fleet.replay.lines import line_of, printable
@@ -62,8 +61,8 @@ def command() -> None:
     help="only these records [default: all but input]",
 )
 @click.option("--learner", help="only records that name this learner")
-@click.option("--since", type=IntegerRange(min=0), default=0, help="first global step")
-@click.option("--until", type=IntegerRange(min=0), help="last global step")
+@click.option("--since", type=click.IntRange(min=0), default=0, help="first global step")
+@click.option("--until", type=click.IntRange(min=0), help="last global step")
 @click.option("--json", "as_json", is_flag=True, help="print all fields, one JSON object per line")
 def show(
     *,

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.config.text_files import without_mark
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role, named_by
 from decoupled_diloco.storage.files import storage_errors, write_file
@@ -85,11 +85,11 @@ def _checked(settings: LearnerSettings, certified: str | None) -> LearnerSetting
 def _read(path: Path) -> str:
     with storage_errors(path, "reading"), path.open("rb") as file:
         content = file.read(_MAX_BYTES + 1)
-    text = without_mark(content).decode("ascii", errors="replace").strip()
-    if len(content) > _MAX_BYTES or not text or not all(c.isalnum() or c in "-_." for c in text):
+    text = content.decode("utf-8-sig", errors="replace").strip()
+    if len(content) > _MAX_BYTES or not re.fullmatch(r"[\w.-]+", text, re.ASCII):
         raise UsageError(
             Reason.CONFIG_INVALID,
-            f"learner_id_file {path} holds no id of letters, digits, '-', '_' and '.'; remove the "
-            "file for a new id",
+            f"learner_id_file {path} holds no id of letters, digits, '-', '_' and '.' in UTF-8; "
+            "remove the file for a new id",
         )
     return text

@@ -24,6 +24,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.files import fsync_path, storage_errors
 from learner_client.train.images import ImageShape
@@ -43,7 +44,7 @@ from learner_client.train.tokens.workers import OnProgress, parts_folder, run_ta
 
 PACKED: Final = 1
 INDEXED: Final = 2
-"""The format versions. Releases before 0.3.0 read only the first."""
+"""The format versions."""
 INFO_FILE: Final = "corpus.json"
 
 _DEFAULT_SOURCE: Final = f"python-docs {platform.python_version()}"
@@ -387,14 +388,11 @@ def read_info(folder: Path) -> CorpusInfo:
 def parse_info(content: bytes, folder: Path | str) -> CorpusInfo:
     """Parses the ``corpus.json`` of a folder. Raises UsageError (DATA_MISMATCH)."""
     try:
-        values = json.loads(content)
-        images = ImageShape(**values["images"]) if "images" in values else None
-        info = CorpusInfo(**{**values, "sources": tuple(values["sources"]), "images": images})
-        counts = (info.num_tokens, info.num_held_out_tokens, info.vocab_size)
-        well_formed = info.dtype in DTYPES and all(type(n) is int and n > 0 for n in counts)
-    except (ValueError, TypeError, KeyError, RecursionError) as error:
+        info = from_table(CorpusInfo, json.loads(content), INFO_FILE)
+    except (ValueError, TypeError, AttributeError, RecursionError) as error:
         raise _damaged(folder, f"{INFO_FILE} is not the description of a corpus") from error
-    if not well_formed:
+    counts = (info.num_tokens, info.num_held_out_tokens, info.vocab_size)
+    if info.dtype not in DTYPES or min(counts) <= 0:
         raise _damaged(folder, f"{INFO_FILE} holds invalid values")
     if info.format_version not in (PACKED, INDEXED):
         raise _damaged(folder, f"format {info.format_version} is unknown to this version")

@@ -14,13 +14,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Literal
 
+import msgspec
 import safetensors
 import safetensors.torch
 import torch
 from torch import Tensor
 
+from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.files import storage_errors, write_atomically, write_file
 from learner_client.checkpoint.files import sha256_of
@@ -51,6 +53,16 @@ class LoadedModel:
     model: Model
     config: ModelConfig | Architecture
     tokenizer: Tokenizer | None
+    metadata: dict[str, Any]
+
+
+class _Section(msgspec.Struct):
+    """This project's part of ``config.json``."""
+
+    format_version: Literal[1]
+    model: dict[str, Any]
+    model_sha256: str
+    tokenizer: str
     metadata: dict[str, Any]
 
 
@@ -91,7 +103,7 @@ def export_model(
     ]
     write_files(directory, {MODEL_FILE: iter_file(tensors, {"format": "pt"})})
     dtype = str(tensors[0].dtype).removeprefix("torch.")
-    section = _section(directory, json.loads(config.to_json()), tokenizer, metadata)
+    section = _section(directory, config.to_mapping(), tokenizer, metadata)
     describe_model(directory, config, tokenizer, dtype=dtype, extra=section)
 
 
@@ -122,14 +134,10 @@ def _section(
     tokenizer: Tokenizer | None,
     metadata: Mapping[str, Any],
 ) -> dict[str, Any]:
-    values = {
-        "format_version": FORMAT_VERSION,
-        "model": shape,
-        "model_sha256": sha256_of(directory / MODEL_FILE),
-        "tokenizer": tokenizer.name if tokenizer else "",
-        "metadata": dict(metadata),
-    }
-    return {_SECTION: values}
+    checksum = sha256_of(directory / MODEL_FILE)
+    name = tokenizer.name if tokenizer else ""
+    section = _Section(FORMAT_VERSION, dict(shape), checksum, name, dict(metadata))
+    return {_SECTION: msgspec.structs.asdict(section)}
 
 
 def describe_model(
@@ -230,20 +238,20 @@ def load_model(directory: Path) -> LoadedModel:
             )
     section = _read_section(directory / CONFIG_FILE)
     with storage_errors(weights := directory / MODEL_FILE, "reading"):
-        if sha256_of(weights) != section["model_sha256"]:
+        if sha256_of(weights) != section.model_sha256:
             raise _damaged(weights)
-    is_preset = not _BUILT_BY_TRANSFORMERS.items() <= section["model"].items()
-    model = (_load_preset if is_preset else _load_hf_model)(directory, section["model"])
+    is_preset = not _BUILT_BY_TRANSFORMERS.items() <= section.model.items()
+    model = (_load_preset if is_preset else _load_hf_model)(directory, section.model)
     return LoadedModel(
         model=model.eval(),
         config=model.config,
-        tokenizer=load_tokenizer(section["tokenizer"], directory),
-        metadata=section["metadata"],
+        tokenizer=load_tokenizer(section.tokenizer, directory),
+        metadata=section.metadata,
     )
 
 
 def _load_preset(directory: Path, shape: Mapping[str, Any]) -> Model:
-    config = ModelConfig.from_json(json.dumps(shape))
+    config = from_table(ModelConfig, shape, str(directory / CONFIG_FILE))
     try:
         state = safetensors.torch.load_file(directory / MODEL_FILE)
     except (safetensors.SafetensorError, OSError) as error:
@@ -267,21 +275,13 @@ def _load_hf_model(directory: Path, shape: Mapping[str, Any]) -> Model:
     return build_hf_model(Architecture(folder=directory, has_weights=True, **sizes), seed=0)
 
 
-def _read_section(path: Path) -> dict[str, Any]:
-    """Reads and checks this project's part of ``config.json``."""
+def _read_section(path: Path) -> _Section:
     try:
         with storage_errors(path, "reading"):
-            section = json.loads(path.read_text(encoding="utf-8"))[_SECTION]
-        known = section["format_version"] == FORMAT_VERSION
-        texts = all(type(section[key]) is str for key in ("model_sha256", "tokenizer"))
-        well_formed = (
-            known and texts and all(isinstance(section[key], dict) for key in ("model", "metadata"))
-        )
-    except (ValueError, KeyError, TypeError, RecursionError) as error:
+            # A diverged run's loss is NaN, which only the standard library's parser accepts.
+            return msgspec.convert(json.loads(path.read_bytes())[_SECTION], _Section)
+    except (ValueError, KeyError, TypeError, RecursionError, msgspec.ValidationError) as error:
         raise _foreign(path) from error
-    if not well_formed:
-        raise _foreign(path)
-    return dict(section)
 
 
 def _foreign(path: Path) -> UsageError:

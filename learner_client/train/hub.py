@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
-from decoupled_diloco.config.text_files import encoding_of
 from decoupled_diloco.errors import Reason, UsageError
 
 _HUB_NAME: Final = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
@@ -65,8 +64,7 @@ def read_object(path: Path) -> dict[str, Any]:
         UsageError: CONFIG_INVALID.
     """
     try:
-        content = path.read_bytes()
-        values = json.loads(content.decode(encoding_of(content)))
+        values = json.loads(path.read_bytes())
         if not isinstance(values, dict):
             raise ValueError("it is not a JSON object")  # noqa: TRY004 - reported like bad syntax
     except (OSError, ValueError, RecursionError) as error:

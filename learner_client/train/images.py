@@ -27,7 +27,7 @@ class ImageShape:
     """The size of every image of a corpus.
 
     Raises:
-        ValueError: a size is not a positive integer.
+        ValueError: a size is not positive.
     """
 
     height: int
@@ -35,7 +35,7 @@ class ImageShape:
     channels: int
 
     def __post_init__(self) -> None:
-        if not all(type(size) is int and size > 0 for size in astuple(self)):
+        if min(astuple(self)) <= 0:
             raise ValueError(f"{self} is not the size of an image")
 
     @property

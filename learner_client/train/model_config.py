@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -66,25 +65,23 @@ class ModelConfig:
     def __post_init__(self) -> None:
         for name, highest in _MAX_COUNTS.items():
             value = getattr(self, name)
-            if type(value) is not int or not 1 <= value <= highest:
+            if not 1 <= value <= highest:
                 raise _invalid(f"{name} {value!r} is not a whole number from 1 to {highest}")
         if self.hidden_size % (2 * self.num_heads):
             raise _invalid(
                 f"hidden_size {self.hidden_size} does not give {self.num_heads} heads of an even "
                 "width"
             )
-        if type(self.tie_embeddings) is not bool:
-            raise _invalid(f"tie_embeddings {self.tie_embeddings!r} is neither true nor false")
         for name in ("norm_epsilon", "rope_theta"):
             value = getattr(self, name)
-            if type(value) not in {int, float} or not 0.0 < value < 1e12:
+            if not 0.0 < value < 1e12:
                 raise _invalid(f"{name} {value!r} is not a positive number")
         self._check_kind()
 
     def _check_kind(self) -> None:
         for name in ("num_experts", "experts_per_token", "patches_per_side"):
             value = getattr(self, name)
-            if type(value) is not int or not 0 <= value <= 1024:
+            if not 0 <= value <= 1024:
                 raise _invalid(f"{name} {value!r} is not a whole number from 0 to 1024")
         k = self.experts_per_token
         side = self.patches_per_side
@@ -117,31 +114,14 @@ class ModelConfig:
             **dataclasses.asdict(size),
         )
 
-    def to_json(self) -> str:
-        """Returns a JSON object with the fields that this kind of model has."""
+    def to_mapping(self) -> dict[str, Any]:
+        """Returns the fields that this kind of model has, as JSON values."""
         values = dataclasses.asdict(self)
         if not self.num_experts:
             del values["num_experts"], values["experts_per_token"]
         if not self.images:
             del values["patches_per_side"], values["images"]
-        return json.dumps(values)
-
-    @classmethod
-    def from_json(cls, text: str) -> ModelConfig:
-        """Parses the result of ``to_json``.
-
-        Raises:
-            UsageError: CONFIG_INVALID.
-        """
-        try:
-            values: Any = json.loads(text)
-            if "images" in values:
-                values["images"] = ImageShape(**values["images"])
-            return cls(**values)
-        except UsageError:
-            raise
-        except (ValueError, TypeError, RecursionError) as error:
-            raise _invalid(f"not the JSON of a model configuration ({error})") from error
+        return values
 
 
 def config_for(trainer: TrainSettings, corpus: CorpusInfo) -> ModelConfig:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-import difflib
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
+
 from decoupled_diloco.config.fields import Group, check_limits, choice, newer_defaults, setting
+from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.presets import PRESETS, preset_named
 from learner_client.train.tokenizer import BYTES
@@ -99,8 +101,6 @@ class TrainSettings:
     corpus_hash: str = setting("", "hash of the run's corpus; empty until it is written")
 
     def __post_init__(self) -> None:
-        for field in dataclasses.fields(self):
-            self._check_type(field.name, str(field.type))
         preset_named(self.preset)
         check_limits(self)
         if self.learning_rate == 0.0:
@@ -141,17 +141,6 @@ class TrainSettings:
             return {}
         return {"tokenizer": self.own_tokenizer, "learning_rate": 1e-4 if self.init_from else 6e-4}
 
-    def _check_type(self, name: str, kind: str) -> None:
-        value = getattr(self, name)
-        if kind == "str":
-            if type(value) is not str:
-                raise _invalid(name, value, "a text")
-        elif kind == "int":
-            if type(value) is not int:
-                raise _invalid(name, value, "a whole number")
-        elif type(value) not in {int, float} or not -1e300 < value < 1e300:
-            raise _invalid(name, value, "a finite number")
-
     def to_json(self) -> str:
         """Returns the settings as a JSON object. Newer settings are omitted at their defaults."""
         values = dataclasses.asdict(self)
@@ -170,16 +159,11 @@ class TrainSettings:
                 CONFIG_UNKNOWN_KEY with the nearest name, or CONFIG_CONFLICT.
         """
         try:
-            values: Any = json.loads(text)
-        except (ValueError, RecursionError) as error:
+            values = msgspec.json.decode(text, type=dict[str, Any])
+        except (msgspec.DecodeError, RecursionError) as error:
             raise UsageError(
-                Reason.CONFIG_INVALID, f"training settings are not JSON: {error}"
+                Reason.CONFIG_INVALID, f"training settings are not a JSON object: {error}"
             ) from error
-        if not isinstance(values, dict):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"training settings are a JSON {type(values).__name__}, not an object",
-            )
         return cls.from_mapping(values)
 
     @classmethod
@@ -189,17 +173,7 @@ class TrainSettings:
         Raises:
             UsageError: as ``from_json``.
         """
-        known = [field.name for field in dataclasses.fields(cls)]
-        for key in values:
-            if key not in known:
-                near = difflib.get_close_matches(key, known, n=1)
-                hint = f"did you mean '{near[0]}'?" if near else f"known: {', '.join(known)}"
-                raise UsageError(
-                    Reason.CONFIG_UNKNOWN_KEY,
-                    f"there is no training setting '{key}'; {hint}",
-                    key=key,
-                )
-        return cls(**values)
+        return from_table(cls, values, "training settings")
 
 
 def _invalid(name: str, value: object, wanted: str) -> UsageError:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import functools
 import hashlib
 import json
@@ -15,7 +14,6 @@ import numpy.typing as npt
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.hub import find_files, invalid_source, read_object
-from learner_client.train.sources.encoder import Encoder
 
 BYTES: Final = "bytes"
 """The setting that chooses the byte tokenizer."""
@@ -33,8 +31,29 @@ _END_OF_TEXT: Final = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EO
 TokenArray = npt.NDArray[np.uint32]
 
 
-class Tokenizer(Encoder, Protocol):
+class Tokenizer(Protocol):
     """The tokenizer interface that the trainer uses."""
+
+    @property
+    def name(self) -> str:
+        """Identity that goes into the corpus hash; equal names mean equal tokens."""
+
+    @property
+    def vocab_size(self) -> int:
+        """Number of token ids; every id is below it."""
+
+    @property
+    def end_of_text(self) -> int | None:
+        """The id that separates documents, or None if a blank line does."""
+
+    def encode(self, text: str) -> TokenArray:
+        """Returns the token ids of ``text``, without special tokens added."""
+
+    def encode_batch(self, texts: Sequence[str]) -> list[TokenArray]:
+        """Encodes each of several texts."""
+
+    def decode(self, ids: Iterable[int]) -> str:
+        """Returns the text of ``ids``; bytes that are not text become U+FFFD."""
 
     def save(self, folder: Path) -> None:
         """Writes into ``folder`` the files for ``load_tokenizer`` and ``AutoTokenizer``."""
@@ -134,7 +153,7 @@ class HFTokenizer:
             names = _COMPANIONS if path.name == TOKENIZER_FILE else ()
             companions = find_files("tokenizer", str(path.parent), names)
         self._content = content
-        self._tokenizer = _parse(path, content.removeprefix(codecs.BOM_UTF8))
+        self._tokenizer = _parse(path, content)
         self.name = f"hf:{hashlib.sha256(content).hexdigest()}"
         self._config = _read_config(companions)
         self.end_of_text = self._find_end_of_text()

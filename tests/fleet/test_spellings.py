@@ -1,4 +1,4 @@
-"""Files, variables and flags of all programs accept the forms in which people write them."""
+"""Files, variables and flags of all programs accept units, and explain what they refuse."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from synchronizer_server.cli import cli as synchronizer
 from synchronizer_server.rpc.deny_list import DenyList
 from synchronizer_server.settings import ServerSettings
 
-ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-32")
+ENCODINGS = ("utf-8", "utf-8-sig")
 
 
 def resolved(flags=None, environ=None, file=None):
@@ -52,13 +52,13 @@ def file(tmp_path):
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_a_configuration_file_accepts_the_usual_forms(file, encoding):
-    text = """[Run]
-        total-global-steps = 1e4
-        HEARTBEAT_TIMEOUT_S = "30s"
+    text = """[run]
+        total_global_steps = 1e4
+        heartbeat_timeout_s = "30s"
         grace = "No"
         quorum = "2"
-        replication = false
-        codec_up = " BFloat16 + zstd"
+        replication = "off"
+        codec_up = "BF16+zstd"
         [fleet]
         data = "Some File.jsonl"
         tracker = "TensorBoard, WandB"
@@ -80,16 +80,14 @@ def test_a_configuration_file_accepts_the_usual_forms(file, encoding):
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("[run]\ngrace = False", "line 2, column 9): `grace = False`; write false"),
-        ("[run]\npush_timeout_s = 30s\n", "`push_timeout_s = 30s`; put text in quotes"),
-        ("[run]\nquorum =\xa01", "non-breaking space"),
-        ("[run]\nmerge = “rda”", "use straight quotes"),
-        ('[fleet]\ndata = "C:\\data"', "single quotes"),
-        ("[fleet]\nredis = redis://me:secret@host", "`redis = redis://***@host`"),
+        ("[run]\ngrace = False", "line 2, column 9); write UTF-8"),
+        ("[run]\npush_timeout_s = 30s\n", 'wait_s = "30s"'),
         ("num_learners = 2", "num_learners belongs under [run]"),
         ("[run]\npace = 1", "pace belongs under [fleet] or [learner]"),
-        ("[run]\nquorum = 1\nQuorum = 2", "quorum is given twice"),
+        ("[run]\nquorum = 1\nQuorum = 2", "did you mean quorum?"),
         ('[run]\npush_timeout_s = "3 weeks"', "a duration such as 200ms"),
+        ('[run]\npush_timeout_s = "1m30s"', "a duration such as 200ms or 5min"),
+        ('[run]\ntotal_tokens = "5m"', "one of k, M, B, T"),
         ("[synchroniser]", "did you mean synchronizer?"),
     ],
 )
@@ -98,8 +96,8 @@ def test_a_mistake_in_a_file_is_named_with_its_remedy(file, text, says):
         resolved(file=file(text))
 
 
-@pytest.mark.parametrize("encoding", ["cp1252", "utf-16-le"])
-def test_a_file_in_an_unmarked_encoding_is_refused_with_the_remedy(file, encoding):
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16", "utf-16-le"])
+def test_a_file_in_another_encoding_is_refused_with_the_remedy(file, encoding):
     with pytest.raises(UsageError, match="save it as UTF-8"):
         resolved(file=file("# café\n[run]", encoding))
 
@@ -109,14 +107,11 @@ def test_a_file_in_an_unmarked_encoding_is_refused_with_the_remedy(file, encodin
     [
         ("grace", "false ", False),
         ("codec_up", " INT8", "int8"),
-        ("codec_up", '"int8"', "int8"),
         ("inner_optimizer", "Muon", "muon"),
         ("preset", "MoE_Tiny", "moe-tiny"),
-        ("precision", "bfloat16", "bf16"),
         ("total_global_steps", "1e4", 10_000),
         ("seed", "9007199254740993", 9007199254740993),
-        ("heartbeat_timeout_s", "1.5 Min", 90.0),
-        ("heartbeat_timeout_s", "2m", 120.0),
+        ("heartbeat_timeout_s", "1.5 min", 90.0),
         ("pace", "700ms", 0.7),
         ("run_id", " My_Run ", "My_Run"),
     ],
@@ -154,26 +149,25 @@ def test_a_typo_in_a_variable_gets_its_hint(typo, meant):
         resolved(environ={f"DILOCO_{typo}": "1"})
 
 
-def test_addresses_may_have_a_scheme_or_be_a_list(file):
-    path = file('[synchronizer]\npeers = ["http://127.0.0.1:1/", " 127.0.0.1:2"]')
-    flags = {"address": "grpc://127.0.0.1:3"}
+def test_addresses_may_have_spaces_or_be_a_list(file):
+    path = file('[synchronizer]\npeers = ["127.0.0.1:1", " 127.0.0.1:2"]')
+    flags = {"address": "127.0.0.1:3 "}
     found = load_settings(
         ServerSettings, flags=flags, environ={}, file=path, section="synchronizer"
     )
     assert (found.value.address, found.value.peers) == ("127.0.0.1:3", "127.0.0.1:1,127.0.0.1:2")
-    assert parsed(diloco, "status --address grpc://127.0.0.1:3")["address"] == "127.0.0.1:3"
+    assert parsed(diloco, "status --address 127.0.0.1:3,")["address"] == "127.0.0.1:3"
     with pytest.raises(UsageError, match="expected host:port"):
         load_settings(ServerSettings, flags={"address": "https://127.0.0.1:3"}, environ={})
 
 
 def test_flags_accept_the_usual_forms():
-    line = "run --data a b --Global_Steps 1e4 --pace 200ms --data=c d --log-format JSON"
+    line = "run --data a b --global-steps 1e4 --pace 200ms --data=c d --log-format json"
     flags = parsed(diloco, line)
     assert (flags["data"], flags["log_format"]) == (("a", "b", "c", "d"), "json")
     assert (resolved(flags)["total_global_steps"], resolved(flags)["pace"]) == (10_000, 0.2)
     assert parsed(diloco, "run --data a -- python b --data c d")["command"][-2:] == ("c", "d")
-    assert parsed(diloco, "Snapshot --timeout 5min")["timeout_s"] == 300.0
-    assert parsed(diloco, "plan -H 1e2")["intervals"] == (100,)
+    assert parsed(diloco, "snapshot --timeout 5min")["timeout_s"] == 300.0
     with pytest.raises(click.BadParameter, match="not in the range"):
         parsed(diloco, "snapshot --timeout -1s")
 
@@ -206,15 +200,7 @@ def test_a_scenario_accepts_the_usual_forms(file, encoding):
             { fault = "kill", who = "the leader", on = "mid_snapshot" },
         ]
     """
-    typed = """Duration-S = "30s"
-        about = "Two faults."
-        fleet = { learners = 2.0 }
-        Steady = { rounds-lost = "0" }
-        faults = [
-            { fault = "FREEZE", who = " Random  Learner", at_s = "2s", duration_s = "500ms" },
-            { fault = "Kill", who = "The Leader", on = "Mid-Snapshot" },
-        ]
-    """
+    typed = plain.replace("30", '"30s"').replace("[2]", '["2s"]').replace("0.5", '"500ms"')
     assert load_scenario(str(file(typed, encoding))) == load_scenario(str(file(plain)))
 
 
@@ -229,10 +215,3 @@ def test_tokens_and_lists_may_have_a_byte_order_mark(file, encoding):
         DenyList(file("LEARNER/a\n", encoding)).check(
             Identity(role=Role.LEARNER, name="a", proof=Proof.CERTIFICATE)
         )
-
-
-@pytest.mark.parametrize(
-    ("text", "seconds"), [("1m30s", 90), ("1h 5min", 3900), ("5m0s", 300), ("1e2s", 100)]
-)
-def test_a_duration_may_have_several_units(text, seconds):
-    assert resolved(environ={"DILOCO_PUSH_TIMEOUT_S": text})["push_timeout_s"] == seconds

@@ -13,7 +13,6 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage import presence
 from learner_client.train.sources.formats import SHARD_SUFFIXES
 from learner_client.train.sources.names import is_documentation
-from learner_client.train.sources.retries import is_passing, retried
 from learner_client.train.sources.selection import REQUESTS_AT_ONCE
 from learner_client.train.sources.streams import (
     FIRST_CONTACT_S,
@@ -21,7 +20,10 @@ from learner_client.train.sources.streams import (
     DataFile,
     IncompleteFileError,
     is_http,
+    is_passing,
     read_errors,
+    retried,
+    suffix_of,
     without_credentials,
 )
 
@@ -84,7 +86,7 @@ def _expand_path(source: str) -> Expansion:
     )
     for name in (str(x) for x in paths if not presence.exists(x)):
         # The hub's cache consists of links, which break when a snapshot is copied without them.
-        if DataFile(name, name, 0).suffix in SHARD_SUFFIXES:
+        if suffix_of(name) in SHARD_SUFFIXES:
             raise IncompleteFileError(name, "it is a broken link", "restore or remove it")
         skipped[name] = "a broken link"
     return Expansion(files, str(path) if presence.is_dir(path) else None, skipped)

@@ -6,8 +6,12 @@ import re
 from enum import StrEnum
 from typing import Final
 
-from decoupled_diloco.config.text_files import encoding_of
-from learner_client.train.sources.streams import DataFile, IncompleteFileError, unreadable
+from learner_client.train.sources.streams import (
+    DataFile,
+    IncompleteFileError,
+    encoding_of,
+    unreadable,
+)
 from learner_client.train.sources.token_shards import has_header, index_of
 
 

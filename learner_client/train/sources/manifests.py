@@ -8,23 +8,27 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 
-from decoupled_diloco.config.text_files import without_mark
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.errors import some_of
 from learner_client.train.sources.splits import EVALUATION, Split, splits_among
-from learner_client.train.sources.streams import DataFile, IncompleteFileError, unreadable
+from learner_client.train.sources.streams import (
+    DataFile,
+    IncompleteFileError,
+    encoding_of,
+    unreadable,
+)
 
 Folder = Mapping[str, DataFile]
 """Files by their path below a folder."""
 
 _MAX_BYTES: Final = 1 << 26
-_FRONT_MATTER: Final = re.compile(rb"\s*---[ \t]*\r?\n(.*?)^---", re.DOTALL | re.MULTILINE)
+_FRONT_MATTER: Final = re.compile(r"\s*---[ \t]*\r?\n(.*?)^---", re.DOTALL | re.MULTILINE)
 
 
 def card_of(folder: Folder) -> DataFile | None:
     """Returns the folder's README if it is a dataset card, which begins with YAML."""
     card = next((file for path, file in folder.items() if path.lower() == "readme.md"), None)
-    return card if card and re.match(rb"\s*---\s*\n", without_mark(card.head())) else None
+    return card if card and re.match(r"\s*---\s*\n", _content(card)) else None
 
 
 def listed_files(folder: Folder) -> dict[str, Split | None]:
@@ -100,14 +104,15 @@ def refuse_streaming_format(index: DataFile) -> None:
             )
 
 
-def _content(manifest: DataFile) -> bytes:
+def _content(manifest: DataFile) -> str:
     with manifest.open() as stream:
-        return without_mark(stream.read(_MAX_BYTES))
+        content = stream.read(_MAX_BYTES)
+    return content.decode(encoding_of(content), errors="replace")
 
 
 def _saved_dataset(state: DataFile, parent: str, folder: Folder) -> list[str]:
     """Returns the shards in a ``state.json`` of ``Dataset.save_to_disk``."""
-    if b'"_data_files"' not in (content := _content(state)):
+    if '"_data_files"' not in (content := _content(state)):
         return []
     try:
         paths = [posixpath.join(parent, x["filename"]) for x in json.loads(content)["_data_files"]]
@@ -150,7 +155,7 @@ def _card_files(card: DataFile, folder: Folder) -> Iterator[tuple[str, Split | N
 def _configurations(card: DataFile) -> dict[str, dict[str, Split | None]]:
     """Returns the patterns of each configuration with their splits."""
     front = _FRONT_MATTER.match(_content(card))
-    if not front or b"configs" not in front[1]:
+    if not front or "configs" not in front[1]:
         return {}
     import yaml  # noqa: PLC0415 - needed only for cards
 

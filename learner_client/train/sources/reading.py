@@ -9,13 +9,13 @@ from typing import Final, TypeVar
 
 import numpy as np
 
-from learner_client.train.sources.encoder import Encoder
 from learner_client.train.sources.formats import Format
 from learner_client.train.sources.listing import ListedFile
 from learner_client.train.sources.records import BadRecord, read_plain, read_records
 from learner_client.train.sources.streams import OnBytes, unreadable
 from learner_client.train.sources.summary import FileSummary, Summary
 from learner_client.train.sources.token_shards import MAX_VOCAB_SIZE, Ids, read_ids
+from learner_client.train.tokenizer import Tokenizer
 
 RecordT = TypeVar("RecordT")
 
@@ -37,7 +37,7 @@ class Reading:
         pieces_at_once: pieces of a plain text that the tokenizer's threads get together.
     """
 
-    tokenizer: Encoder | None
+    tokenizer: Tokenizer | None
     text_field: str
     max_bad_fraction: float
     pieces_at_once: int = 1
@@ -159,7 +159,7 @@ class TokenReader:
         if has_text:
             yield separator
 
-    def _separator(self) -> tuple[Encoder, Ids]:
+    def _separator(self) -> tuple[Tokenizer, Ids]:
         """Returns the tokenizer and the ids that end a document, and records the choice."""
         tokenizer = self._reading.tokenizer
         assert tokenizer is not None, "text has a tokenizer"

@@ -15,11 +15,16 @@ from typing import IO, Any, Final, cast
 
 import numpy as np
 
-from decoupled_diloco.config.text_files import encoding_of
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.text import printable
 from learner_client.train.sources.formats import Format
-from learner_client.train.sources.streams import DataFile, IncompleteFileError, OnBytes, unreadable
+from learner_client.train.sources.streams import (
+    DataFile,
+    IncompleteFileError,
+    OnBytes,
+    encoding_of,
+    unreadable,
+)
 from learner_client.train.sources.token_shards import Ids
 
 _PIECE_CHARACTERS: Final = 1 << 20

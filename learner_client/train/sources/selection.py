@@ -1,7 +1,15 @@
 """Chooses the data among the files of a folder or a pattern.
 
-A manifest decides if there is one. Otherwise the files are sorted into families, and one family is
-read. If several could be the data, the user chooses.
+A manifest decides if there is one. Otherwise a folder's files pass through these steps, each of
+which moves some of them to ``skipped``:
+
+1. Metadata, caches, unknown suffixes and the unwanted splits go by their names.
+2. Files that hold no data go, such as a ``package.json``, and so do second copies.
+3. The rest are sorted into families, and one family stays. If several could, the user chooses.
+4. Documentation goes, unless the folder is a collection of texts.
+
+A run pins the hash of its corpus, and its pods prepare that corpus at every start. A change to
+these steps must therefore never choose other files from the same folder.
 """
 
 from __future__ import annotations
@@ -19,7 +27,7 @@ from learner_client.train.sources.formats import BY_SUFFIX, SHARD_SUFFIXES, Form
 from learner_client.train.sources.manifests import Folder, card_of, listed_files
 from learner_client.train.sources.records import first_records
 from learner_client.train.sources.splits import EVALUATION, SPLITS, Split, split_of, splits_among
-from learner_client.train.sources.streams import DataFile, IncompleteFileError
+from learner_client.train.sources.streams import IncompleteFileError, suffix_of
 from learner_client.train.sources.summary import describe_skipped
 from learner_client.train.sources.token_shards import header_layout, index_name, is_index
 
@@ -102,7 +110,7 @@ class Selection:
         indexed = {self._index_of(x) for x, y in self._files.items() if y.suffix in SHARD_SUFFIXES}
         for path, file in self._files.items():
             stem, suffix = posixpath.splitext(path)
-            if suffix in _UNFINISHED and DataFile(stem, stem, 0).suffix in SHARD_SUFFIXES:
+            if suffix in _UNFINISHED and suffix_of(stem) in SHARD_SUFFIXES:
                 raise IncompleteFileError(file.name, "its download has not finished", "finish it")
             if suffix in {".idx", ".index"} and path not in indexed and is_index(file):
                 raise IncompleteFileError(file.name, "the shard of this index is missing")
@@ -255,7 +263,7 @@ class Selection:
                 self._skip(others, f"another kind of file than the data ({name})")
                 return chosen
         if families.keys() == {Format.TEXT, Format.JSON}:
-            return paths  # Every release reads a collection of loose documents whole.
+            return paths  # A collection of loose documents is read whole.
         choices = [f"{self._patterns(family)} for {name}" for name, family in families.items()]
         raise UsageError(
             Reason.CONFIG_CONFLICT,

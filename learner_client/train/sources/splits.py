@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from learner_client.train.sources.formats import BY_SUFFIX
 from learner_client.train.sources.names import series_of, words_of
-from learner_client.train.sources.streams import DataFile
+from learner_client.train.sources.streams import suffix_of
 
 
 class Split(StrEnum):
@@ -86,7 +86,7 @@ def splits_among(paths: Iterable[str], *, needs_train: bool = True) -> dict[str,
 
 def _names_on(path: str) -> list[_Name]:
     """Returns the names on a path, the innermost first."""
-    suffix = DataFile(path, path, 0).suffix
+    suffix = suffix_of(path)
     suffix = suffix if suffix in BY_SUFFIX else ""  # In "wiki.valid" it is the split.
     parts = path[: path.lower().rindex(suffix)].split("/")
     return [

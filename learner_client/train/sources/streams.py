@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import bz2
+import errno
 import gzip
 import io
+import json
+import logging
 import lzma
 import os
 import posixpath
@@ -16,12 +19,16 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import PurePosixPath
-from typing import IO, Any, Final
+from typing import IO, Any, Final, TypeVar
 
+import tenacity
 import zstandard
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from learner_client.train.sources.retries import is_passing, retried
+
+logger = logging.getLogger(__name__)
+
+ResultT = TypeVar("ResultT")
 
 PATIENCE_S: Final = 900.0
 """Duration of an outage that a read outlasts."""
@@ -34,6 +41,13 @@ _HEAD_BYTES: Final = 1 << 16
 _ZSTD_INPUT_BYTES: Final = 1 << 11
 """Bounds the output of one call, which can be 32,768 times as large."""
 _REVISION_KEYS: Final = ("ETag", "etag", "generation", "blob_id", "mtime", "created")
+_PASSING: Final = frozenset(
+    {
+        *("ConnectionError", "TimeoutError", "FSTimeoutError"),
+        *("ClientConnectionError", "ClientPayloadError", "HTTPClientError", "IncompleteReadError"),
+    }
+)
+"""Names of error classes in Python, fsspec, aiohttp and botocore, which need not be installed."""
 
 OnBytes = Callable[[int], None]
 """Receives the number of stored bytes that were read since its last call."""
@@ -138,9 +152,8 @@ class DataFile:
 
     @property
     def suffix(self) -> str:
-        """The suffix in lower case, ignoring that of a compression."""
-        path = PurePosixPath(self.name.lower())
-        return (path.with_suffix("") if path.suffix in _COMPRESSED_SUFFIXES else path).suffix
+        """See `suffix_of`."""
+        return suffix_of(self.name)
 
     @property
     def identity(self) -> str:
@@ -244,6 +257,52 @@ class _Download(io.RawIOBase):
         if stream is not None:
             with suppress(Exception):  # The connection may be broken already.
                 stream.close()
+
+
+def is_passing(error: BaseException | None) -> bool:
+    """Whether an error, or its cause, is a lost connection, a timeout or an overloaded server."""
+    if error is None:
+        return False
+    status = getattr(error, "status", None) or getattr(error, "code", None)
+    if isinstance(response := getattr(error, "response", None), dict):
+        status = response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+    return (
+        (isinstance(status, int) and (status in {408, 429} or status >= 500))
+        or getattr(error, "errno", None) in {errno.EBUSY, errno.ESTALE}
+        or any(cls.__name__ in _PASSING for cls in type(error).__mro__)
+        or is_passing(error.__cause__)
+    )
+
+
+def retried(name: str, read: Callable[[], ResultT], patience_s: float) -> ResultT:
+    """Calls ``read`` until it succeeds, fails for good, or has failed for ``patience_s``."""
+
+    def warn_once(state: tenacity.RetryCallState) -> None:
+        if state.attempt_number == 1 and state.outcome and (error := state.outcome.exception()):
+            kind = type(error.__cause__ or error).__name__
+            logger.warning("reading %s failed (%s); retrying for %g s", name, kind, patience_s)
+
+    return tenacity.Retrying(
+        retry=tenacity.retry_if_exception(is_passing),
+        wait=tenacity.wait_exponential(0.1, max=5.0),
+        # The first attempt alone may outlast the patience.
+        stop=tenacity.stop_after_delay(patience_s) & tenacity.stop_after_attempt(2),
+        before_sleep=warn_once,
+        reraise=True,
+    )(read)
+
+
+def suffix_of(name: str) -> str:
+    """Returns a file's suffix in lower case, ignoring that of a compression."""
+    path = PurePosixPath(name.lower())
+    return (path.with_suffix("") if path.suffix in _COMPRESSED_SUFFIXES else path).suffix
+
+
+def encoding_of(head: bytes) -> str:
+    """Returns the codec that a byte-order mark names, or else UTF-8. It removes the mark."""
+    encoding = json.detect_encoding(head)
+    # Without a mark, the library goes by zero bytes, and would take token ids for text.
+    return encoding if encoding in {"utf-16", "utf-32"} else "utf-8-sig"
 
 
 def is_http(url: str) -> bool:

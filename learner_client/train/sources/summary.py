@@ -7,7 +7,9 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
+
+import msgspec
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.errors import some_of
@@ -15,7 +17,6 @@ from learner_client.train.sources.formats import Format
 from learner_client.train.sources.names import series_of
 
 SUMMARY_FILE: Final = "sources.json"
-"""Apart from ``corpus.json``, in which release 0.1.0 refuses unknown keys."""
 
 _ALWAYS_TOLERATED: Final = 10
 _REASONS_SHOWN: Final = 8
@@ -59,11 +60,6 @@ class Summary:
     separator: str = ""
     warnings: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
-
-    @classmethod
-    def from_mapping(cls, values: Mapping[str, Any]) -> Summary:
-        """Reverses ``dataclasses.asdict``. Raises TypeError or KeyError."""
-        return cls(**{**values, "files": [FileSummary(**x) for x in values["files"]]})
 
     def extend(self, other: Summary) -> None:
         """Adds the files that were read after these."""
@@ -137,9 +133,8 @@ class Summary:
 def load_summary(folder: Path) -> Summary | None:
     """Reads ``sources.json``. Training does not need it, so a missing or bad file gives None."""
     try:
-        values = json.loads((folder / SUMMARY_FILE).read_text(encoding="utf-8"))
-        return Summary.from_mapping(values)
-    except (OSError, ValueError, TypeError, KeyError):
+        return msgspec.convert(json.loads((folder / SUMMARY_FILE).read_bytes()), Summary)
+    except (OSError, ValueError, msgspec.ValidationError):
         return None
 
 

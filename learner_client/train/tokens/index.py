@@ -15,6 +15,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.sources.streams import DataFile
 from learner_client.train.sources.token_shards import BLOCK_TOKENS, Ids
@@ -46,12 +48,12 @@ class ShardIndex:
         """Reads ``shards.json``. Raises OSError, or ValueError if it is malformed."""
         try:
             values = json.loads((folder / INDEX_FILE).read_bytes())
-            shards = [TokenShard(**x) for x in values["shards"]]
-            # The hash vouches for all other fields.
-            if not all(isinstance(x.location, str) and 0 <= x.offset < 1 << 32 for x in shards):
-                raise ValueError("a location or an offset is invalid")
+            shards = msgspec.convert(values["shards"], list[TokenShard])
+            # The hash vouches for all other fields, and for the shares as they were written.
+            if not all(0 <= shard.offset < 1 << 32 for shard in shards):
+                raise ValueError("an offset is invalid")
             return cls(folder, shards, values["shares"])
-        except (TypeError, KeyError, RecursionError) as error:
+        except (TypeError, KeyError, RecursionError, msgspec.ValidationError) as error:
             raise ValueError(repr(error)) from error
 
     def save(self) -> None:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Final
 
+import msgspec
 import numpy as np
 
 from decoupled_diloco.storage.files import fsync_path, storage_errors, write_file
@@ -91,12 +92,11 @@ def finished_part(task: Task, reading: Reading, folder: Path) -> Part | None:
     """Returns the result that `run_task` left in a folder, if there is one."""
     try:
         values = json.loads((folder / f"{task.key(reading)}.json").read_bytes())
-        shard = TokenShard(**values["shard"])
-        summary = Summary.from_mapping(values["summary"])
-        part = Part(**{**values, "shard": shard, "summary": summary})
-    except (OSError, ValueError, TypeError, KeyError):
+        part = msgspec.convert(values, Part)
+    except (OSError, ValueError, msgspec.ValidationError):
         return None
-    return None if shard.is_in_folder and not (folder / shard.location).exists() else part
+    is_lost = part.shard.is_in_folder and not (folder / part.shard.location).exists()
+    return None if is_lost else part
 
 
 def run_task(task: Task, reading: Reading, folder: Path, on_bytes: OnBytes) -> None:

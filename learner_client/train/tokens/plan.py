@@ -39,7 +39,7 @@ class CorpusOptions:
         held_out_fraction: share of the tokens kept for evaluation, without such sources.
         corpus_format: ``packed``, ``indexed``, or ``auto``, which is indexed with weights.
         prefers_index: whether ``auto`` is also indexed for large data. It must be False where
-            another machine may have prepared the run's corpus with a release before 0.3.0.
+            other machines prepare their own copy, because a run under way has pinned its format.
 
     Raises:
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT.

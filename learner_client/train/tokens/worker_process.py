@@ -1,8 +1,8 @@
 """A process that runs tasks of a corpus, and the parent's handle on it.
 
-They exchange lines of JSON over pipes. The parent sends the settings, and then one task at a time.
-The worker answers with ``progress``, and then ``done`` or ``error``. It exits as soon as its input
-closes, so it does not outlive a parent that is killed.
+They exchange lines of JSON over pipes. The parent sends the tokenizer's name and the `Reading`,
+and then one task at a time. The worker answers each with ``progress``, and then ``done`` or
+``error``. It exits as soon as its input closes, so it does not outlive a parent that is killed.
 """
 
 from __future__ import annotations
@@ -20,14 +20,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
+import msgspec
 import numpy as np
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from learner_client.train.sources.formats import Format
-from learner_client.train.sources.listing import ListedFile
 from learner_client.train.sources.reading import Reading
-from learner_client.train.sources.streams import DataFile, OnBytes, read_errors
-from learner_client.train.sources.token_shards import ShardLayout
+from learner_client.train.sources.streams import OnBytes, read_errors
 from learner_client.train.tokenizer import load_tokenizer
 from learner_client.train.tokens.parts import Task, run_task
 
@@ -59,14 +57,12 @@ class WorkerProcess:
         assert self._process.stdin is not None
         self._requests = self._process.stdin
         tokenizer = reading.tokenizer.name if reading.tokenizer else ""
-        _send(self._requests, _fields(reading) | {"tokenizer": tokenizer})
+        _send(self._requests, tokenizer)
+        _send(self._requests, dataclasses.replace(reading, tokenizer=None))
 
     def run(self, task: Task, on_bytes: OnBytes) -> None:
         """Runs a task. Raises like `run_task`, and UNAVAILABLE if the worker dies."""
-        _send(
-            self._requests,
-            _fields(task) | {"listed_files": list(map(_encode_listed, task.listed_files))},
-        )
+        _send(self._requests, task)
         while (line := self._replies.readline()).endswith(b"\n"):
             match json.loads(line):
                 case ["progress", num_bytes]:
@@ -96,37 +92,23 @@ class WorkerProcess:
 
 def _send(pipe: IO[bytes], message: object) -> None:
     with suppress(BrokenPipeError):  # Each side learns of the other's death when it reads.
-        pipe.write(json.dumps(message).encode() + b"\n")
+        pipe.write(json.dumps(msgspec.to_builtins(message, enc_hook=_encode)).encode() + b"\n")
         pipe.flush()
 
 
-def _fields(value: Reading | Task | ListedFile | DataFile | ShardLayout) -> dict[str, Any]:
-    return {x.name: getattr(value, x.name) for x in dataclasses.fields(value)}
+def _encode(value: Any) -> str:  # noqa: ANN401 - a type of NumPy, or a file system of fsspec
+    return str(value.str if isinstance(value, np.dtype) else value.to_json())
 
 
-def _encode_listed(listed: ListedFile) -> dict[str, Any]:
-    filesystem = listed.file.filesystem
-    layout = listed.layout
-    return _fields(listed) | {
-        "file": _fields(listed.file) | {"filesystem": filesystem and filesystem.to_json()},
-        "layout": layout and _fields(layout) | {"dtype": layout.dtype.str},
-    }
+def _decode_task(line: bytes) -> Task:
+    values = json.loads(line)
+    for file in (listed["file"] for listed in values["listed_files"]):
+        if file["filesystem"]:
+            import fsspec  # noqa: PLC0415 - slow to import, and needed only for URLs
 
-
-def _decode_listed(values: dict[str, Any]) -> ListedFile:
-    file = values["file"]
-    layout = values["layout"]
-    if file["filesystem"]:
-        import fsspec  # noqa: PLC0415 - slow to import, and needed only for URLs
-
-        with read_errors(file["name"]):
-            file["filesystem"] = fsspec.AbstractFileSystem.from_json(file["filesystem"])
-    decoded = {
-        "file": DataFile(**file),
-        "format": Format(values["format"]),
-        "layout": layout and ShardLayout(**layout | {"dtype": np.dtype(layout["dtype"])}),
-    }
-    return ListedFile(**values | decoded)
+            with read_errors(file["name"]):
+                file["filesystem"] = fsspec.AbstractFileSystem.from_json(file["filesystem"])
+    return msgspec.convert(values, Task, dec_hook=lambda _, dtype: np.dtype(dtype))
 
 
 def _receive(requests: queue.SimpleQueue[bytes]) -> None:
@@ -138,11 +120,10 @@ def _receive(requests: queue.SimpleQueue[bytes]) -> None:
 
 
 def _serve(requests: queue.SimpleQueue[bytes], replies: IO[bytes], folder: Path) -> None:
-    settings = json.loads(requests.get())
-    reading = Reading(**settings | {"tokenizer": load_tokenizer(settings["tokenizer"], folder)})
+    tokenizer = load_tokenizer(json.loads(requests.get()), folder)
+    reading = Reading(**json.loads(requests.get()) | {"tokenizer": tokenizer})
     while True:
-        values = json.loads(requests.get())
-        task = Task(**values | {"listed_files": list(map(_decode_listed, values["listed_files"]))})
+        task = _decode_task(requests.get())
         run_task(task, reading, folder, lambda x: _send(replies, ["progress", x]))
         _send(replies, ["done"])
 

@@ -1,11 +1,11 @@
 """The mixture of experts against a plain reference, and Muon against PyTorch's own."""
 
 import json
-from dataclasses import replace
 
 import pytest
 import torch
 
+from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.layout import Role, Strategy, build_layout
 from learner_client.model.inner_state import OptimizerState, decode_state, encode_state
@@ -77,7 +77,7 @@ def test_the_balance_loss_is_trained_on_and_not_reported(precision):
 @pytest.mark.parametrize("k", [0, 1, 5, "2"])
 def test_a_routing_that_cannot_learn_is_refused(k):
     with pytest.raises(UsageError, match="experts_per_token"):
-        replace(CONFIG, experts_per_token=k)
+        from_table(ModelConfig, CONFIG.to_mapping() | {"experts_per_token": k}, "config.json")
 
 
 def test_experts_give_fragments_of_even_size():

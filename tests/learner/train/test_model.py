@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 
+from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.train.evaluate import evaluate
 from learner_client.train.export import export_model, load_model
@@ -29,7 +30,7 @@ CONFIG = ModelConfig(
 
 
 def changed(**changes: Any) -> ModelConfig:
-    return ModelConfig.from_json(json.dumps({**json.loads(CONFIG.to_json()), **changes}))
+    return from_table(ModelConfig, CONFIG.to_mapping() | changes, "config.json")
 
 
 @pytest.fixture
@@ -111,7 +112,6 @@ def test_a_few_steps_of_training_lower_the_loss(model: Transformer) -> None:
         {"tie_embeddings": 1},
         {"rope_theta": math.nan},
         {"norm_epsilon": "small"},
-        {"surprise": 1},
     ],
 )
 def test_a_bad_model_configuration_is_refused(change: dict[str, Any]) -> None:
@@ -121,9 +121,9 @@ def test_a_bad_model_configuration_is_refused(change: dict[str, Any]) -> None:
 
 
 def test_model_configuration_survives_json() -> None:
-    assert ModelConfig.from_json(CONFIG.to_json()) == CONFIG
-    with pytest.raises(UsageError):
-        ModelConfig.from_json("[]")
+    assert changed(**json.loads(json.dumps(CONFIG.to_mapping()))) == CONFIG
+    with pytest.raises(UsageError, match="unknown key surprise"):
+        changed(surprise=1)
 
 
 TOKENS = np.random.default_rng(0).integers(0, 256, 500).astype(np.uint8)
@@ -309,7 +309,7 @@ def _edit(folder: Path, **changes: object) -> None:
         (lambda f: _edit(f, metadata=3), Reason.CONFIG_INVALID),
         (lambda f: _edit(f, model={"vocab_size": 256}), Reason.CONFIG_INVALID),
         (
-            lambda f: _edit(f, model=json.loads(changed(num_layers=3).to_json())),
+            lambda f: _edit(f, model=changed(num_layers=3).to_mapping()),
             Reason.LAYOUT_MISMATCH,
         ),
         (lambda f: _edit(f, tokenizer="hf:00"), Reason.DATA_MISMATCH),

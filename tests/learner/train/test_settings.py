@@ -71,14 +71,14 @@ def test_json_holds_every_setting_by_its_name() -> None:
     [
         ({"preset": "tinny"}, "did you mean 'tiny'"),
         ({"batch_size": 0}, "batch_size is 0"),
-        ({"batch_size": True}, "batch_size is True"),
-        ({"batch_size": 2.5}, "whole number"),
+        ({"batch_size": True}, "`int`, got `bool`.*batch_size"),
+        ({"batch_size": 2.5}, "`int`, got `float`.*batch_size"),
         ({"sequence_length": 1}, "sequence_length"),
         ({"learning_rate": 0.0}, "above 0"),
-        ({"learning_rate": math.nan}, "finite"),
-        ({"learning_rate": math.inf}, "finite"),
-        ({"weight_decay": 10**400}, "finite"),
-        ({"learning_rate": "fast"}, "finite number"),
+        ({"learning_rate": math.nan}, "learning_rate is nan"),
+        ({"learning_rate": math.inf}, "learning_rate is inf"),
+        ({"weight_decay": 10**400}, "out of range.*weight_decay"),
+        ({"learning_rate": "fast"}, "`float`, got `str`.*learning_rate"),
         ({"beta2": 1.0}, "beta2"),
         ({"gradient_clip": -1.0}, "gradient_clip"),
         ({"min_learning_rate_ratio": 1.5}, "min_learning_rate_ratio"),
@@ -86,24 +86,24 @@ def test_json_holds_every_setting_by_its_name() -> None:
         ({"inner_optimizer": "lion"}, "adamw, muon"),
         ({"seed": -1}, "seed"),
         ({"tokenizer": ""}, "tokenizer"),
-        ({"tokenizer": 3}, "a text"),
+        ({"tokenizer": 3}, "`str`, got `int`.*tokenizer"),
         ({"num_shards": 0}, "num_shards"),
     ],
 )
 def test_a_bad_value_is_refused_by_name(change: dict[str, Any], named: str) -> None:
     with pytest.raises(UsageError, match=named) as caught:
-        TrainSettings(**change)
+        TrainSettings.from_mapping(change)
     assert caught.value.reason == Reason.CONFIG_INVALID
 
 
 def test_a_warm_up_longer_than_the_run_is_a_conflict() -> None:
     with pytest.raises(UsageError, match=r"warmup_steps 50 .* total_global_steps 50") as caught:
-        TrainSettings(warmup_steps=50, total_global_steps=50)
+        TrainSettings.from_mapping({"warmup_steps": 50, "total_global_steps": 50})
     assert caught.value.reason == Reason.CONFIG_CONFLICT
 
 
 def test_an_unknown_setting_is_refused_with_the_nearest_name() -> None:
-    with pytest.raises(UsageError, match="did you mean 'learning_rate'") as caught:
+    with pytest.raises(UsageError, match="did you mean learning_rate") as caught:
         TrainSettings.from_json('{"learning_rat": 0.1}')
     assert caught.value.reason == Reason.CONFIG_UNKNOWN_KEY
 

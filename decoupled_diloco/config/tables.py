@@ -1,0 +1,31 @@
+"""Builds a dataclass from a table of TOML or an object of JSON."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import TypeVar
+
+import msgspec
+
+from decoupled_diloco.config.loading import refuse_unknown
+from decoupled_diloco.errors import Reason, UsageError
+
+T = TypeVar("T")
+
+
+def from_table(cls: type[T], table: Mapping[str, object], where: str) -> T:
+    """Returns an instance of ``cls``. Every message begins with ``where``.
+
+    Raises:
+        UsageError: CONFIG_UNKNOWN_KEY with the nearest name, CONFIG_INVALID for a missing key or a
+            wrong type, or the error that ``cls`` raises.
+    """
+    # msgspec would pass over the unknown keys of a dataclass.
+    refuse_unknown(table, [field.name for field in dataclasses.fields(cls)], where, "key")  # type: ignore[arg-type]
+    try:
+        return msgspec.convert(table, cls)
+    except (msgspec.ValidationError, OverflowError) as error:
+        if isinstance(own := error.__cause__, UsageError):
+            raise UsageError(own.reason, f"{where}: {own.message}", **own.details) from error
+        raise UsageError(Reason.CONFIG_INVALID, f"{where}: {error}") from error
