@@ -11,7 +11,15 @@ from decimal import Decimal
 from typing import Final
 
 DAY_S: Final = 86400.0
-TIME: Final = {"ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": DAY_S, "y": 365 * DAY_S}
+TIME: Final = {
+    "ms": 1e-3,
+    "s": 1.0,
+    "min": 60.0,
+    "m": 60.0,
+    "h": 3600.0,
+    "d": DAY_S,
+    "y": 365 * DAY_S,
+}
 TOKENS: Final = {"k": 1e3, "M": 1e6, "B": 1e9, "T": 1e12}
 
 _LARGEST_EXPONENT: Final = 18

@@ -112,6 +112,7 @@ def test_a_file_in_another_encoding_is_refused_with_the_remedy(file, encoding):
         ("total_global_steps", "1e4", 10_000),
         ("seed", "9007199254740993", 9007199254740993),
         ("heartbeat_timeout_s", "1.5 min", 90.0),
+        ("heartbeat_timeout_s", "2m", 120.0),
         ("pace", "700ms", 0.7),
         ("run_id", " My_Run ", "My_Run"),
     ],

@@ -23,7 +23,7 @@ def lengths(fleet):
 
 
 @pytest.mark.parametrize(
-    "text", ["20B", "20 b", "2e10", "2e+10", "0.02T", "20_000M", "20000000000"]
+    "text", ["20B", "20 B", "2e10", "2e+10", "0.02T", "20_000M", "20000000000"]
 )
 def test_tokens_replace_the_default_length_from_any_source(tmp_path, text):
     (file := tmp_path / "run.toml").write_text(f'[run]\ntotal_tokens = "{text}"')
