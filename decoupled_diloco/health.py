@@ -44,11 +44,7 @@ def serving(address: str, timeout: float) -> int:
     "--max-age", type=SECONDS, default=0.0, show_default=True, help="seconds; 0 accepts any age"
 )
 @click.option(
-    "--stepped",
-    is_flag=True,
-    envvar="HEALTH_NEEDS_STEP",
-    show_envvar=True,
-    help="a learner must also have finished a step since its start",
+    "--stepped", is_flag=True, help="a learner must also have finished a step since its start"
 )
 def writing(
     run_dir: Path, name: str | None, name_file: Path | None, max_age: float, *, stepped: bool

@@ -48,8 +48,8 @@ _KNOWN_TARGETS: Final = (
     *(f"{how} {role}" for how in _HOWS for role in _ROLES),
 )  # fmt: skip
 _OPTIONAL_ROLES: Final = {
-    SHARD: "`diloco run --shards 2`, compose/shards.yaml or k8s/components/shards; for a new "
-    "fleet, set shards = 2 in the scenario's [fleet]",
+    SHARD: "`diloco run --shards 2`, compose/shards.yaml or the chart's synchronizer.shards; "
+    "for a new fleet, set shards = 2 in the scenario's [fleet]",
     RELAY: "`diloco run --sites 2`, or as docs/sites.md describes; for a new fleet, set sites = 2 "
     "in the scenario's [fleet]",
 }

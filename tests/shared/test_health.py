@@ -59,11 +59,8 @@ def test_missing_server_is_unhealthy() -> None:
     assert "127.0.0.1:1 does not answer" in unwell("serving", "127.0.0.1:1", "--timeout", "0.5")
 
 
-@pytest.mark.parametrize("flags", [["--stepped"], []], ids=["flag", "variable"])
-def test_a_probe_may_ask_for_a_step_since_the_start(tmp_path, monkeypatch, flags):
-    if not flags:
-        monkeypatch.setenv("HEALTH_NEEDS_STEP", "true")
-    arguments = ("writing", str(tmp_path), "--name=a", *flags)
+def test_a_probe_may_ask_for_a_step_since_the_start(tmp_path):
+    arguments = ("writing", str(tmp_path), "--name=a", "--stepped")
     (tmp_path / "metrics").mkdir()
     for kind, is_healthy in (
         ("start", False), ("offline", False), ("step", True), ("offline", True),

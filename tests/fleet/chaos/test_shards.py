@@ -132,7 +132,7 @@ def test_fleet_without_shards_is_refused_with_the_remedy(fixture: str, request) 
     with pytest.raises(UsageError, match=r"^TARGET_NOT_FOUND.*shard-kill.*--shards") as caught:
         refuse_impossible(request.getfixturevalue(fixture), SHARD_KILL)
     assert (caught.value.reason, caught.value.exit_code) == (Reason.TARGET_NOT_FOUND, EXIT_USAGE)
-    for remedy in ("--shards 2", "compose/shards.yaml", "k8s/components/shards"):
+    for remedy in ("--shards 2", "compose/shards.yaml", "synchronizer.shards"):
         assert remedy in caught.value.message
 
 
