@@ -14,6 +14,8 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
+import msgspec
+
 from decoupled_diloco.values.canonical import canonical_json
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from decoupled_diloco.values.packed_places import PackedPlaces
@@ -158,15 +160,15 @@ class LeaseRecord:
     def read_json(cls, value: object, where: str) -> LeaseRecord:
         """Reads what `write_json` returned. Raises ``STORE_CORRUPT``, naming ``where``."""
         try:
-            spelling = repr(value)  # Unlike equality, it tells 1 from 1.0 and from true.
-        except RecursionError:
-            raise corrupt(where, "it is nested too deeply") from None
+            spelling = msgspec.json.encode(value)  # Unlike equality, it tells 1 from 1.0 and true.
+        except (RecursionError, UnicodeError) as error:
+            raise corrupt(where, f"it is no lease ({error})") from None
         if (lease := _IN_USE.get(spelling)) is None:
             lease = _IN_USE[spelling] = form_of_fields(LeaseRecord).read(value, where)
         return lease
 
 
-_IN_USE: Final[WeakValueDictionary[str, LeaseRecord]] = WeakValueDictionary()
+_IN_USE: Final[WeakValueDictionary[bytes, LeaseRecord]] = WeakValueDictionary()
 """The checked leases, for as long as a round record refers to them."""
 
 
