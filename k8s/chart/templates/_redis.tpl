@@ -2,7 +2,7 @@
 
 {{/* Only the commands that the membership and lease scripts call, and only on the keys of runs. */}}
 {{- define "diloco.redisRules" -}}
-~diloco:* resetchannels -@all +evalsha +script|load +get +set +setnx +del +hget +hset +hmget +zadd +zrem +zrangebyscore +pttl +pexpire +time +role +wait +select
+~diloco:* resetchannels -@all +evalsha +script|load +get +set +setnx +del +hget +hset +hmget +zadd +zrem +zrangebyscore +pttl +pexpire +time +role +info +wait +select
 {{- end }}
 
 {{/* Arguments: the root context, port. */}}
