@@ -2,6 +2,15 @@
 
 An ephemeral container, as ``kubectl debug`` adds them, runs `packet_filter` in the pod's network
 namespace. This needs nothing from the cluster's network plug-in, and it cuts open connections.
+
+Each isolated pod passes through these steps, one for each `refresh` of the fleet:
+
+1. The container is added to the pod.
+2. Once it runs, it gets the rules. It gets them again whenever a peer's address changes.
+3. The undo removes the rules, which ends the container. If the experiment is killed, the container
+   removes them by itself a while after the partition's planned end.
+
+A recreated pod has a new uid, and begins at the first step.
 """
 
 from __future__ import annotations

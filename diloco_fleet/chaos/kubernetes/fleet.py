@@ -1,4 +1,12 @@
-"""Maps the pods of a fleet to scenario names, and collects their metrics."""
+"""Maps the pods of a fleet to scenario names, and collects their journals.
+
+The names are fixed once, from the fleet's StatefulSets and Jobs, so a process keeps its name while
+it has no pod. `refresh` then lists the pods about once a second. It finds each name's current pod,
+and counts a new one as a restart. Most other methods answer from that list without a request.
+
+A journal may vanish with its pod. The injector therefore calls `collect` before it ends a pod, and
+for all pods at the end. Each call reads only what is new, and `written` returns the whole.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +20,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.telemetry.segments import split_name
 from diloco_fleet.admin.kubernetes.cluster import FLEET, ROLE, Cluster, Object, labels_of_pods
 from diloco_fleet.chaos.naming import Slot, name_slots
-from diloco_fleet.chaos.targets import LEARNER, is_learner
+from diloco_fleet.chaos.targets import is_learner
 from diloco_fleet.run_files import is_synchronizer
 
 _SHARD_OF: Final = "decoupled-diloco/shard-of"
@@ -25,9 +33,9 @@ _HEADER: Final = re.compile(r"\n==> (.+) <==\n")
 class KubernetesFleet:
     """The pods of a fleet, in one or several clusters.
 
-    Learners are numbered by cluster, Job and completion index, and synchronizers by ordinal. A
-    replacement pod with the same index keeps the name. An island of several pods has one name, and
-    its first pod stands for it.
+    Each pod of a StatefulSet is one process, and so is each Job. An island's Job has several pods,
+    and the first stands for it. Learners are numbered by cluster and Job, and synchronizers by
+    ordinal.
 
     Args:
         clusters: the fleet's namespace in each cluster.
@@ -41,7 +49,7 @@ class KubernetesFleet:
         self._slots = self._find_slots()
         self._pods: dict[str, Object] = {}
         self._members: dict[str, list[Object]] = {}
-        self._there: set[str] = set()
+        self._present: set[str] = set()
         self._restarts: Counter[str] = Counter()
         self._awaited: Counter[str] = Counter()
         self._ids: dict[str, str] = {}
@@ -83,15 +91,19 @@ class KubernetesFleet:
         Raises:
             DilocoError: ENGINE_UNAVAILABLE.
         """
-        found = [(pod, index) for index, x in enumerate(self.clusters) for pod in x.pods()]
-        # Of two pods with one index, prefer a running one, then the newer one.
-        found.sort(key=lambda x: (not is_over(x[0]), _meta(x[0], "creationTimestamp")))
-        by_slot = {_slot(pod, index): pod for pod, index in found}
-        here = {name: by_slot[slot] for name, slot in self._slots.items() if slot in by_slot}
-        members: dict[Slot, list[Object]] = defaultdict(list)
-        for slot, pod in sorted(by_slot.items()):
-            members[slot._replace(number=0) if _is_island(pod) else slot].append(pod)
-        self._members = {name: members[slot] for name, slot in self._slots.items()}
+        listed = [(pod, index) for index, each in enumerate(self.clusters) for pod in each.pods()]
+        # A Job keeps its failed pods beside their replacement. The last pod of an index wins, so a
+        # running one sorts after those that are over, and a newer one after an older one.
+        listed.sort(key=lambda item: (not is_over(item[0]), _meta(item[0], "creationTimestamp")))
+        by_slot: dict[Slot, dict[int, Object]] = defaultdict(dict)
+        for pod, index in listed:
+            by_slot[_slot(pod, index)][_completion_index(pod)] = pod
+        here = {}
+        for name, slot in self._slots.items():
+            pods = by_slot[slot]
+            self._members[name] = [pods[index] for index in sorted(pods)]
+            if 0 in pods:
+                here[name] = pods[0]
         for name, pod in here.items():
             before = self._pods.get(name)
             if before is not None and _meta(before, "uid") != _meta(pod, "uid"):
@@ -100,7 +112,7 @@ class KubernetesFleet:
                     self._awaited[name] -= 1
                 else:
                     self._restarts[name] += 1
-        self._there = set(here)
+        self._present = set(here)
         self._pods |= here
 
     def names(self) -> frozenset[str]:
@@ -126,18 +138,18 @@ class KubernetesFleet:
             DilocoError: TARGET_NOT_FOUND if there is none or it has ended.
         """
         self.refresh()
-        pod = self._pods[name] if name in self._there else None
+        pod = self._pods[name] if name in self._present else None
         if pod is None or is_over(pod):
             raise DilocoError(Reason.TARGET_NOT_FOUND, f"{name} has no pod that runs now")
         return pod
 
     def pods(self, names: Iterable[str]) -> dict[str, Object]:
         """Returns the pods at the last `refresh` by name, omitting missing ones."""
-        return {name: self._pods[name] for name in names if name in self._there}
+        return {name: self._pods[name] for name in names if name in self._present}
 
     def running(self) -> list[str]:
         """Returns the names that were running or frozen at the last `refresh`."""
-        return [name for name in self._there if _runs(self._pods[name])]
+        return [name for name in self._present if _runs(self._pods[name])]
 
     def has_ended(self) -> bool:
         """Whether no learner ran at the last `refresh`, and no Job is left that would start one.
@@ -159,7 +171,7 @@ class KubernetesFleet:
 
     def nodes(self) -> dict[str, str]:
         """Returns the node of each pod at the last `refresh`, as ``CONTEXT/NODE`` or ``NODE``."""
-        placed = {name: self._pods[name]["spec"].get("nodeName", "") for name in self._there}
+        placed = {name: self._pods[name]["spec"].get("nodeName", "") for name in self._present}
         return {
             name: f"{self.cluster(name).context}/{node}".removeprefix("/")
             for name, node in placed.items()
@@ -213,7 +225,7 @@ class KubernetesFleet:
 
     def _shell(self, name: str, script: str) -> str:
         """Returns the output of a script in a process's pod; empty if it cannot run there now."""
-        if name not in self._there:
+        if name not in self._present:
             return ""
         pod = self._pods[name]
         try:
@@ -237,7 +249,7 @@ class KubernetesFleet:
         """
         self.refresh()
         for name in sorted(names, key=lambda name: (is_synchronizer(name), name)):
-            files = _written(name, self._pods[name]) if name in self._there else ""
+            files = _written(name, self._pods[name]) if name in self._present else ""
             if not files:
                 continue
             read = self._read.setdefault(_meta(self._pods[name], "uid"), {})
@@ -304,15 +316,6 @@ def _meta(found: Object, key: str) -> str:
     return str(found["metadata"].get(key, ""))
 
 
-def _is_island(pod: Object) -> bool:
-    """Returns whether the pods of a Job are one learner, given one of them or their template.
-
-    The chart and the JobSet component then set the learner's index for the whole Job, instead of
-    taking it from each pod's completion index.
-    """
-    return role_of(pod) == LEARNER and _setting(pod, "LEARNER_INDEX").isdigit()
-
-
 def _slots(workloads: Iterable[Object], cluster: int) -> list[Slot]:
     slots = []
     for found in workloads:
@@ -321,17 +324,15 @@ def _slots(workloads: Iterable[Object], cluster: int) -> list[Slot]:
             ends = (found.get("status") or {}).get("conditions") or []
             if any(x["type"] in {"Complete", "Failed"} and x["status"] == "True" for x in ends):
                 continue
-            first = 0
-            number = spec.get("completions") or spec.get("parallelism") or 1
-            number = 1 if _is_island(spec["template"]) else number
+            numbers = range(1)
         else:
             first = (spec.get("ordinals") or {}).get("start", 0)
-            number = spec.get("replicas", 1)
+            numbers = range(first, first + spec.get("replicas", 1))
         labels = labels_of_pods(found)
         name = _meta(found, "name")
         role = labels.get(ROLE, "")
         shard_of = labels.get(_SHARD_OF, "")
-        slots += [Slot(role, name, x, shard_of, cluster) for x in range(first, first + number)]
+        slots += [Slot(role, name, number, shard_of, cluster) for number in numbers]
     return slots
 
 
@@ -339,11 +340,14 @@ def _slot(pod: Object, cluster: int) -> Slot:
     labels = pod["metadata"].get("labels") or {}
     owners = pod["metadata"].get("ownerReferences") or []
     owner: Object = next((x for x in owners if x.get("controller")), {})
-    index = labels.get(_INDEX, "0")
-    if owner.get("kind") == "StatefulSet":
-        index = _meta(pod, "name").rpartition("-")[2]
-    number = int(index) if index.isdigit() else 0
+    is_replica = owner.get("kind") == "StatefulSet"
+    number = int(_meta(pod, "name").rpartition("-")[2]) if is_replica else 0
     return Slot(role_of(pod), owner.get("name", ""), number, labels.get(_SHARD_OF, ""), cluster)
+
+
+def _completion_index(pod: Object) -> int:
+    """Returns a pod's index in its Job; 0 for a pod of a StatefulSet."""
+    return int((pod["metadata"].get("labels") or {}).get(_INDEX, 0))
 
 
 def _written(name: str, pod: Object) -> str:

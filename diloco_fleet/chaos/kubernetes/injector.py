@@ -1,5 +1,18 @@
 """The `kubernetes` injector: injects faults into a running fleet and leaves it running.
 
+An experiment holds the namespaces' Leases, and uses the injector in this order:
+
+1. `refusal` checks each fault against the user's permissions and the fleet's pods. For a partition,
+   it also chooses the barrier.
+2. Entering the injector connects to the synchronizers.
+3. `look` samples the fleet. Once a second, it also lists the pods, extends the partitions to new
+   ones, and retries blocked evictions. `begin` and `heal` are called between two looks.
+4. `metrics` reads the journals, and leaving the injector undoes every fault that still lasts.
+
+A fault registers its undo before it changes the cluster, because a request may take effect although
+its answer is lost. It also leaves a label, by which the next experiment undoes it if this one is
+killed.
+
 With ``shareProcessNamespace``, a crash is a SIGKILL from inside the pod, so that the restart policy
 applies. Otherwise the pod is deleted without a grace period.
 """
@@ -120,7 +133,6 @@ class KubernetesInjector(Injector):
             next(filter(None, (self._lacks_right(x, fault) for x in self._fleet.clusters)), "")
             or (self._freeze_refusal(fault) if kind is FaultKind.FREEZE else "")
             or (self._partitions.refusal(fault) if kind is FaultKind.PARTITION else "")
-            or (self._not_scalable() if kind is FaultKind.REDIS_LOSS else "")
         )
 
     def _lacks_right(self, cluster: Cluster, fault: Fault) -> str:
@@ -162,12 +174,6 @@ class KubernetesInjector(Injector):
     def _redis(self) -> str:
         """Returns the name of the Redis workload; empty if the fleet has none."""
         return self._fleet.workload(REDIS) if REDIS in self._fleet.names() else ""
-
-    def _not_scalable(self) -> str:
-        name = self._redis()
-        workloads = self._fleet.cluster(REDIS).workloads() if name else []
-        kinds = {x["metadata"]["name"]: x["kind"] for x in workloads}
-        return "" if kinds.get(name) in {None, "StatefulSet"} else f"{name} is not a StatefulSet"
 
     def names(self) -> frozenset[str]:
         """See `Injector.names`."""

@@ -1,4 +1,11 @@
-"""Allows one experiment per namespace using a Lease, and cleans up after killed experiments."""
+"""Allows one experiment per namespace using a Lease, and cleans up after killed experiments.
+
+An experiment creates the Lease. If that exists, the experiment watches it for its whole duration:
+a renewal shows that the holder lives, and otherwise the Lease is taken over. The new holder undoes
+the faults that it finds by their labels, renews the Lease every 10 s, and deletes it at the end.
+
+A holder gives up after 20 s without a renewal, which is before anyone may take over.
+"""
 
 from __future__ import annotations
 
@@ -115,6 +122,7 @@ def _acquire(
         before["spec"]["holderIdentity"] = holder
         return cluster.write_lease(_renewed(before))
     except ConflictError as error:
+        # The holder renewed after our last look, or another experiment took over first.
         raise _busy(cluster, other) from error
     except DilocoError as error:
         if error.reason is not Reason.TARGET_NOT_FOUND:
@@ -175,6 +183,7 @@ class _Renewal:
                 if isinstance(error, ConflictError) or error.reason is Reason.TARGET_NOT_FOUND:
                     self._report_loss()
             else:
+                # A successor counts from the write, which may be long before its answer arrives.
                 self._renewed_s = asked_s
 
     def _renewed_one(self) -> Object:

@@ -1,4 +1,9 @@
-"""Drains nodes: cordons them and evicts the fleet's pods."""
+"""Drains nodes: cordons them and evicts the fleet's pods.
+
+`begin` cordons the nodes and asks for every eviction. A disruption budget may refuse one until
+another pod is ready again, so the injector calls `retry_evictions` while the drain lasts. Its undo
+stops the retries and uncordons the nodes, and `kept` then names the pods that never left.
+"""
 
 from __future__ import annotations
 

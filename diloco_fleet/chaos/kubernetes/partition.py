@@ -1,4 +1,9 @@
-"""Partitions the pods of a fleet with a barrier, and checks that the barrier holds."""
+"""Partitions the pods of a fleet with a barrier, and checks that the barrier holds.
+
+`refusal` chooses one barrier before the experiment begins, and `cut` builds it for a partition.
+While that lasts, `maintain` extends it to recreated pods, and `watch` records each learner that the
+leader hears from across it. After the undo, `leaks` names those learners, which fails the scenario.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,10 @@
 Policies can only allow traffic. A partitioned pod therefore gets a label that the fleet's own
 policies exclude. Our policy selects that label and lists the peers that remain reachable. All other
 traffic of the pod is denied, including all traffic with other clusters.
+
+`build` creates the policy before any pod has the label, and the undo removes the labels before the
+policy, so that a pod never loses the peers that should remain. A recreated pod has no label, and is
+reachable until `maintain` sets it.
 """
 
 from __future__ import annotations

@@ -75,12 +75,12 @@ class FakeCluster:
             self.add("Node", node, spec={})
         self.workload("StatefulSet", "synchronizer", "synchronizer", 2)
         self.workload("StatefulSet", "redis", "redis", 1)
-        self.workload("Job", "learner", "learner", 3)
         for index in range(2):
             self.start("synchronizer", index, node=f"node-{'ab'[index]}")
         self.start("redis", 0, node="node-b")
         for index in range(3):
-            self.start("learner", index, node=f"node-{'aab'[index]}")
+            self.workload("Job", f"learner-{index}", "learner", 1)
+            self.start(f"learner-{index}", 0, node=f"node-{'aab'[index]}")
 
     # -- what there is ----------------------------------------------------------------------------
 
@@ -103,10 +103,13 @@ class FakeCluster:
         kind = "Job" if workload in self.objects["Job"] else "StatefulSet"
         labels = self.objects[kind][workload]["spec"]["template"]["metadata"]["labels"]
         role = labels["app.kubernetes.io/component"]
-        name = f"{workload}-{index}{'-' if kind == 'Job' else ''}{suffix}"
+        # A Job's pod without an index has no host name of its own, so the Job's stands in for it.
+        is_numbered = kind != "Job" or "completionMode" in self.objects[kind][workload]["spec"]
+        hostname = f"{workload}-{index}" if is_numbered else workload
+        name = f"{hostname}{'-' if kind == 'Job' else ''}{suffix}"
         if kind == "Job":
-            self.lives[workload] += 1
-            name += f"x{self.lives[workload]}"
+            self.lives[role] += 1
+            name += f"x{self.lives[role]}"
         env = [
             {"name": "DILOCO_RUN_DIR", "value": "/run/diloco"},
             {"name": "DILOCO_JOURNAL", "value": "/state/journal.jsonl"},
@@ -116,7 +119,7 @@ class FakeCluster:
             name,
             spec={
                 "nodeName": node,
-                "hostname": f"{workload}-{index}",
+                "hostname": hostname,
                 "shareProcessNamespace": role != "redis",
                 "containers": [
                     {
@@ -176,7 +179,9 @@ class FakeCluster:
         """Removes a pod and lets its workload recreate it."""
         del self.objects["Pod"][pod["metadata"]["name"]]
         [owner] = pod["metadata"]["ownerReferences"]
-        index = int(pod["spec"]["hostname"].rpartition("-")[2])
+        index = int(
+            pod["metadata"]["labels"].get(INDEX, pod["spec"]["hostname"].rpartition("-")[2])
+        )
         if owner["kind"] == "Job" or self.replicas(owner["name"]) > index:
             self.start(owner["name"], index)
 

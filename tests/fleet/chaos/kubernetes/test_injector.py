@@ -48,7 +48,7 @@ EMPTY = Fault(fault=FaultKind.REDIS_EMPTY, **AT)
 
 
 def test_pods_have_the_names_that_scenarios_use(fake: FakeCluster, cluster: Cluster) -> None:
-    """Learners follow Job and index, even without a pod. Finished Jobs are ignored."""
+    """Learners follow their Jobs, even without a pod. Finished Jobs are ignored."""
     fake.workload("Job", "learner-b", "learner", 1)
     fake.workload("Job", "before", "learner", 4)
     fake.objects["Job"]["before"]["status"] = {
@@ -59,7 +59,7 @@ def test_pods_have_the_names_that_scenarios_use(fake: FakeCluster, cluster: Clus
     fleet = KubernetesFleet([cluster])
     learners = {f"learner-{index}" for index in range(4)}
     assert fleet.names() == learners | {"synchronizer-0", "synchronizer-1", "redis"}
-    assert fleet.identify({"b": "learner-b-0"}) == {"b": "learner-3"}
+    assert fleet.identify({"b": "learner-b"}) == {"b": "learner-3"}
     assert set(fleet.running()) == fleet.names() - {"learner-1"}
     with pytest.raises(DilocoError, match="learner-1 has no pod") as caught:
         fleet.pod("learner-1")
@@ -84,14 +84,14 @@ def test_replacement_pod_counts_as_a_restart_and_keeps_its_name(
 def test_of_two_pods_of_one_index_the_one_that_runs_counts(
     fake: FakeCluster, cluster: Cluster
 ) -> None:
-    anew = fake.start("learner", 1)
+    anew = fake.start("learner-1", 0)
     fake.objects["Pod"]["learner-1-x2"]["status"]["phase"] = "Failed"
     fake.objects["Pod"]["learner-1-x2"]["metadata"]["creationTimestamp"] = "2027-01-01T00:00:00Z"
     assert KubernetesFleet([cluster]).pod("learner-1")["metadata"] == anew["metadata"]
 
 
 def test_a_namespace_without_learners_is_refused(fake: FakeCluster, cluster: Cluster) -> None:
-    del fake.objects["Job"]["learner"]
+    fake.objects["Job"].clear()
     with pytest.raises(
         UsageError, match=r"^TARGET_NOT_FOUND.*namespace diloco.*Job.*component=learner"
     ) as caught:
@@ -119,7 +119,8 @@ def test_a_fleet_ends_with_its_jobs(fake: FakeCluster, pod_injector: KubernetesI
     for index in range(3):
         fake.end(f"learner-{index}")
     assert not pod_injector.look().ended, "their next pods are still to come"
-    fake.objects["Job"]["learner"]["status"]["conditions"] = [{"type": "Failed", "status": "True"}]
+    for job in fake.objects["Job"].values():
+        job["status"]["conditions"] = [{"type": "Failed", "status": "True"}]
     wait_for(lambda: "no learner runs" in pod_injector.look().ended, "its end is noticed")
 
 
