@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -76,7 +77,6 @@ def test_the_chart_takes_over_a_fleet_of_the_manifests(start_cluster, tmp_path, 
     volumes = uids(fleet, "namespaces,persistentvolumeclaims")
     services = uids(fleet, "services")
     public = fleet.kubectl.get("secret", "synchronizer")["data"]
-    before = max(done.global_step for done in fleet.metrics().rounds)
 
     (folder := tmp_path / "checkout").mkdir()
     (folder / "k8s").symlink_to(ROOT / "k8s")
@@ -101,10 +101,10 @@ def test_the_chart_takes_over_a_fleet_of_the_manifests(start_cluster, tmp_path, 
     assert uids(fleet, "services") == services
     drawn = fleet.kubectl.get("secret", "synchronizer")["data"]
     assert all(drawn[key] != value for key, value in public.items())
-    rounds = fleet.metrics().rounds
-    assert min(done.global_step for done in rounds if done.time > moved) > before
-    steps = sorted(done.global_step for done in rounds)
-    assert steps == list(range(1, len(steps) + 1))
+    # A round that was stored during the stop may continue the run without being in a journal.
+    rounds = sorted(fleet.metrics().rounds, key=lambda done: done.time)
+    assert rounds[0].time < moved < rounds[-1].time
+    assert all(one.global_step < other.global_step for one, other in pairwise(rounds))
     assert_no_round_was_lost(fleet, report)
 
     fleet.upgrade(synchronizer={"image": images.SYNCHRONIZER})
