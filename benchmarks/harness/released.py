@@ -14,9 +14,8 @@ from unittest import mock
 
 import click
 
-COMMIT: Final = "ec0a359"
-LATEST: Final = "bcb9e700"
-"""Release 0.7.0, with which the published benchmarks compare."""
+LATEST: Final = "bebd2650"
+"""Release 0.8.0, with which the benchmarks compare."""
 ROOT: Final = Path(__file__).resolve().parents[2]
 
 _ARCHIVED: Final = (
@@ -25,14 +24,13 @@ _ARCHIVED: Final = (
 )
 
 
-def extract(folder: Path, commit: str | None = None, also: Sequence[str] = ()) -> None:
-    """Writes the source of a commit, by default `COMMIT`, and the paths ``also`` into a folder.
+def extract(folder: Path, commit: str, also: Sequence[str] = ()) -> None:
+    """Writes the source of a commit and the paths ``also`` into a folder.
 
     Raises:
         FileNotFoundError: git is missing, or this clone does not have the commit.
     """
     git = ["git", "-C", str(ROOT)]
-    commit = commit or COMMIT
     # Without its own shared package, a later release would import today's.
     listing = [*git, "ls-tree", "--name-only", commit, "decoupled_diloco"]
     shared = subprocess.run(listing, capture_output=True, text=True, check=False).stdout.split()

@@ -1,4 +1,4 @@
-"""Checks that slow but healthy rounds change the leader no more often than in release 0.7.0.
+"""Checks that slow but healthy rounds change the leader no more often than in release 0.8.0.
 
 A fleet of this tree and one of that release run side by side on busy cores. Each has a standby and
 the default timeouts. Their script takes seconds per step, and now and then evaluates for many lease
@@ -23,7 +23,7 @@ from typing import Final
 import click
 
 from benchmarks.harness.process import Process, check_running, start_run, wait_while_running
-from benchmarks.harness.released import ROOT, built, starting_from
+from benchmarks.harness.released import LATEST, ROOT, built, starting_from
 from benchmarks.soak import slow_train
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.settings import RunSettings
@@ -33,8 +33,7 @@ from diloco_fleet.report.records import last_round, read_metrics
 from diloco_fleet.report.text import markdown_table
 from diloco_fleet.run_files import RunFiles, read_fleet
 
-_RELEASE: Final = "0.7.0"
-_COMMIT: Final = "bcb9e700"
+_RELEASE: Final = "0.8.0"
 _FLAGS: Final = (
     *("--learners=2", "--standby", "--device=cpu"),
     *("--data-mode=leases", "--total-tokens=1B"),
@@ -172,7 +171,7 @@ def main(minutes: float, busy_loops: int, keep: Path | None) -> None:
     with ExitStack() as stack:
         folder = (keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))).resolve()
         folder.mkdir(parents=True, exist_ok=True)
-        released = Fleet(stack, folder / "released", stack.enter_context(built(_COMMIT)))
+        released = Fleet(stack, folder / "released", stack.enter_context(built(LATEST)))
         today = Fleet(stack, folder / "today", ROOT)
         processes = [today.process, released.process]
         for fleet in (today, released):

@@ -19,7 +19,6 @@ from tests.compatibility.versions import (
     TODAY,
     Source,
     extract_released,
-    in_ci,
     readings_of,
     releases_from,
 )
@@ -72,7 +71,7 @@ def source_of(tmp_path_factory) -> Callable[[str], Source]:
     return extract
 
 
-@pytest.fixture(params=in_ci(NEWEST))
+@pytest.fixture(params=[NEWEST])
 def sources(request, source_of) -> dict[str, Source]:
-    """The two sources of a mixed fleet. By default, CI mixes in only the newest release."""
+    """Today's source, and by default that of the newest release."""
     return {"released": source_of(request.param), "today": TODAY}

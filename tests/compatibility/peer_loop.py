@@ -1,8 +1,7 @@
 """A script for both versions that records the optimizer state with which it starts, then steps.
 
-Arguments: the synchronizer's address, the learner's id, and perhaps ``counting`` for an optimizer
-that learns a value in its group. Only the learner ``first`` computes a state for its parameters,
-and no learner changes that afterwards.
+Arguments: the synchronizer's address and the learner's id. Only the learner ``first`` computes a
+state for its parameters, and no learner changes that afterwards.
 """
 
 import sys
@@ -15,17 +14,9 @@ from torch import nn
 
 from learner_client import Learner, OptimizerState
 
-
-class Counting(torch.optim.AdamW):
-    def step(self):
-        [group] = self.param_groups
-        group["count"] = group.get("count", 0) + 1
-        super().step()
-
-
-address, learner_id, *is_counting = sys.argv[1:]
+address, learner_id = sys.argv[1:]
 model = nn.Sequential(*(nn.Linear(300, 300) for _ in range(4)))  # Its state fills three chunks.
-optimizer = (Counting if is_counting else torch.optim.AdamW)(model.parameters())
+optimizer = torch.optim.AdamW(model.parameters())
 state = OptimizerState(model, optimizer)
 if learner_id == "first":
     for parameter in model.parameters():
@@ -39,8 +30,6 @@ with Learner(
     save_file(state.capture(), f"{learner_id}.safetensors")
     began_at = learner.global_step
     while True:
-        if is_counting:
-            optimizer.step()
         learner.step(num_tokens=1)
         if learner.global_step > began_at + 1:
             Path(f"{learner_id}.trained").touch()

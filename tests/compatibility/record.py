@@ -4,9 +4,10 @@
 
 The parts are ``surface`` and ``files``, from 0.2.0 on ``shards`` and ``chart``, from 0.3.0 on
 ``sharded-snapshot``, ``index`` and ``islands``, from 0.4.0 on ``tapes``, ``branch`` and
-``states``, from 0.5.0 on ``scripts``, from 0.6.0 on ``default``, and from 0.7.0 on ``mixture``. The
-parts ``files``, ``shards``, ``index`` and ``branch`` are large, and end with 0.4.0; they run only
-if they are named. From 0.7.0 on, ``surface`` also needs jax in that environment.
+``states``, from 0.5.0 on ``scripts``, from 0.6.0 on ``default``, from 0.7.0 on ``mixture``, and
+from 0.8.0 on ``orders``. The parts ``files``, ``shards``, ``index`` and ``branch`` are large, and
+end with 0.4.0; they run only if they are named. Only the newest release keeps its ``surface``,
+which also needs jax in that environment.
 
 Run it only to record more than is recorded already. It extracts the release's commit from the git
 history and calls itself again with that source first on the path.
@@ -44,8 +45,9 @@ PUBLIC = {
     "learner_client.integrations.huggingface": "DilocoCallback",
     "learner_client.integrations.jax": "JaxEvaluator JaxLearner load_published",
     "learner_client.integrations.lightning": "DilocoCallback",
-    "learner_client.integrations.loading": "FleetBatchSampler ShardedStream",
+    "learner_client.integrations.loading": "FleetBatchSampler ShardedStream Source",
     "learner_client.integrations.pytorch_lightning": "DilocoCallback",
+    "learner_client.integrations.ray_data": "ShardedDataset",
     "learner_client.integrations.schedule": "span_of",
     "learner_client.integrations.trackers": "Figures Trackers",
     "learner_client.train.export": "load_model LoadedModel",
@@ -65,7 +67,7 @@ PUBLIC = {
     "decoupled_diloco.outer": "FragmentState Moments OuterOptimizer OuterSettings Push",
     "decoupled_diloco.settings": "RunSettings",
 }
-"""The names that the newest release exports, its manual gives or its examples import."""
+"""Candidates for the surface. Only those that the release's manual shows are recorded."""
 
 _PACKAGES = ("learner_client", "synchronizer_server", "diloco_fleet", "decoupled_diloco")
 _SETTINGS = """\
@@ -92,17 +94,21 @@ _LEASES = 'data_mode = "leases"\ndata_lease_length = 8'
 
 
 def record_surface(source: Source, target: Path) -> None:
-    """Settings, metrics and HTTP routes come from the released manual, the rest from the code."""
+    """Records what the released manual and examples show, with the details from the code."""
     pages = {path.stem: path.read_text() for path in (source.root / "docs").glob("*.md")}
+    examples = [path.read_text() for path in (source.root / "examples").rglob("*.py")]
+    manual = "\n".join([(source.root / "README.md").read_text(), *pages.values(), *examples])
+    code = [*re.findall(r"(?s)```.*?```|`[^`\n]+`", manual), *examples]
+    shown = set(re.findall(r"[\w-]+", "\n".join(code)))
     sections = re.findall(r"(?ms)^## (\[\w+\])$(.*?)(?=^## |\Z)", pages["configuration"])
-    reference = pages.get("reference")  # Release 0.1.0 has these tables on other pages.
-    status = reference.partition("## HTTP routes")[2] if reference else pages["status-page"]
-    metrics = re.findall(
-        r"(?m)^\| `(diloco_\w+)` \| (\w+) \|([^|]*)\|", reference or pages["operations"]
-    )
+    status = pages["reference"].partition("## HTTP routes")[2]
+    metrics = re.findall(r"(?m)^\| `(diloco_\w+)` \| (\w+) \|([^|]*)\|", pages["reference"])
+    python = {module: _names(module, names.split(), shown) for module, names in PUBLIC.items()}
     found = {
-        "python": {module: _names(module, names.split()) for module, names in PUBLIC.items()},
-        **{name: list(lines()) for name, lines in surface.LISTS.items()},
+        "python": {module: names for module, names in python.items() if names},
+        "commands": [line for line in surface.commands() if shown.issuperset(line.split())],
+        "programs": list(surface.programs()),
+        "codes": list(surface.codes()),
         "settings": [f"{title} {key}" for title, table in sections for key in _keys(table)],
         "metrics": {name: [kind, *re.findall(r"\w+", labels)] for name, kind, labels in metrics},
         "routes": re.findall(r"(?m)^\| `(/[\w.]*)` \|", status),
@@ -116,23 +122,28 @@ def _keys(table: str) -> list[str]:
     return re.findall(r"(?m)^\| `(\w+)` \|", table)
 
 
-def _names(module: str, names: list[str]) -> dict[str, str | None]:
-    """The parameters of each name and of its public members; None for what is not called."""
+def _names(module: str, names: list[str], shown: set[str]) -> dict[str, str | None]:
+    """The parameters of each shown name and of its shown members; None for what is not called."""
     found = {}
-    for name in names:
+    for name in filter(shown.__contains__, names):
         value = getattr(importlib.import_module(module), name)
         is_class = inspect.isclass(value)
         is_built = not is_class or not (issubclass(value, Enum) or vars(value).get("_is_protocol"))
-        found[name] = _parameters(value) if is_built else None
+        found[name] = _parameters(value, shown) if is_built else None
         for base in value.__mro__ if is_class else ():
             members = vars(base) if base.__module__.startswith(_PACKAGES) else ()
-            for member in (x for x in members if not x.startswith("_")):
-                found[f"{name}.{member}"] = _parameters(getattr(value, member))
+            for member in (x for x in members if x in shown and not x.startswith("_")):
+                found[f"{name}.{member}"] = _parameters(getattr(value, member), shown)
     return found
 
 
-def _parameters(value: object) -> str | None:
-    return " ".join(surface.parameters_of(value)) if callable(value) else None
+def _parameters(value: object, shown: set[str]) -> str | None:
+    """Leaves out the optional keywords that the manual does not show."""
+    if not callable(value):
+        return None
+    positional, star, keywords = " ".join(surface.parameters_of(value)).partition("*")
+    kept = [name for name in keywords.split() if not name.endswith("=") or name[:-1] in shown]
+    return " ".join([*positional.split(), *star, *kept])
 
 
 def record_files(source: Source, target: Path) -> None:
@@ -231,6 +242,13 @@ def record_mixture(_source: Source, target: Path) -> None:
     from tests.compatibility.record_mixture import record
 
     record(target / "mixture.tar.xz")
+
+
+def record_orders(_source: Source, target: Path) -> None:
+    """A run with a block shuffle and a grown source, and an optimizer's learned group values."""
+    from tests.compatibility.record_orders import record
+
+    record(target / "orders.tar.xz")
 
 
 def record_tapes(source: Source, target: Path) -> None:
@@ -360,6 +378,7 @@ _PARTS = {
     "scripts": record_scripts,
     "default": record_default,
     "mixture": record_mixture,
+    "orders": record_orders,
 }
 _LARGE_PARTS = ("files", "shards", "index", "branch")
 

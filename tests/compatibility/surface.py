@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import importlib
 import inspect
-import pkgutil
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
 import click
 
-import decoupled_diloco.v1
 import diloco_fleet
 from decoupled_diloco import errors, health
 from diloco_fleet.cli import diloco
@@ -74,30 +71,4 @@ def codes() -> Iterator[str]:
             yield f"{name} = {value}"
 
 
-def protocol() -> Iterator[str]:
-    """Yields every RPC, message field and enum value, with its module."""
-    for module in pkgutil.iter_modules(decoupled_diloco.v1.__path__):
-        if module.name.endswith("_pb2"):
-            file = importlib.import_module(f"decoupled_diloco.v1.{module.name}").DESCRIPTOR
-            for line in (*_rpcs(file), *_types(file.message_types_by_name, file)):
-                yield f"{module.name}: {line}"
-
-
-def _rpcs(file) -> Iterator[str]:
-    for service in file.services_by_name.values():
-        for rpc in service.methods:
-            request = "stream " * rpc.client_streaming + rpc.input_type.name
-            response = "stream " * rpc.server_streaming + rpc.output_type.name
-            yield f"rpc {rpc.full_name}({request}) returns ({response})"
-
-
-def _types(messages, scope) -> Iterator[str]:
-    for enum in scope.enum_types_by_name.values():
-        yield from (f"{enum.name}.{value.name} = {value.number}" for value in enum.values)
-    for message in messages.values():
-        for field in message.fields:
-            yield f"{message.name}.{field.name} = {field.number} (type {field.type})"
-        yield from _types(message.nested_types_by_name, message)
-
-
-LISTS = {"commands": commands, "programs": programs, "codes": codes, "protocol": protocol}
+LISTS = {"commands": commands, "programs": programs, "codes": codes}

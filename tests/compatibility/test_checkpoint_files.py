@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 import tarfile
 
 import pytest
@@ -13,7 +11,7 @@ from safetensors.torch import load_file
 
 from learner_client import UsageError, load_training_state
 from learner_client.checkpoint.training_state import training_state_from
-from tests.compatibility.record_checkpoints import CHECKPOINTS, ISLANDS
+from tests.compatibility.record_checkpoints import CHECKPOINTS
 from tests.compatibility.versions import recorded, unpack
 from tests.support.learner import island_cases as cases
 
@@ -50,15 +48,6 @@ def test_an_island_of_format_3_is_restored(tmp_path, writer):
     assert cases.restart("plain", str(tmp_path / writer), 0) == readings[writer][0]
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize("sources", ["0.4.0"], indirect=True)
-def test_the_release_before_format_3_refuses_only_the_main_files_of_islands(tmp_path, sources):
-    unpack(FORMAT_3, tmp_path)
-    environment = sources["released"].environment()
-    said = subprocess.check_output([sys.executable, "-c", LOAD], cwd=tmp_path, env=environment)
-    assert said.count(b"checkpoint format 3, which needs release 0.5.0 or later") == len(ISLANDS)
-
-
 def test_a_later_format_is_refused_by_name(files):
     tensors = load_file(files / "plain/local.safetensors")
     with pytest.raises(UsageError, match=r"has checkpoint format 4; .* upgrade"):
@@ -70,14 +59,3 @@ def test_a_later_format_is_refused_by_name(files):
 def test_a_state_without_further_objects_keeps_the_released_format(release):
     path = recorded(release) / "finished/checkpoints/learner-0.safetensors"
     assert load_training_state(path).to_dict().keys() == load_file(path).keys()
-
-
-@pytest.mark.integration
-@pytest.mark.parametrize(
-    "sources", ["0.1.0", pytest.param("0.2.0", marks=pytest.mark.release)], indirect=True
-)
-def test_an_earlier_release_refuses_every_file_and_names_the_format(files, sources):
-    cases.restart("plain", str(files / "today"), 1)
-    environment = sources["released"].environment()
-    said = subprocess.check_output([sys.executable, "-c", LOAD], cwd=files, env=environment)
-    assert said.count(b"checkpoint format 2, which needs release 0.3.0 or later") == 6

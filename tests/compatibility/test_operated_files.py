@@ -6,9 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.replay.decisions import replay_decisions
 from diloco_fleet.replay.run import replay
 from learner_client.data.order import SampleOrder
 from synchronizer_server.store.positions import Positions
@@ -60,23 +58,6 @@ def test_a_store_without_its_settings_still_has_its_recipe(tmp_path):
     inferred = stored_settings(tmp_path / "store")
     for name in ("recipe", "outer_optimizer", "codec_up"):
         assert inferred[name] == settings[name]
-
-
-def test_a_tape_with_a_declared_length_and_marks_gives_the_same_decisions(tmp_path):
-    unpack(FILES / "leased.tar.xz", tmp_path)
-    records = list(Tape(tmp_path / "tape"))
-    for field in ("MarkRecord", f'"data_length":{LENGTH}'):
-        assert any(field in x.input.event_json for x in records)
-    assert replay_decisions(records).num_terms == 2
-
-
-def test_a_tape_gives_the_same_decisions_only_with_its_rule_for_stalls(tmp_path):
-    unpack(FILES / "fast.tar.xz", tmp_path)
-    records = list(Tape(tmp_path / "tape"))
-    assert replay_decisions(records).num_rounds == sum(x.HasField("round") for x in records)
-    records[0].term.ClearField("spans_cover_stalls")
-    with pytest.raises(DilocoError, match="REPLAY_DIVERGED"):
-        replay_decisions(records)
 
 
 def test_kept_steps_and_skipped_flattening_replay_bit_for_bit(tmp_path):

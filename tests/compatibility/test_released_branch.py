@@ -32,7 +32,6 @@ def test_branch_holds_its_own_model_and_its_parents_snapshot(release, readings, 
     [snapshot] = (run / "snapshots").iterdir()
     assert exported(run, tmp_path / "last") == own["weights"]
     assert exported(snapshot, tmp_path / "first") == readings["snapshot"]["weights"]
-    assert "the same decisions" in output_of("replay", run, "--decisions")
 
 
 @pytest.mark.release

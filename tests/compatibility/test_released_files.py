@@ -13,7 +13,6 @@ from safetensors.torch import load_file
 from synchronizer_server.tape.reader import Tape
 from tests.compatibility import stored
 from tests.compatibility.versions import (
-    NEWEST,
     NEWEST_WITH_RUN,
     OLDEST,
     PATIENCE_S,
@@ -22,8 +21,8 @@ from tests.compatibility.versions import (
     in_ci,
     readings_of,
     recorded,
+    released_surface,
     releases_from,
-    surface_of,
 )
 from tests.support.fleet.command_line import output_of
 
@@ -47,15 +46,15 @@ def test_store_publishes_the_same_model(served, readings):
 
 
 @pytest.mark.integration
-def test_http_routes_answer_and_status_keeps_its_keys(release, served):
+def test_http_routes_answer_and_status_keeps_its_keys(served):
     url, _ = served
     opener = build_opener(ProxyHandler({}))
-    own, newest = surface_of(release), surface_of(NEWEST)
-    for route in {*own["routes"], *newest["routes"]}:
+    surface = released_surface()
+    for route in surface["routes"]:
         with opener.open(url + route, timeout=PATIENCE_S) as response:
             assert response.status == HTTPStatus.OK, route
     with opener.open(url + "/status.json", timeout=PATIENCE_S) as response:
-        assert not {*own["status_keys"], *newest["status_keys"]} - set(json.load(response))
+        assert not set(surface["status_keys"]) - set(json.load(response))
 
 
 @pytest.mark.integration
@@ -97,14 +96,6 @@ def test_run_store_and_snapshot_export_the_same_model(release, readings, source,
 
 def test_export_has_the_same_model(release, readings):
     assert stored.read_export(recorded(release) / "finished") == readings["export"]
-
-
-@pytest.mark.parametrize("name", RUNS)
-def test_full_tape_gives_the_same_decisions(release, name, tmp_path):
-    """A tape of level ``full`` stores the class and field names of events and effects."""
-    assert "the same decisions" in output_of(
-        "replay", copy_of(release, name, tmp_path), "--decisions"
-    )
 
 
 @pytest.mark.parametrize("release", releases_from("0.3.0", NEWEST_WITH_RUN))

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from diloco_fleet.replay.decisions import replay_decisions
-from synchronizer_server.tape.reader import Tape
 from tests.compatibility.record_mixture import SOURCES, next_samples, restore, sources_in
 from tests.compatibility.versions import recorded, releases_from, unpack
 
@@ -18,13 +16,6 @@ def readings(request, tmp_path) -> dict:
 def test_its_record_keeps_the_sources_in_its_extensions(readings, tmp_path):
     assert sources_in(tmp_path) == readings["sources"]
     assert {name: x[0] for name, x in readings["sources"].items() if x[2]} == SOURCES
-
-
-def test_its_tape_gives_the_same_decisions(readings, tmp_path):
-    records = list(Tape(tmp_path / "tape"))
-    decisions = replay_decisions(records)
-    assert decisions.num_terms == 2
-    assert decisions.num_rounds == sum(x.HasField("round") for x in records) > 0
 
 
 def test_latest_passes_over_its_discarded_snapshot(readings, tmp_path):

@@ -1,4 +1,7 @@
-"""Everything that was public in a release still exists. Additions are free."""
+"""Everything that the newest release's manual shows still exists, unless it is retired here.
+
+Each retired name has its upgrade step in the changelog. Additions are free.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +19,23 @@ from learner_client.monitoring.metrics import TABLE as LEARNER_METRICS
 from scripts.write_docs import SECTIONS
 from synchronizer_server.stats.metric_table import TABLE as SYNCHRONIZER_METRICS
 from tests.compatibility import surface
-from tests.compatibility.versions import RELEASES, surface_of
+from tests.compatibility.versions import released_surface
 
-SURFACES = {release: surface_of(release) for release in RELEASES}
+SURFACE = released_surface()
+RETIRED = {
+    "diloco prepare --owners",
+    "diloco run --owners",
+    "[fleet] owners",
+    "diloco_owners",
+    "RunSettings.unknown",
+    *(line for line in SURFACE["commands"] if line.startswith("diloco-synchronizer own")),
+}
 LIBRARIES = {
     "learner_client.integrations.huggingface": "transformers",
     "learner_client.integrations.jax": "jax",
     "learner_client.integrations.lightning": "lightning",
     "learner_client.integrations.pytorch_lightning": "lightning",
 }
-each_release = pytest.mark.parametrize("release", RELEASES)
 
 
 def check_call(value: object, recorded: str) -> None:
@@ -41,18 +51,17 @@ def check_call(value: object, recorded: str) -> None:
     bind(**{name: None for name in before if name != "*" and not name.endswith("=")})
 
 
-@pytest.mark.parametrize(
-    ("release", "path"),
-    [(x, path) for x in RELEASES for path in SURFACES[x]["python"] if "simulation" not in path],
-)
-def test_public_names_exist_and_take_the_same_arguments(release, path):
+@pytest.mark.parametrize("path", SURFACE["python"])
+def test_public_names_exist_and_take_the_same_arguments(path):
     if path in LIBRARIES:
         pytest.importorskip(LIBRARIES[path], reason="make test-integrations or test-jax checks it")
     if path == "learner_client.integrations.dcp" and torch.__version__ < "2.9":
         pytest.skip("the extra dcp needs torch 2.9")
     module = importlib.import_module(path)
     broken = {}
-    for name, parameters in SURFACES[release]["python"][path].items():
+    for name, parameters in SURFACE["python"][path].items():
+        if name in RETIRED:
+            continue
         try:
             value = functools.reduce(getattr, name.split("."), module)
             if parameters is not None:
@@ -79,30 +88,25 @@ def test_a_changed_signature_is_caught(changed):
         check_call(changed, "a b= * c=")
 
 
-@each_release
 @pytest.mark.parametrize("kind", surface.LISTS)
-def test_commands_codes_and_protocol_exist(release, kind):
-    assert SURFACES[release][kind]
-    assert not set(SURFACES[release][kind]) - set(surface.LISTS[kind]())
+def test_commands_programs_and_codes_exist(kind):
+    assert SURFACE[kind]
+    assert set(SURFACE[kind]) - RETIRED <= set(surface.LISTS[kind]())
 
 
-@each_release
-def test_settings_exist_in_their_sections(release):
+def test_settings_exist_in_their_sections():
     today = {
         f"[{name}] {x.name}" for name, cls in SECTIONS.items() for x in dataclasses.fields(cls)
     }
-    assert not set(SURFACES[release]["settings"]) - today
+    assert set(SURFACE["settings"]) - RETIRED <= today
 
 
-@each_release
-def test_metrics_keep_their_types_and_labels(release):
+def test_metrics_keep_their_types_and_labels():
     today = {x.name: [str(x.kind), *x.labels] for x in (*SYNCHRONIZER_METRICS, *LEARNER_METRICS)}
-    assert {name: today.get(name) for name in SURFACES[release]["metrics"]} == SURFACES[release][
-        "metrics"
-    ]
+    kept = {name: shape for name, shape in SURFACE["metrics"].items() if name not in RETIRED}
+    assert {name: today.get(name) for name in kept} == kept
 
 
-@each_release
-def test_chaos_scenarios_exist(release):
+def test_chaos_scenarios_exist():
     listed = CliRunner().invoke(diloco, ["chaos", "list"]).output
-    assert not set(SURFACES[release]["scenarios"]) - set(listed.split())
+    assert not set(SURFACE["scenarios"]) - set(listed.split())

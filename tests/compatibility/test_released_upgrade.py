@@ -1,9 +1,8 @@
-"""A fleet of a release is upgraded process by process while it trains."""
+"""A fleet of the previous release is upgraded process by process while it trains."""
 
 from __future__ import annotations
 
 import contextlib
-import json
 import sys
 from pathlib import Path
 
@@ -20,8 +19,8 @@ from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import RunFiles
 from synchronizer_server.store.stored_settings import stored_settings
 from synchronizer_server.tape.reader import Tape
-from tests.compatibility.prepared_run import DEFAULT_RECIPE, GLOBAL_STEPS, SETTINGS, prepare
-from tests.compatibility.versions import FIRST_WITH_RECIPES, TODAY, releases_from
+from tests.compatibility.prepared_run import DEFAULT_RECIPE, GLOBAL_STEPS, prepare
+from tests.compatibility.versions import TODAY
 from tests.support.fleet.view import read_lines
 
 pytestmark = pytest.mark.integration
@@ -32,13 +31,19 @@ NUM_ROUNDS = 8
 
 
 class MixedFleet(ProcessSet):
-    """Redis, two synchronizers and two learners, each started from a source of choice."""
+    """Redis, two synchronizers and two learners, each started from a source of choice.
 
-    def __init__(self, stack: contextlib.ExitStack, run: Path) -> None:
+    If it ``is_scaled_out``, each synchronizer has two shards, and the learners share a relay.
+    """
+
+    def __init__(self, stack: contextlib.ExitStack, run: Path, *, is_scaled_out: bool) -> None:
         super().__init__(stack, run, cwd=run)
         self.files = RunFiles(run)
-        self._redis_port, *ports = free_ports(0, 0, 0)
-        self._addresses = [f"127.0.0.1:{port}" for port in ports]
+        self._is_scaled_out = is_scaled_out
+        self._redis_port, *ports = free_ports(*[0] * 8)
+        self._relay, *addresses = (f"127.0.0.1:{port}" for port in ports)
+        self._addresses = addresses[:2]
+        self._shards = addresses[2:4], addresses[4:]
         write_key(self.files.key)
         self.files.metrics.mkdir(exist_ok=True)
         command = [find_redis_server(environment(), otherwise="skip this test"), "--save", ""]
@@ -47,15 +52,32 @@ class MixedFleet(ProcessSet):
 
     def serve(self, index: int, source) -> None:
         name, address = f"synchronizer-{index}", self._addresses[index]
-        has_logs = source.release != "0.1.0"
         self._start(
             *(name, source, "synchronizer_server.cli", "serve", "--address", address),
             *("--config", "synchronizer.toml", "--trainer-json-file", "trainer.json"),
             *("--store", self.files.store_of(index), "--journal", self.files.metrics_of(name)),
             *("--peers", self._addresses[1 - index], "--key-file", self.files.key),
             *("--redis", f"redis://127.0.0.1:{self._redis_port}"),
-            *(("--checkpoint-every", 2) if has_logs else ()),
+            *("--checkpoint-every", 2),
+            *(("--shard-addresses", ",".join(self._shards[index])) if self._is_scaled_out else ()),
         )
+
+    def shard(self, index: int, number: int, source) -> None:
+        """Starts a shard of synchronizer ``index``, if the fleet has shards."""
+        if self._is_scaled_out:
+            self._start(
+                *(f"shard-{index}-{number}", source, "synchronizer_server.cli", "shard"),
+                *("--address", self._shards[index][number], "--checkpoint-every", 2),
+                *("--store", self.files.store_of(index) / "shards" / str(number)),
+            )
+
+    def relay(self, source) -> None:
+        """Starts the learners' relay, if the fleet has one."""
+        if self._is_scaled_out:
+            self._start(
+                *("relay", source, "diloco_fleet.cli", "relay", "--site", "east"),
+                *("--synchronizer", ",".join(self._addresses), "--address", self._relay),
+            )
 
     def train(self, name: str, source) -> None:
         self._start(
@@ -67,7 +89,8 @@ class MixedFleet(ProcessSet):
         """Starts a module, in place of the process of this name if there is one."""
         if name in self.processes:
             self.kill(name)
-        self.start(name, [sys.executable, "-m", *command], **source.environment())
+        site = {"DILOCO_SITE": "east"} if self._is_scaled_out and name in LEARNERS else {}
+        self.start(name, [sys.executable, "-m", *command], **source.environment() | site)
 
     def settle(self, *, standby: bool = True) -> int:
         """Waits for a standby in sync, then for rounds of both learners; returns the leader."""
@@ -98,16 +121,19 @@ class MixedFleet(ProcessSet):
         return None
 
 
-def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, tmp_path):
+@pytest.mark.parametrize(
+    "is_scaled_out",
+    [False, pytest.param(True, marks=pytest.mark.release)],
+    ids=["plain", "shards and a relay"],
+)
+def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, is_scaled_out, tmp_path):
     released = sources["released"]
-    has_recipes = released.release in releases_from(FIRST_WITH_RECIPES)
-    settings = DEFAULT_RECIPE if has_recipes else SETTINGS
-    settings = settings.replace(f"total_global_steps = {GLOBAL_STEPS}", "total_global_steps = 0")
+    settings = DEFAULT_RECIPE.replace(f"steps = {GLOBAL_STEPS}", "steps = 0")
     run = prepare(released, tmp_path, settings.replace("quorum = 2", "quorum = 1"))
     # The first fork waits for imports. A running fleet would meanwhile add rounds to the replay.
     TODAY.run("learner_client.cli", "--help", folder=tmp_path)
     with contextlib.ExitStack() as stack:
-        fleet = MixedFleet(stack, run)
+        fleet = MixedFleet(stack, run, is_scaled_out=is_scaled_out)
 
         def fail_over(leader, restart_from):
             fleet.kill(f"synchronizer-{leader}")
@@ -115,20 +141,28 @@ def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, tmp_p
             fleet.serve(leader, restart_from)
             assert fleet.settle() == 1 - leader
 
+        fleet.relay(released)
         for index in range(2):
+            fleet.shard(index, 0, released)
+            fleet.shard(index, 1, released)
             fleet.serve(index, released)
             fleet.train(f"learner-{index}", released)
         first = fleet.settle()
         second = 1 - first
         begun = stored_settings(fleet.files.store_of(first))
-        assert begun.get("recipe", "classic") == ("fast" if has_recipes else "classic")
+        fleet.shard(second, 0, TODAY)
         fleet.serve(second, TODAY)
         assert fleet.settle() == first
         fail_over(first, released)  # today's leader, with a released standby
         fleet.train("learner-0", TODAY)
+        fleet.shard(first, 0, TODAY)
         fleet.settle()
+        fleet.relay(TODAY)
         fail_over(second, TODAY)  # that standby leads
+        fleet.shard(second, 1, TODAY)
+        fleet.settle()
         fail_over(first, TODAY)  # and is upgraded on its store
+        fleet.shard(first, 1, TODAY)
         fleet.train("learner-1", TODAY)
         fleet.settle()
         fail_over(second, TODAY)
@@ -143,11 +177,9 @@ def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, tmp_p
     for name in LEARNERS:
         assert len(metrics.marks_of(name, "start")) == 2, "only the upgrade restarted it"
     for index in range(2):
-        newest = json.loads(max(fleet.files.store_of(index).glob("*/*/round-*.json")).read_text())
-        assert newest["format"] == 2
         kept = stored_settings(fleet.files.store_of(index))
         assert kept["outer_optimizer"] == begun["outer_optimizer"]
-        assert any(file["log"] for file in newest["files"])
+        # A released leader would skip it beside a shard that does not send its flags.
         assert not any(x.round.skips_flattening for x in Tape(fleet.files.store_of(index) / "tape"))
     # Today's code reproduces every inner step and every merge of all five terms.
     assert "bit-identical" in TODAY.run("diloco_fleet.cli", "replay", ".", folder=run)

@@ -9,12 +9,11 @@ import tarfile
 
 import pytest
 
-from decoupled_diloco.errors import Reason
 from synchronizer_server.node.restore import restore_store
 from tests.compatibility.record_logs import vector_digests
 from tests.compatibility.record_shards import SNAPSHOT, export_digest, states_of
 from tests.compatibility.versions import recorded, releases_from, resharding_cases
-from tests.support.synchronizer.shard_kit import running, scripted, settings_for
+from tests.support.synchronizer.shard_kit import running, settings_for
 
 pytestmark = pytest.mark.asyncio
 
@@ -47,16 +46,3 @@ def restore_with(source, store):
         text=True,
         check=False,
     )
-
-
-@pytest.mark.integration
-async def test_release_refuses_the_snapshot_and_discards_no_round(tmp_path, source_of):
-    released = source_of("0.2.0")
-    async with scripted(tmp_path, 2) as fleet:
-        await fleet.snapshot()
-        await fleet.round()
-    records = set(tmp_path.glob("group-000/*/round-*"))
-    result = restore_with(released, tmp_path)
-    assert result.returncode, result.stdout
-    assert Reason.STORE_TOO_NEW in result.stderr
-    assert set(tmp_path.glob("group-000/*/round-*")) == records

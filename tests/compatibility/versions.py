@@ -16,16 +16,17 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.process import Process
-from benchmarks.harness.released import COMMIT, ROOT, extract, import_variables
+from benchmarks.harness.released import ROOT, extract, import_variables
 
 RELEASES = {
-    "0.1.0": COMMIT,
+    "0.1.0": "ec0a359",
     "0.2.0": "491cb66",
     "0.3.0": "7cc3edb",
     "0.4.0": "a54f390",
     "0.5.0": "e8aff2eb",
     "0.6.0": "9ed2441e",
     "0.7.0": "bcb9e700",
+    "0.8.0": "bebd2650",
 }
 """The commit of each release."""
 OLDEST, *_, NEWEST = RELEASES
@@ -61,7 +62,7 @@ def resharding_cases(writers: Iterable[str]) -> list:
 
 
 def recorded(release: str) -> Path:
-    """The folder with a release's public surface and the files that it wrote; see record.py."""
+    """The folder with the files that a release wrote; see record.py."""
     return Path(__file__).with_name(RELEASES[release])
 
 
@@ -70,9 +71,9 @@ def readings_of(release: str) -> dict:
     return json.loads((recorded(release) / "readings.json").read_text())
 
 
-def surface_of(release: str) -> dict:
-    """The names that were public in a release."""
-    return json.loads((recorded(release) / "surface.json").read_text())
+def released_surface() -> dict:
+    """The names that the newest release's manual shows."""
+    return json.loads((recorded(NEWEST) / "surface.json").read_text())
 
 
 def pack(folder: Path, archive: Path, patterns: str = "*") -> None:
@@ -142,6 +143,10 @@ def extract_released(release: str, folder: Path) -> Source:
         _add_kernels(folder)
     else:
         extract(folder, RELEASES[release])
+    # A process reads its release from the first metadata on its path.
+    metadata = folder / f"decoupled_diloco-{release}.dist-info" / "METADATA"
+    metadata.parent.mkdir(exist_ok=True)
+    metadata.write_text(f"Metadata-Version: 2.1\nName: decoupled-diloco\nVersion: {release}\n")
     return Source(folder, release)
 
 
