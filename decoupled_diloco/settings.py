@@ -44,7 +44,6 @@ class RunSettings:
         "finetune for a pretrained model. A new run is fast, but classic if it names no recipe and "
         "gives one of those settings, overlap, merge, granularity, outer_tile or error_feedback",
         of=tuple(RECIPES),
-        since="0.6.0",
     )
     quorum: int = setting(
         1,
@@ -119,7 +118,6 @@ class RunSettings:
         "tokens, which suits learners whose batches differ in size",
         Group.MERGING,
         of=("paper", "tokens"),
-        since="0.5.0",
     )
     granularity: str = choice(
         "tensor",
@@ -155,7 +153,6 @@ class RunSettings:
         "limit of the shorter side of isoloco's tiles; the cost of a merge grows with it",
         Group.MERGING,
         bounds=(2, inf),
-        since="0.2.0",
     )
     codec_up: str = choice(
         "bf16",
@@ -174,7 +171,6 @@ class RunSettings:
         "factor on the rounding error that error_feedback adds; 1 keeps all of it",
         Group.BANDWIDTH,
         bounds=(0.0, 1.0),
-        since="0.2.0",
     )
     retained_updates: int = setting(
         4,
@@ -200,7 +196,6 @@ class RunSettings:
         "length of the run in tokens that all learners train together, such as 20B or 2e10; it "
         "replaces total_global_steps",
         bounds=(0, 10**18),
-        since="0.5.0",
     )
     heartbeat_interval_s: float = setting(
         1.0, "interval between a learner's heartbeats", Group.LIMITS, bounds=(0.01, 3600.0)
@@ -244,7 +239,6 @@ class RunSettings:
         "harmful one only if its loss is that far above its peers'; 0 disables both",
         Group.FAULTS,
         bounds=(0.0, 1000.0),
-        since="0.3.0",
     )
     stall_after_s: float = setting(
         60.0,
@@ -252,7 +246,6 @@ class RunSettings:
         "if that is longer; 0 disables",
         Group.FAULTS,
         bounds=(0.0, inf),
-        since="0.3.0",
     )
     data_mode: str = choice(
         "shards",
@@ -285,7 +278,6 @@ class RunSettings:
         "parent, at global step 0, as for a cool-down; auto is own only for one that would be over",
         Group.SAVING,
         of=("auto", "own", "parent"),
-        since="0.5.0",
     )
     keep_snapshots: int = setting(
         2, "number of complete snapshots to keep", Group.SAVING, bounds=(1, inf)
@@ -392,17 +384,9 @@ class RunSettings:
         return self.recipe != CLASSIC
 
     @property
-    def unknown(self) -> frozenset[str]:
-        """The settings that hold their defaults because a leader before 0.5.0 omits them."""
-        return frozenset()
-
-    @property
     def recovery_notice_s(self) -> float:
         """Seconds between the messages that show a peer recovery alive while no state flows."""
         return min(self.heartbeat_interval_s, self.push_timeout_s / 4)
-
-    def check_owners(self) -> None:
-        """Deprecated, and never raises: shards replace owners and run every outer optimizer."""
 
 
 def quorum_above_learners(quorum: int, num_learners: int) -> UsageError:

@@ -18,7 +18,7 @@ import click
 
 from decoupled_diloco import fault_points
 from decoupled_diloco.config.fields import Group
-from decoupled_diloco.config.flags import CONTEXT_SETTINGS, KEYWORD
+from decoupled_diloco.config.flags import CONTEXT_SETTINGS
 from decoupled_diloco.config.help import GroupedCommand, GroupedOption
 from decoupled_diloco.config.loading import Loaded, cli_errors, click_options, load_settings
 from decoupled_diloco.config.text_files import read_text
@@ -34,14 +34,12 @@ T = TypeVar("T")
 
 SECTIONS: dict[str, type[Any]] = {"run": RunSettings, "synchronizer": ServerSettings}
 
-_ONLY_OF_SERVE: Final = (
+_NOT_OF_SHARDS: Final = (
     "snapshots", "durability", "redis", "redis_password_file", "redis_ca", "redis_cert",
     "redis_key", "journal", "tape", "tape_dir", "tape_max_mb", "http_address", "http_insecure",
     "drain_s", "redis_min_replicas", "redis_sentinel_password_file", "shard_addresses",
-    "slow_standby",
+    "slow_standby", "peers", "key_file", "max_staged_mb", "max_peer_mb",
 )  # fmt: skip
-_NOT_OF_SHARDS: Final = (*_ONLY_OF_SERVE, "peers", "key_file", "max_staged_mb", "max_peer_mb")
-_NOT_OF_OWNERS: Final = (*_ONLY_OF_SERVE, "store", "checkpoint_every")
 
 _MAIN_OPTIONS: Final = (
     "config_file", "address", "store", "run_id", "num_learners", "quorum", "total_global_steps",
@@ -124,19 +122,6 @@ def shard(config_file: Path | None, **flags: object) -> int:
     return _run_process("shard", serve_shard, flags, config_file)
 
 
-@cli.command(hidden=True)
-@_config_option
-@click_options(ServerSettings, exclude=_NOT_OF_OWNERS)
-def own(config_file: Path | None, **flags: object) -> int:
-    """Deprecated: only answers health checks, so that a deployment with owners keeps running.
-
-    Shards have replaced owners. See docs/scale-out.md.
-    """
-    from synchronizer_server.server import serve_owner
-
-    return _run_process("owner", serve_owner, flags, config_file)
-
-
 def _run_process(
     name: str,
     serve: Callable[[ServerSettings], Coroutine[object, object, int]],
@@ -160,7 +145,6 @@ def _run_process(
 )
 @click.option(
     "--snapshot",
-    type=KEYWORD,
     default="latest",
     show_default=True,
     help="TERM.STEP, STEP or latest.",

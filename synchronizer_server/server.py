@@ -37,7 +37,6 @@ from decoupled_diloco.v1 import (
 )
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.capacity.check import check_capacity, has_usual_memory
-from synchronizer_server.compat.owners import IDLE_WARNING
 from synchronizer_server.election.leadership import Candidate
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
@@ -59,7 +58,7 @@ from synchronizer_server.node.election_setup import Election, new_election
 from synchronizer_server.node.node import Node
 from synchronizer_server.node.ports import COMMON_SERVICES, SERVICES, Ports
 from synchronizer_server.node.run_settings import SettingsAdopted, SettingsChoice
-from synchronizer_server.node.shard import ShardProcess, run_idle
+from synchronizer_server.node.shard import ShardProcess
 from synchronizer_server.node.snapshot_folder import WAIT_S, SnapshotFolder
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner, ThreadRunner
@@ -469,12 +468,6 @@ async def serve_until_stopped(settings: ServerSettings, serving: Awaitable[None]
     """Runs a process that sums tensors until SIGTERM or SIGINT; returns the exit code."""
     _prepare_process(settings)
     return await _until_stopped(serving)
-
-
-async def serve_owner(settings: ServerSettings) -> int:
-    """Stands in for an owner until SIGTERM or SIGINT; returns the exit code."""
-    logger.warning(IDLE_WARNING)
-    return await _until_stopped(run_idle(settings))
 
 
 async def _until_stopped(serving: Awaitable[None]) -> int:

@@ -8,7 +8,7 @@ for its release. Release 0.8.0 also reads capability flags, which `with_flags` s
 from __future__ import annotations
 
 import re
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
 import grpc
 import grpc.aio
@@ -18,7 +18,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import agree, protocol_range
 from decoupled_diloco.v1 import buffers_pb2, probe_pb2, replication_pb2, shard_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1.admin_pb2 import GetRunRequest
+from decoupled_diloco.v1.admin_pb2 import GetRunRequest, GetStatusResponse
 from decoupled_diloco.v1.probe_pb2_grpc import ProbeServiceStub
 from decoupled_diloco.v1.types_pb2 import UpdateName
 
@@ -32,6 +32,10 @@ sends nothing. It would otherwise send the whole model.
 """
 
 MAX_PLAIN_TENSORS: Final = 20_000
+
+TOO_OLD_REMEDY: Final = (
+    "upgrade the whole run to 0.8.0 first, or stop it and upgrade all its processes at once"
+)
 
 _PROBE_DEADLINE_S: Final = 5.0
 
@@ -72,7 +76,7 @@ _FLAGS: Final[dict[type[Message], Message]] = {
 
 def with_flags(message: M) -> M:
     """Sets the flags without which release 0.8.0 takes the sender for an older one, in place."""
-    message.MergeFrom(_FLAGS[type(message)])
+    message.MergeFrom(cast("M", _FLAGS[type(message)]))
     return message
 
 
@@ -87,13 +91,13 @@ def negotiate(
     theirs = protocol_range(request.protocol_version, request.newest_protocol_version)
     match request:
         case pb.JoinRequest():
-            is_older = _is_older(request.release)
+            is_refused = is_older(request.release)
         case GetRunRequest():
-            is_older = not request.HasField("waiting_learner_id")
+            is_refused = not request.HasField("waiting_learner_id")
         case replication_pb2.ReplicateHello():
-            is_older = not request.max_entries
+            is_refused = not request.max_entries
     # Only this project's releases up to 0.8.0 offer version 1. Other clients need not set these.
-    if theirs.oldest == 1 and is_older:
+    if theirs.oldest == 1 and is_refused:
         raise too_old(them)
     return agree(theirs, us=us, them=them)
 
@@ -108,21 +112,26 @@ async def refuse_older_server(channel: grpc.aio.Channel, them: str) -> None:
     pings = iter([probe_pb2.ProbeRequest()])
     try:
         answers = ProbeServiceStub(channel).Probe(pings, timeout=_PROBE_DEADLINE_S)
-        is_older = any([_is_older(answer.release) async for answer in answers])
+        is_refused = any([is_older(answer.release) async for answer in answers])
     except grpc.aio.AioRpcError as error:
-        is_older = error.code() is grpc.StatusCode.UNIMPLEMENTED
-    if is_older:
+        is_refused = error.code() is grpc.StatusCode.UNIMPLEMENTED
+    if is_refused:
         raise too_old(them)
+
+
+def is_older_status(status: GetStatusResponse) -> bool:
+    """Whether a synchronizer that is older than release 0.8.0 has sent this status."""
+    return status.newest_protocol_version == 2 and not status.HasField("health")
 
 
 def too_old(them: str) -> DilocoError:
     """Returns the error about a peer that is older than release 0.8.0."""
     return DilocoError(
         Reason.PROTOCOL_MISMATCH,
-        f"{them} is older than release 0.8.0, the oldest that release 0.9.0 speaks to; upgrade the "
-        "whole run to 0.8.0 first, or stop it and upgrade all its processes at once",
+        f"{them} is older than release 0.8.0, the oldest that this one speaks to; {TOO_OLD_REMEDY}",
     )
 
 
-def _is_older(release: str) -> bool:
+def is_older(release: str) -> bool:
+    """Whether a peer's release, which is empty if it names none, precedes 0.8.0."""
     return not release or re.match(r"0\.[1-7]\.", release) is not None

@@ -87,7 +87,6 @@ class OuterStep:
         optimizer: learning rate, momentum and form.
         update_codec: the codec of the update. What it loses stays in the residual.
         rule: gives the direction of the step, if the optimizer has a `OuterOptimizer.step`.
-        adam: the name of ``rule`` before release 0.4.0; accepted only as an argument.
     """
 
     gradient: Payload
@@ -95,10 +94,6 @@ class OuterStep:
     optimizer: OuterSettings
     update_codec: Codec
     rule: Rule | None = None
-    adam: Rule | None = None
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "rule", self.rule or self.adam)
 
     def apply(self, state: FragmentState) -> Stepped:
         """Computes the state after this step. The result is the same on every machine.

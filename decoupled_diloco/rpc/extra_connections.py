@@ -51,18 +51,15 @@ class Striping(NamedTuple):
 
     Attributes:
         most: their largest number.
-        needs_any_stream: whether the server must offer stripes for any stream, and not only for
-            pushes and updates.
     """
 
     most: int = MAX_CONNECTIONS - 1
-    needs_any_stream: bool = False
 
 
 UNSTRIPED: Final = Striping(0)
 DIRECT: Final = Striping()
 """For a push or an update that the server itself holds."""
-ANY_STREAM: Final = Striping(needs_any_stream=True)
+ANY_STREAM: Final = DIRECT
 
 
 @dataclass(slots=True, eq=False)
@@ -121,7 +118,6 @@ class ExtraConnections:
         self._number = 1 if connections == 1 else 0  # 0 until it is negotiated
         self._opened: list[ExtraConnection] = []
         self._turns = itertools.count()
-        self._takes_any_stream = False
         self._owns_control = False
         self._is_closed = False
 
@@ -137,12 +133,8 @@ class ExtraConnections:
         return extras
 
     def adopt(self, round_trip_s: float) -> None:
-        """Uses a round trip that the caller has measured, instead of sending probes.
-
-        The server must have offered stripes for any stream.
-        """
+        """Uses a round trip that the caller has measured, instead of sending probes."""
         self.round_trip_s = round_trip_s
-        self._takes_any_stream = True
         self._set_number(connections_for(round_trip_s))
 
     def separate(self) -> ExtraConnections:
@@ -173,7 +165,7 @@ class ExtraConnections:
                 self._set_number(await self._negotiate())
             except DilocoError:
                 return []  # The main stream reports the error, if it lasts.
-        if self._is_closed or (striping.needs_any_stream and not self._takes_any_stream):
+        if self._is_closed:
             return []
         while len(self._opened) < self._number - 1:
             self._opened.append(ExtraConnection(self._connect()))
@@ -218,7 +210,6 @@ class ExtraConnections:
             async for response in responses:
                 offer = response.stripe_offer
         self.round_trip_s = min(self.round_trip_s, loop.time() - began)
-        self._takes_any_stream = offer.for_any_stream
         return offer.max_connections
 
 

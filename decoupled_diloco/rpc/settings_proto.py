@@ -3,27 +3,74 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from dataclasses import astuple
+from typing import Any, Final
 
 from decoupled_diloco.codecs import check_codecs
-from decoupled_diloco.compat.settings import (
-    WITHOUT_FIELD,
-    PartlyServedSettings,
-    read_fields,
-    write_fields,
-)
-from decoupled_diloco.config.fields import parse_value
+from decoupled_diloco.config.fields import parse_value, settings_of
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.served_settings import ServedSettings
+from decoupled_diloco.layout import AUTO
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import types_pb2
 
+_FIELDS: Final = {
+    "run_id": "run_id",
+    "num_fragments": "num_fragments",
+    "sync_interval": "sync_interval",
+    "overlap": "overlap",
+    "quorum": "quorum",
+    "num_learners": "num_learners",
+    "strategy": "strategy",
+    "codec_up": "codec_up",
+    "codec_down": "codec_down",
+    "error_feedback": "error_feedback",
+    "error_feedback_decay": "error_feedback_decay",
+    "total_global_steps": "total_global_steps",
+    "heartbeat_timeout_s": "heartbeat_timeout_seconds",
+    "heartbeat_interval_s": "heartbeat_interval_seconds",
+    "push_timeout_s": "push_timeout_seconds",
+    "trainer_json": "trainer_json",
+    "lease_timeout_s": "lease_timeout_seconds",
+    "data_mode": "data",
+    "data_length": "data_length",
+    "data_lease_length": "data_lease_length",
+}
+"""The settings that have a field of their own. All others travel in ``others_json``."""
+
+_WITHOUT_FIELD: Final = tuple(
+    setting for setting in settings_of(RunSettings) if setting.name not in _FIELDS
+)
+
+
+class ServedSettings(RunSettings):
+    """Settings that a leader has checked. They equal `RunSettings` with the same values."""
+
+    __slots__ = ()
+
+    def __post_init__(self) -> None:
+        """Checks nothing, because the outer optimizer need not be installed here."""
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, RunSettings) and astuple(self) == astuple(other)
+
+    __hash__ = RunSettings.__hash__
+
 
 def settings_to_proto(settings: RunSettings) -> types_pb2.RunSettings:
-    """Returns the message with every setting that is known."""
-    message = write_fields(settings)
-    if not settings.unknown:
-        message.others_json = json.dumps({x.name: getattr(settings, x.name) for x in WITHOUT_FIELD})
+    """Returns the message with every setting.
+
+    A client that reads only the fields gets a concrete strategy, and does without error feedback
+    unless it knows the decay.
+    """
+    fields = {field: getattr(settings, name) for name, field in _FIELDS.items()}
+    others = {setting.name: getattr(settings, setting.name) for setting in _WITHOUT_FIELD}
+    message = types_pb2.RunSettings(**fields, others_json=json.dumps(others))
+    message.strategy = settings.resolved().strategy
+    message.strategy_is_auto = settings.strategy == AUTO
+    if settings.error_feedback_decay < 1:
+        message.error_feedback = False
+    else:
+        message.ClearField("error_feedback_decay")
     return message
 
 
@@ -33,10 +80,15 @@ def settings_from_proto(message: types_pb2.RunSettings) -> RunSettings:
     Raises:
         UsageError: if the message holds invalid settings.
     """
-    values = read_fields(message)
-    check_codecs(RunSettings(**values))
-    if not message.others_json:
-        return PartlyServedSettings(**values)
+    values = {name: getattr(message, field) for name, field in _FIELDS.items()}
+    if message.strategy_is_auto:
+        values["strategy"] = AUTO
+    if message.HasField("error_feedback_decay"):
+        values["error_feedback"] = True
+    else:
+        del values["error_feedback_decay"]
+    # Only the fields are checked. They need a floor that does not exceed their push timeout.
+    check_codecs(RunSettings(**values, push_floor_s=min(message.push_timeout_seconds, 1.0)))
     return ServedSettings(**values | _read_others(message.others_json))
 
 
@@ -44,9 +96,9 @@ def _read_others(text: str) -> dict[str, Any]:
     """Checks only the types, because a newer leader may know further names and values."""
     where = "the leader's settings"
     try:
-        sent = dict(json.loads(text))
+        sent = dict(json.loads(text or "{}"))
     except (ValueError, TypeError, RecursionError) as error:
         raise UsageError(
             Reason.CONFIG_INVALID, f"{where} are no JSON object; check the synchronizer's version"
         ) from error
-    return {x.name: parse_value(x, sent[x.name], where) for x in WITHOUT_FIELD if x.name in sent}
+    return {x.name: parse_value(x, sent[x.name], where) for x in _WITHOUT_FIELD if x.name in sent}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import logging
 import math
 import os
@@ -12,7 +13,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 
-from decoupled_diloco.config.text_files import without_mark
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.spool import Spool
 from decoupled_diloco.telemetry.logs import ChangeLogger
@@ -126,7 +126,9 @@ def _content(path: Path) -> bytes:
         raise _unreadable(error, path) from error
     if len(content) > _MAX_BYTES:
         raise UsageError(Reason.CONFIG_INVALID, f"{path} holds more than {_MAX_BYTES} bytes")
-    return without_mark(content)
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise UsageError(Reason.CONFIG_INVALID, f"{path} is in UTF-16; save it as UTF-8")
+    return content.removeprefix(codecs.BOM_UTF8)
 
 
 def _open_at_once(path: str, flags: int) -> int:

@@ -38,7 +38,8 @@ class GetRunRequest(_message.Message):
     """True to have `unshared_parameters` and `export_names_json` filled in."""
     waiting_learner_id: _builtins.str
     """The id of a learner that is waiting for a working leader, and empty from any other caller. A
-    standby counts these learners while its leader is stalled. Unset before release 0.8.0.
+    standby counts these learners while its leader is stalled. Callers from release 0.8.0 on always
+    set it.
     """
     def __init__(
         self,
@@ -232,7 +233,6 @@ class GetStatusResponse(_message.Message):
     RECORD_TERM_FIELD_NUMBER: _builtins.int
     PROOF_FIELD_NUMBER: _builtins.int
     NEWEST_PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
-    OWNERS_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     SITES_FIELD_NUMBER: _builtins.int
@@ -262,7 +262,7 @@ class GetStatusResponse(_message.Message):
     global_step, and term and leader of the claim; empty if no nonce was given.
     """
     newest_protocol_version: _builtins.int
-    """Newest protocol version that this process supports; 0 if that is version 1."""
+    """Newest protocol version that this process supports."""
     total_tokens: _builtins.int
     """The run's length in tokens; 0 if it is not given that way."""
     num_tokens: _builtins.int
@@ -312,10 +312,6 @@ class GetStatusResponse(_message.Message):
         """The newest snapshots."""
 
     @_builtins.property
-    def owners(self) -> _containers.RepeatedCompositeFieldContainer[Global___OwnerStatus]:
-        """Deprecated: the connected shards, for clients of release 0.1.0."""
-
-    @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardStatus]:
         """The shards of this synchronizer, in order; empty if it holds its state itself."""
 
@@ -330,12 +326,12 @@ class GetStatusResponse(_message.Message):
     @_builtins.property
     def curves(self) -> Global___Curves:
         """From a leader: the run's curves, with at most 24 points each unless `lists_curves` is set.
-        Absent before release 0.6.0.
+        The training losses and the evaluations.
         """
 
     @_builtins.property
     def health(self) -> Global___RunHealth:
-        """Whether the run merges, and why not. Absent before release 0.8.0."""
+        """Whether the run merges, and why not."""
 
     def __init__(
         self,
@@ -360,7 +356,6 @@ class GetStatusResponse(_message.Message):
         record_term: _builtins.int = ...,
         proof: _builtins.bytes = ...,
         newest_protocol_version: _builtins.int = ...,
-        owners: _abc.Iterable[Global___OwnerStatus] | None = ...,
         shards: _abc.Iterable[Global___ShardStatus] | None = ...,
         warnings: _abc.Iterable[Global___RunWarning] | None = ...,
         sites: _abc.Iterable[Global___SiteStatus] | None = ...,
@@ -372,7 +367,7 @@ class GetStatusResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "curves", b"curves", "data", b"data", "health", b"health", "pace", b"pace", "replication", b"replication", "seconds_left", b"seconds_left", "snapshot", b"snapshot", "totals", b"totals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "curves", b"curves", "data", b"data", "global_step", b"global_step", "health", b"health", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "num_tokens", b"num_tokens", "owners", b"owners", "pace", b"pace", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "seconds_left", b"seconds_left", "shards", b"shards", "sites", b"sites", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "total_tokens", b"total_tokens", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "curves", b"curves", "data", b"data", "global_step", b"global_step", "health", b"health", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "num_tokens", b"num_tokens", "pace", b"pace", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "seconds_left", b"seconds_left", "shards", b"shards", "sites", b"sites", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "total_tokens", b"total_tokens", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__seconds_left: _TypeAlias = _typing.Literal["seconds_left"]  # noqa: Y015
     _WhichOneofArgType__seconds_left: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left"]  # noqa: Y015
@@ -1159,7 +1154,7 @@ class LearnerStatus(_message.Message):
     site: _builtins.str
     """The site that it named when it joined this leader; empty if it named none."""
     release: _builtins.str
-    """Its release, or the range that one before 0.5.0 shows; empty until it has joined this leader."""
+    """Its release; empty until it has joined this leader."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its newest incarnation."""
@@ -1636,42 +1631,6 @@ class PromoteResponse(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__silent_seconds) -> _WhichOneofReturnType__silent_seconds | None: ...
 
 Global___PromoteResponse: _TypeAlias = PromoteResponse  # noqa: Y015
-
-@_typing.final
-class OwnerStatus(_message.Message):
-    """A connected shard, as release 0.1.0 described an owner."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ADDRESS_FIELD_NUMBER: _builtins.int
-    FRAGMENTS_FIELD_NUMBER: _builtins.int
-    NUM_ROUNDS_FIELD_NUMBER: _builtins.int
-    NUM_RELAYED_FIELD_NUMBER: _builtins.int
-    address: _builtins.str
-    """host:port at which learners reach it."""
-    num_rounds: _builtins.int
-    """Rounds that it has merged."""
-    num_relayed: _builtins.int
-    """Pushes that came to the leader instead, and were passed on."""
-    @_builtins.property
-    def fragments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The fragments of which it holds a range."""
-
-    def __init__(
-        self,
-        *,
-        address: _builtins.str = ...,
-        fragments: _abc.Iterable[_builtins.int] | None = ...,
-        num_rounds: _builtins.int = ...,
-        num_relayed: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "fragments", b"fragments", "num_relayed", b"num_relayed", "num_rounds", b"num_rounds"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___OwnerStatus: _TypeAlias = OwnerStatus  # noqa: Y015
 
 @_typing.final
 class ShardStatus(_message.Message):

@@ -141,7 +141,7 @@ class OfferBuffersResponse(_message.Message):
     needs_payload: _builtins.bool
     """True when the offer should be repeated with its payload."""
     merges: _builtins.bool
-    """True if the synchronizer averages merged buffers; earlier releases do not."""
+    """Read only by release 0.8.0."""
     def __init__(
         self,
         *,

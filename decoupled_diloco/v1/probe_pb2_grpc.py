@@ -26,8 +26,7 @@ if _version_not_supported:
 
 
 class ProbeServiceStub(object):
-    """Served by leaders, standbys and shards alike; knows nothing of the run. Earlier releases answer
-    UNIMPLEMENTED.
+    """Served by leaders, standbys and shards alike; knows nothing of the run.
     """
 
     def __init__(self, channel):
@@ -44,8 +43,7 @@ class ProbeServiceStub(object):
 
 
 class ProbeServiceServicer(object):
-    """Served by leaders, standbys and shards alike; knows nothing of the run. Earlier releases answer
-    UNIMPLEMENTED.
+    """Served by leaders, standbys and shards alike; knows nothing of the run.
     """
 
     def Probe(self, request_iterator, context):
@@ -72,8 +70,7 @@ def add_ProbeServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ProbeService(object):
-    """Served by leaders, standbys and shards alike; knows nothing of the run. Earlier releases answer
-    UNIMPLEMENTED.
+    """Served by leaders, standbys and shards alike; knows nothing of the run.
     """
 
     @staticmethod

@@ -27,9 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ProbeServiceStub:
-    """Served by leaders, standbys and shards alike; knows nothing of the run. Earlier releases answer
-    UNIMPLEMENTED.
-    """
+    """Served by leaders, standbys and shards alike; knows nothing of the run."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -40,18 +38,14 @@ class ProbeServiceStub:
 
 @_typing.type_check_only
 class ProbeServiceAsyncStub(ProbeServiceStub):
-    """Served by leaders, standbys and shards alike; knows nothing of the run. Earlier releases answer
-    UNIMPLEMENTED.
-    """
+    """Served by leaders, standbys and shards alike; knows nothing of the run."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Probe: _aio.StreamStreamMultiCallable[_probe_pb2.ProbeRequest, _probe_pb2.ProbeResponse]  # type: ignore[assignment]
     """Answers every message with one message, in order."""
 
 class ProbeServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by leaders, standbys and shards alike; knows nothing of the run. Earlier releases answer
-    UNIMPLEMENTED.
-    """
+    """Served by leaders, standbys and shards alike; knows nothing of the run."""
 
     @_abc_1.abstractmethod
     def Probe(

@@ -93,25 +93,25 @@ class ReplicateHello(_message.Message):
     and both nonces; without it a hello is refused as BAD_CLAIM.
     """
     protocol_version: _builtins.int
-    """Oldest protocol version that the standby supports; 0 if it supports only version 1."""
+    """Oldest protocol version that the standby supports."""
     newest_protocol_version: _builtins.int
     """Newest version that it supports; 0 if it supports only the oldest."""
     keeps_buffers: _builtins.bool
-    """True if the standby keeps the model's buffers; others are not sent any."""
+    """Read only by release 0.8.0."""
     applies_log: _builtins.bool
-    """True if the standby takes compact records and XXH3 digests of versions."""
+    """Read only by release 0.8.0."""
     num_shards: _builtins.int
     """The number of its shards, if it has several. It must equal the leader's."""
     transfer_id: _builtins.int
     """Random and not 0 if the standby may open stripes, which are calls of Watch."""
     keeps_positions: _builtins.bool
-    """True if the standby keeps the data positions; others are not sent any."""
+    """Read only by release 0.8.0."""
     keeps_curves: _builtins.bool
-    """True if the standby keeps the run's curves; others are not sent any."""
+    """Read only by release 0.8.0."""
     max_curve_names: _builtins.int
-    """The most names of evaluations that the standby reads; 0 stands for 32."""
+    """Read only by release 0.8.0."""
     max_entries: _builtins.int
-    """The most log entries of one fragment that it takes with a record; 0 stands for 12."""
+    """Read only by release 0.8.0, but an older standby is recognized by its absence."""
     @_builtins.property
     def held(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
         """The fragment versions that it holds."""
@@ -287,7 +287,7 @@ class ReplicateChallenge(_message.Message):
     nonce: _builtins.bytes
     """32 random bytes, drawn for this stream."""
     protocol_version: _builtins.int
-    """Oldest protocol version that the leader supports; 0 if it supports only version 1."""
+    """Oldest protocol version that the leader supports."""
     newest_protocol_version: _builtins.int
     """Newest version that it supports; 0 if it supports only the oldest."""
     @_builtins.property
@@ -333,13 +333,11 @@ class ReplicateRun(_message.Message):
     any recipient can replay it.
     """
     protocol_version: _builtins.int
-    """Protocol version used on this stream; 0 from a leader that supports version 1
-    alone.
-    """
+    """Protocol version used on this stream."""
     takes_progress: _builtins.bool
-    """True if the leader takes reports of progress."""
+    """Read only by release 0.8.0."""
     offers_stripes: _builtins.bool
-    """True if a standby may ask the leader for stripes; false before release 0.5.0."""
+    """Read only by release 0.8.0."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """The sender's leadership claim."""
@@ -423,7 +421,7 @@ class ReplicateRecord(_message.Message):
     num_tensors: _builtins.int
     """Tensors that follow."""
     is_compact: _builtins.bool
-    """True if a fragment may come as log entries or as a fresh copy, instead of as three tensors."""
+    """Read only by release 0.8.0."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """Claim under which it was committed."""

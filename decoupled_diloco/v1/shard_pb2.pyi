@@ -211,13 +211,13 @@ class ControlResponse(_message.Message):
     """True if a prepared version has no log entry, so that its update is the whole range."""
     sample: _builtins.bytes
     """With the squares of an expected range: its sampled elements, in the format of its codec and
-    without zstd. Empty before release 0.4.0.
+    without zstd.
     """
     flattening_seconds: _builtins.float
     """The time that a prepared round spent on whole matrices, with their exchange."""
     busy_seconds: _builtins.float
     """The time for which its threads have had work for rounds since it started, including a write
-    that hangs. It stands still while the shard waits for others. 0 before release 0.8.0.
+    that hangs. It stands still while the shard waits for others.
     """
     @_builtins.property
     def info(self) -> Global___ShardInfo:
@@ -292,10 +292,10 @@ class ShardHello(_message.Message):
     store_id: _builtins.str
     """Random id of the synchronizer's store. Unlike the run's id, no two runs share it."""
     group_id: _builtins.str
-    """Differs each time that the synchronizer connects to its shards. Empty before release 0.5.0."""
+    """Differs each time that the synchronizer connects to its shards."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """host:port of every shard. Empty before release 0.5.0."""
+        """host:port of every shard."""
 
     def __init__(
         self,
@@ -366,27 +366,27 @@ class ShardInfo(_message.Message):
     store_id: _builtins.str
     """The store_id of the synchronizer whose run it holds; empty if that is unknown."""
     can_damp: _builtins.bool
-    """True if it applies PrepareRange.damping, which release 0.2.0 ignores."""
+    """Read only by release 0.8.0."""
     handles_snapshots: _builtins.bool
-    """True if it knows the commands for snapshots, which release 0.2.0 ignores."""
+    """Read only by release 0.8.0."""
     can_freeze: _builtins.bool
-    """True if it applies PrepareRange.frozen_pieces, which releases before 0.4.0 ignore."""
+    """Read only by release 0.8.0."""
     keeps_cuts: _builtins.bool
-    """True if it knows KeepVersions; false before release 0.5.0."""
+    """Read only by release 0.8.0."""
     serves_relays: _builtins.bool
-    """True if it takes the sums of relays and serves their fetches; false before release 0.4.0."""
+    """Read only by release 0.8.0."""
     max_parts: _builtins.int
-    """The most parts in which it takes and sends one learner's range; 0 from release 0.2.0."""
+    """The most parts in which it takes and sends one learner's range."""
     can_skip_flattening: _builtins.bool
-    """True if it knows reach_peers and PrepareRange.skips_flattening; false before release 0.6.0."""
+    """Read only by release 0.8.0."""
     cores: _builtins.float
     """The cores on which it would flatten, within its threads and its CPU quota."""
     has_c_kernels: _builtins.bool
-    """True if it has the C kernels; false before release 0.6.0."""
+    """True if it has the C kernels."""
     num_loaded: _builtins.int
     """Ranges that it has loaded or restored on this control stream before it began to serve."""
     can_spare_tables: _builtins.bool
-    """True if it knows isoloco-dense and the recipe finetune; false before release 0.7.0."""
+    """Read only by release 0.8.0."""
     protocol_version: _builtins.int
     """The newest protocol version that it supports; 0 up to release 0.8.0."""
     def __init__(
@@ -486,8 +486,7 @@ class LoadVersions(_message.Message):
     """True if all of the shard's files must survive a power cut from the result on."""
     log_limit: _builtins.int
     """Above 0 while a standby lacks rounds. Each range then keeps its newest log entries, up to this
-    multiple of the size of its state, even if a checkpoint has replaced them. Releases before 0.8.0
-    ignore it.
+    multiple of the size of its state, even if a checkpoint has replaced them.
     """
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:

@@ -319,17 +319,17 @@ class JoinRequest(_message.Message):
     site: _builtins.str
     """The datacenter that the learner is in, or empty. Its payloads may pass through that site's relay."""
     follows_tokens: _builtins.bool
-    """True if the learner's schedules follow the run's total_tokens, as since release 0.5.0."""
+    """Read only by release 0.8.0."""
     added_tokens: _builtins.str
     """A digest of the tokens that its trainer has added to the tokenizer, in which a difference is
-    only a warning. It is not among `fingerprints`, where a leader before 0.6.0 would refuse one.
+    only a warning. It is not among `fingerprints`, which must all be equal.
     """
     data_length: _builtins.int
     """With `leases`: the samples per epoch of the data that they belong to; 0 if that is unknown."""
     release: _builtins.str
-    """The learner's release of this software; empty before 0.6.0."""
+    """The learner's release of this software."""
     knows_sources: _builtins.bool
-    """True if the learner can train in a run with named data sources, as since release 0.7.0."""
+    """Read only by release 0.8.0."""
     @_builtins.property
     def tensors(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.TensorSpec]:
         """The model's trainable tensors."""
@@ -513,7 +513,7 @@ class DataSource(_message.Message):
     SUSPECTS_FIELD_NUMBER: _builtins.int
     IS_TRAINED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """Its name; empty for the unnamed source, which is the only one before release 0.7.0."""
+    """Its name; empty for the unnamed source."""
     length: _builtins.int
     """Samples per epoch; 0 for endless data. After growth, leases go on counting by the first length."""
     seed: _builtins.str
@@ -700,17 +700,15 @@ class JoinResponse(_message.Message):
     local_step: _builtins.int
     """Highest local step reported by this learner id; its data resumes from there."""
     protocol_version: _builtins.int
-    """Protocol version used from now on: the newest that both support. 0 from a
-    synchronizer that supports only version 1.
-    """
+    """Protocol version used from now on: the newest that both support."""
     wants_trace: _builtins.bool
     """True if a tape is recorded: the learner is to send its trace."""
     accepts_warnings: _builtins.bool
-    """True if the synchronizer reads LearnerWarning."""
+    """Read only by release 0.8.0."""
     max_parts: _builtins.int
     """For the seed; see Pull."""
     knows_sources: _builtins.bool
-    """True if the synchronizer reads LeaseDataRequest.wishes, as since release 0.7.0."""
+    """Read only by release 0.8.0."""
     is_recipe_default: _builtins.bool
     """For the seed: true if the run has the recipe fast only because no operator has chosen one."""
     @_builtins.property
@@ -893,9 +891,9 @@ class ReportHello(_message.Message):
     learner_id: _builtins.str
     """Id of the learner."""
     reports_preparing: _builtins.bool
-    """True if the learner sends PushPreparing. Others get more time after a silent pull."""
+    """Read only by release 0.8.0."""
     reads_pull_schedule: _builtins.bool
-    """True if the learner reads Pull.schedule."""
+    """Read only by release 0.8.0."""
     usual_loss: _builtins.float
     """Quarantine.usual_loss of the newest notice, so that a new leader keeps the quarantine."""
     @_builtins.property
@@ -973,11 +971,11 @@ class InnerStep(_message.Message):
 
     @_builtins.property
     def signals(self) -> Global___TrainingSignals:
-        """Values that the leader compares among the learners; absent before release 0.3.0."""
+        """Values that the leader compares among the learners."""
 
     @_builtins.property
     def loaders(self) -> Global___LoaderRecord:
-        """The place in the script's data loaders after the step; absent before release 0.4.0."""
+        """The place in the script's data loaders after the step."""
 
     def __init__(
         self,
@@ -1329,7 +1327,6 @@ class Pull(_message.Message):
     GLOBAL_STEP_FIELD_NUMBER: _builtins.int
     FRAGMENT_FIELD_NUMBER: _builtins.int
     CODEC_FIELD_NUMBER: _builtins.int
-    OWNER_FIELD_NUMBER: _builtins.int
     REPORT_PREPARING_AFTER_SECONDS_FIELD_NUMBER: _builtins.int
     CHUNK_BYTES_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
@@ -1347,8 +1344,6 @@ class Pull(_message.Message):
     """The fragment."""
     codec: _builtins.str
     """Codec for the push, where the run's is auto."""
-    owner: _builtins.str
-    """Used only by release 0.1.0: host:port of the owner that sums this round."""
     report_preparing_after_seconds: _builtins.float
     """If the push takes longer than this, the learner sends PushPreparing, and repeats it well within
     push_timeout_seconds. 0 from a leader that does not know that message.
@@ -1381,7 +1376,6 @@ class Pull(_message.Message):
         global_step: _builtins.int = ...,
         fragment: _builtins.int = ...,
         codec: _builtins.str = ...,
-        owner: _builtins.str = ...,
         report_preparing_after_seconds: _builtins.float = ...,
         chunk_bytes: _builtins.int = ...,
         schedule: Global___Schedule | None = ...,
@@ -1392,7 +1386,7 @@ class Pull(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk_bytes", b"chunk_bytes", "codec", b"codec", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "is_relayed", b"is_relayed", "max_parts", b"max_parts", "owner", b"owner", "report_preparing_after_seconds", b"report_preparing_after_seconds", "schedule", b"schedule", "shard_addresses", b"shard_addresses", "skips_zstd", b"skips_zstd", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk_bytes", b"chunk_bytes", "codec", b"codec", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "is_relayed", b"is_relayed", "max_parts", b"max_parts", "report_preparing_after_seconds", b"report_preparing_after_seconds", "schedule", b"schedule", "shard_addresses", b"shard_addresses", "skips_zstd", b"skips_zstd", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1446,7 +1440,7 @@ class Donate(_message.Message):
     recovery_id: _builtins.str
     """Names the recovery; the donor's Recover stream repeats it."""
     accepts_pending: _builtins.bool
-    """True if the donor may open its stream with a pending hello, before it has a copy."""
+    """Read only by release 0.8.0."""
     max_lanes: _builtins.int
     """The most Lanes that the recovering learner and the synchronizer take; 0 for none."""
     @_builtins.property
@@ -1670,7 +1664,6 @@ class PushHeader(_message.Message):
     OFFSET_BYTES_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
     HAS_FEEDBACK_FIELD_NUMBER: _builtins.int
-    PAYLOAD_AT_OWNER_FIELD_NUMBER: _builtins.int
     TRANSFER_ID_FIELD_NUMBER: _builtins.int
     RANGES_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
@@ -1699,8 +1692,6 @@ class PushHeader(_message.Message):
     """First byte that this stream carries; above 0 it resumes what was staged."""
     has_feedback: _builtins.bool
     """True if it includes what the codec lost of this learner's contribution to its base."""
-    payload_at_owner: _builtins.bool
-    """Used only by release 0.1.0: no chunks follow, because they go to the round's owner."""
     transfer_id: _builtins.int
     """Random and not 0 if stripes carry some of the chunks, which may then arrive in any order. Set
     only after a StripeOffer.
@@ -1758,7 +1749,6 @@ class PushHeader(_message.Message):
         offset_bytes: _builtins.int = ...,
         trace: _trace_pb2.Trace | None = ...,
         has_feedback: _builtins.bool = ...,
-        payload_at_owner: _builtins.bool = ...,
         transfer_id: _builtins.int = ...,
         ranges: _abc.Iterable[_types_pb2.Encoding] | None = ...,
         shard: _builtins.int = ...,
@@ -1768,7 +1758,7 @@ class PushHeader(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "incarnation", b"incarnation", "trace", b"trace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "frozen_pieces", b"frozen_pieces", "global_step", b"global_step", "group", b"group", "has_feedback", b"has_feedback", "incarnation", b"incarnation", "is_relayed", b"is_relayed", "kind", b"kind", "learner_id", b"learner_id", "local_step", b"local_step", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "offset_bytes", b"offset_bytes", "part", b"part", "payload_at_owner", b"payload_at_owner", "ranges", b"ranges", "shard", b"shard", "term", b"term", "trace", b"trace", "transfer_id", b"transfer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "frozen_pieces", b"frozen_pieces", "global_step", b"global_step", "group", b"group", "has_feedback", b"has_feedback", "incarnation", b"incarnation", "is_relayed", b"is_relayed", "kind", b"kind", "learner_id", b"learner_id", "local_step", b"local_step", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "offset_bytes", b"offset_bytes", "part", b"part", "ranges", b"ranges", "shard", b"shard", "term", b"term", "trace", b"trace", "transfer_id", b"transfer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1834,7 +1824,6 @@ class WatchRequest(_message.Message):
     HELD_FIELD_NUMBER: _builtins.int
     LAYOUT_FINGERPRINT_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
-    FETCHES_FIELD_NUMBER: _builtins.int
     FETCH_FIELD_NUMBER: _builtins.int
     CHECKS_XXH3_FIELD_NUMBER: _builtins.int
     ASKS_FOR_STRIPES_FIELD_NUMBER: _builtins.int
@@ -1856,12 +1845,10 @@ class WatchRequest(_message.Message):
     """Learner id, or any name of an observer."""
     layout_fingerprint: _builtins.str
     """Fingerprint of the watcher's layout; empty if it does not know one."""
-    fetches: _builtins.bool
-    """Used only by release 0.1.0: the watcher fetches payloads from the owners that headers name."""
     checks_xxh3: _builtins.bool
-    """True if the watcher can check XXH3 digests of versions; any other watcher is sent SHA-256."""
+    """Read only by release 0.8.0."""
     asks_for_stripes: _builtins.bool
-    """Asks only for a StripeOffer. Set it with an empty fetch, to which release 0.1.0 sends nothing."""
+    """Asks only for a StripeOffer. Set it with an empty fetch."""
     transfer_id: _builtins.int
     """Random and not 0 if the watcher opens stripes: extra calls that carry chunks of this watch."""
     num_stripes: _builtins.int
@@ -1924,7 +1911,6 @@ class WatchRequest(_message.Message):
         held: _abc.Iterable[_types_pb2.FragmentVersion] | None = ...,
         layout_fingerprint: _builtins.str = ...,
         clock: _types_pb2.Clock | None = ...,
-        fetches: _builtins.bool = ...,
         fetch: _types_pb2.UpdateName | None = ...,
         checks_xxh3: _builtins.bool = ...,
         asks_for_stripes: _builtins.bool = ...,
@@ -1943,7 +1929,7 @@ class WatchRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "fetch", b"fetch", "incarnation", b"incarnation", "range", b"range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_for_seed", b"asks_for_seed", "asks_for_stripes", b"asks_for_stripes", "checks_xxh3", b"checks_xxh3", "clock", b"clock", "ends_cut", b"ends_cut", "fetch", b"fetch", "fetches", b"fetches", "fetches_parts", b"fetches_parts", "fetches_ranges", b"fetches_ranges", "guessed", b"guessed", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "max_chunk_bytes", b"max_chunk_bytes", "num_stripes", b"num_stripes", "range", b"range", "reader_id", b"reader_id", "run_id", b"run_id", "stripe", b"stripe", "transfer_id", b"transfer_id", "wants_one_caught_up", b"wants_one_caught_up", "watcher_id", b"watcher_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_for_seed", b"asks_for_seed", "asks_for_stripes", b"asks_for_stripes", "checks_xxh3", b"checks_xxh3", "clock", b"clock", "ends_cut", b"ends_cut", "fetch", b"fetch", "fetches_parts", b"fetches_parts", "fetches_ranges", b"fetches_ranges", "guessed", b"guessed", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "max_chunk_bytes", b"max_chunk_bytes", "num_stripes", b"num_stripes", "range", b"range", "reader_id", b"reader_id", "run_id", b"run_id", "stripe", b"stripe", "transfer_id", b"transfer_id", "wants_one_caught_up", b"wants_one_caught_up", "watcher_id", b"watcher_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2138,9 +2124,7 @@ class StripeOffer(_message.Message):
     max_connections: _builtins.int
     """The most connections that may carry one payload, including the main stream's."""
     for_any_stream: _builtins.bool
-    """True if it also accepts stripes of recoveries, of replication, of a shard's Read, and of ranges
-    that it passes on; false before release 0.5.0.
-    """
+    """Read only by release 0.8.0."""
     def __init__(
         self,
         *,
@@ -2168,7 +2152,6 @@ class UpdateHeader(_message.Message):
     RESULT_FIELD_NUMBER: _builtins.int
     ENCODING_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
-    OWNER_FIELD_NUMBER: _builtins.int
     STRIPES_FIELD_NUMBER: _builtins.int
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     CHUNK_BYTES_FIELD_NUMBER: _builtins.int
@@ -2180,8 +2163,6 @@ class UpdateHeader(_message.Message):
     """Always 0, because one group of synchronizers owns all fragments."""
     fragment: _builtins.int
     """The fragment."""
-    owner: _builtins.str
-    """Used only by release 0.1.0: host:port of the owner that has the payload."""
     chunk_bytes: _builtins.int
     """With shard_addresses: the max_chunk_bytes for the fetches. Only the leader knows the speed of
     the watcher's link.
@@ -2231,7 +2212,6 @@ class UpdateHeader(_message.Message):
         result: _types_pb2.Version | None = ...,
         encoding: _types_pb2.Encoding | None = ...,
         clock: _types_pb2.Clock | None = ...,
-        owner: _builtins.str = ...,
         stripes: _abc.Iterable[_builtins.int] | None = ...,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
         chunk_bytes: _builtins.int = ...,
@@ -2240,7 +2220,7 @@ class UpdateHeader(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "chunk_bytes", b"chunk_bytes", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "group", b"group", "kind", b"kind", "max_parts", b"max_parts", "owner", b"owner", "range_digest", b"range_digest", "result", b"result", "shard_addresses", b"shard_addresses", "stripes", b"stripes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "chunk_bytes", b"chunk_bytes", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "group", b"group", "kind", b"kind", "max_parts", b"max_parts", "range_digest", b"range_digest", "result", b"result", "shard_addresses", b"shard_addresses", "stripes", b"stripes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2355,7 +2335,7 @@ class RecoverHello(_message.Message):
     pending: _builtins.bool
     """From a donor that has no copy yet. A second hello describes the copy, or declines."""
     accepts_waiting: _builtins.bool
-    """From a recovering learner: true if it understands Waiting."""
+    """Read only by release 0.8.0."""
     max_lanes: _builtins.int
     """From a recovering island: the most Lanes that it takes. One process in a site takes one."""
     transfer_id: _builtins.int
@@ -2610,9 +2590,7 @@ class LeaseDataRequest(_message.Message):
     data_length takes it from its first request.
     """
     knows_orders: _builtins.bool
-    """True if the learner follows the fields of a DataSource after its seed, as since release 0.8.0.
-    Otherwise it gets no lease of a source whose order depends on them.
-    """
+    """Read only by release 0.8.0."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its incarnation."""
@@ -2675,7 +2653,7 @@ class LeaseDataResponse(_message.Message):
     stop: _builtins.int
     """Position after the range; equal to start where there is nothing to lease now."""
     data_length: _builtins.int
-    """The run's samples per epoch; absent before release 0.6.0, where the settings give them."""
+    """The run's samples per epoch."""
     @_builtins.property
     def clock(self) -> _types_pb2.Clock:
         """The synchronizer's clock."""
@@ -2743,7 +2721,7 @@ class LeaveRequest(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedCompositeFieldContainer[Global___LearnerWarning]:
-        """The warnings that its report stream has not carried. Empty before release 0.6.0."""
+        """The warnings that its report stream has not carried."""
 
     @_builtins.property
     def failed_on_sources(self) -> _containers.RepeatedCompositeFieldContainer[Global___SourceLeases]:
@@ -2779,7 +2757,7 @@ class LeaveResponse(_message.Message):
     NUM_UNFINISHED_FIELD_NUMBER: _builtins.int
     num_unfinished: _builtins.int
     """The learners that may still train: those that have yet to join, and those that have neither
-    ended their script nor been drained. Absent before release 0.6.0.
+    ended their script nor been drained.
     """
     @_builtins.property
     def clock(self) -> _types_pb2.Clock:

@@ -118,19 +118,8 @@ class TapeTerm(_message.Message):
     PLATFORM_FIELD_NUMBER: _builtins.int
     SYNTHETIC_FIELD_NUMBER: _builtins.int
     UNIX_TIME_FIELD_NUMBER: _builtins.int
-    NORM_BOUND_FOLLOWS_FIELD_NUMBER: _builtins.int
-    RECOVERY_BY_PROGRESS_FIELD_NUMBER: _builtins.int
-    DEADLINES_BY_PROGRESS_FIELD_NUMBER: _builtins.int
     LOGS_GRADIENTS_FIELD_NUMBER: _builtins.int
-    SNAPSHOTS_NEED_NO_LEARNER_FIELD_NUMBER: _builtins.int
-    SPARES_SLOW_LINKS_FIELD_NUMBER: _builtins.int
     WARMS_UP_VOCABULARY_FIELD_NUMBER: _builtins.int
-    RETURNS_DISCARDED_DATA_FIELD_NUMBER: _builtins.int
-    STEPS_SPAN_ROUNDS_FIELD_NUMBER: _builtins.int
-    SITES_SHARE_RECOVERY_FIELD_NUMBER: _builtins.int
-    SNAPSHOTS_AT_REST_FIELD_NUMBER: _builtins.int
-    SPANS_COVER_STALLS_FIELD_NUMBER: _builtins.int
-    SILENCE_NEEDS_WITNESS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The term."""
     group: _builtins.int
@@ -143,34 +132,12 @@ class TapeTerm(_message.Message):
     """True if a simulation wrote it: digests mean nothing."""
     unix_time: _builtins.float
     """When it began, seconds since 1970; 0 in a simulation."""
-    norm_bound_follows: _builtins.bool
-    """True if the bound on norms follows the fleet; earlier versions decided without that rule."""
-    recovery_by_progress: _builtins.bool
-    """True if a peer recovery is late only when it stops making progress."""
-    deadlines_by_progress: _builtins.bool
-    """True if progress extends the deadlines of pushes and of the seed, unlike in earlier versions."""
     logs_gradients: _builtins.bool
     """True if rounds are computed by the kernels, from a rounded merged gradient; release 0.1.0
     merged with PyTorch.
     """
-    snapshots_need_no_learner: _builtins.bool
-    """True if a snapshot is valid without a learner checkpoint, unlike in earlier versions."""
-    spares_slow_links: _builtins.bool
-    """True if slow links do not set the pace of the rounds, unlike in earlier versions."""
     warms_up_vocabulary: _builtins.bool
     """True if IsoLoCo leaves the vocabulary's matrices alone at first, unlike in earlier versions."""
-    returns_discarded_data: _builtins.bool
-    """True if samples whose steps reached no fragment are leased again, unlike in earlier versions."""
-    steps_span_rounds: _builtins.bool
-    """True if one step of a slower learner serves several rounds, unlike in earlier versions."""
-    sites_share_recovery: _builtins.bool
-    """True if one inner state at a time crosses a relayed site's link, unlike in earlier versions."""
-    snapshots_at_rest: _builtins.bool
-    """True if a snapshot can hold the last round of the training, unlike in earlier versions."""
-    spans_cover_stalls: _builtins.bool
-    """True if a span also covers a learner's recurring long steps, unlike in earlier versions."""
-    silence_needs_witness: _builtins.bool
-    """True if learners that all fall silent keep their data leases, unlike in earlier versions."""
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Version]:
         """Version of every fragment that it takes over; empty before the seed."""
@@ -190,23 +157,12 @@ class TapeTerm(_message.Message):
         platform: _trace_pb2.Platform | None = ...,
         synthetic: _builtins.bool = ...,
         unix_time: _builtins.float = ...,
-        norm_bound_follows: _builtins.bool = ...,
-        recovery_by_progress: _builtins.bool = ...,
-        deadlines_by_progress: _builtins.bool = ...,
         logs_gradients: _builtins.bool = ...,
-        snapshots_need_no_learner: _builtins.bool = ...,
-        spares_slow_links: _builtins.bool = ...,
         warms_up_vocabulary: _builtins.bool = ...,
-        returns_discarded_data: _builtins.bool = ...,
-        steps_span_rounds: _builtins.bool = ...,
-        sites_share_recovery: _builtins.bool = ...,
-        snapshots_at_rest: _builtins.bool = ...,
-        spans_cover_stalls: _builtins.bool = ...,
-        silence_needs_witness: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlines_by_progress", b"deadlines_by_progress", "group", b"group", "logs_gradients", b"logs_gradients", "norm_bound_follows", b"norm_bound_follows", "platform", b"platform", "quorum", b"quorum", "recovery_by_progress", b"recovery_by_progress", "returns_discarded_data", b"returns_discarded_data", "settings_json", b"settings_json", "silence_needs_witness", b"silence_needs_witness", "sites_share_recovery", b"sites_share_recovery", "snapshots_at_rest", b"snapshots_at_rest", "snapshots_need_no_learner", b"snapshots_need_no_learner", "spans_cover_stalls", b"spans_cover_stalls", "spares_slow_links", b"spares_slow_links", "steps_span_rounds", b"steps_span_rounds", "synthetic", b"synthetic", "term", b"term", "unix_time", b"unix_time", "versions", b"versions", "warms_up_vocabulary", b"warms_up_vocabulary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "logs_gradients", b"logs_gradients", "platform", b"platform", "quorum", b"quorum", "settings_json", b"settings_json", "synthetic", b"synthetic", "term", b"term", "unix_time", b"unix_time", "versions", b"versions", "warms_up_vocabulary", b"warms_up_vocabulary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

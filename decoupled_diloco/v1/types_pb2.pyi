@@ -285,7 +285,7 @@ class Encoding(_message.Message):
     payload_bytes: _builtins.int
     """Bytes of the whole payload, over all chunks."""
     digest: _builtins.bytes
-    """Of the whole payload: SHA-256 (32 bytes) or, from protocol 2 on, XXH3-128 (16, big-endian)."""
+    """Of the whole payload: XXH3-128 (16 bytes, big-endian)."""
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Encoding]:
         """If not empty, the payload of a push arrives as these parts, in calls of PUSH_KIND_PART. Each
@@ -419,7 +419,7 @@ class RunSettings(_message.Message):
     """
     others_json: _builtins.str
     """Every setting that has no field above, as a JSON object by name. Readers ignore names that they
-    do not know. Empty before release 0.5.0.
+    do not know.
     """
     def __init__(
         self,

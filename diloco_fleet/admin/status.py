@@ -11,6 +11,7 @@ from typing import Final
 
 import grpc
 
+from decoupled_diloco.compat.wire import is_older_status, too_old
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Strategy, build_layout
 from decoupled_diloco.rpc.channel import check_target, error_from_rpc, open_blocking_channel
@@ -161,6 +162,7 @@ class StatusClient:
 
         Raises:
             DilocoError: if none answers, one of ``REFUSALS`` or else UNAVAILABLE.
+                PROTOCOL_MISMATCH if one is too old.
         """
         for link in self._links:
             link.renew()
@@ -176,6 +178,8 @@ class StatusClient:
             except grpc.RpcError as error:
                 why = _code(error)
                 refused = _refusal(link, error) or refused
+            if status is not None and is_older_status(status):
+                raise too_old(f"the synchronizer at {link.address}")
             seen.append(Seen(address=str(link.address), status=status))
         if all(sighting.status is None for sighting in seen):
             raise refused or self._unavailable(why)

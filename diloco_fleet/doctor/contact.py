@@ -10,9 +10,10 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
 
+from decoupled_diloco.compat.wire import TOO_OLD_REMEDY, is_older
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import NUMPY_REMEDY, this_platform
-from decoupled_diloco.protocol import UNNEGOTIATED, ours
+from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.channel import is_loopback, parse_address
 from decoupled_diloco.rpc.transport_errors import NO_TUNNEL
 from decoupled_diloco.security.credentials import Security
@@ -22,7 +23,6 @@ from decoupled_diloco.telemetry.metrics import version
 from decoupled_diloco.v1.admin_pb2 import GetRunResponse
 from decoupled_diloco.v1.probe_pb2 import ProbeResponse
 from diloco_fleet.admin.status import REFUSALS
-from diloco_fleet.compat.status import comparable_torch_versions
 from diloco_fleet.doctor.client import Client
 from diloco_fleet.doctor.findings import Check, Finding, failed
 
@@ -137,13 +137,14 @@ def check_protection(client: Client, caller: str, role: Role) -> Finding:
 
 def check_versions(run: GetRunResponse, theirs: ProbeResponse | None) -> Finding:
     """Compares protocol and release; ``theirs`` is None where no ping was answered."""
-    protocol = run.protocol_version or UNNEGOTIATED
-    our_torch, their_torch = comparable_torch_versions(theirs)
-    here = _software(version(), our_torch)
-    there = _software(theirs.release, their_torch) if theirs else "not known"
+    protocol = run.protocol_version
+    here = f"diloco {version()}"
+    there = f"diloco {theirs.release}" if theirs else "not known"
     both = f"{here} on both sides" if here == there else f"here {here}; there {there}"
     values: dict[str, float | str] = {"protocol": protocol, "here": here, "there": there}
     found = Finding(Check.VERSIONS, f"protocol {protocol}; {both}", values)
+    if theirs and is_older(theirs.release):
+        return found.fail(Reason.PROTOCOL_MISMATCH, TOO_OLD_REMEDY)
     if protocol < ours().newest:
         return found.warn("they work together, but upgrade the synchronizer")
     if theirs and here != there:
@@ -151,16 +152,10 @@ def check_versions(run: GetRunResponse, theirs: ProbeResponse | None) -> Finding
     return found
 
 
-def _software(release: str, torch_version: str) -> str:
-    """Omits the build suffix, which differs between a CPU synchronizer and GPU learners."""
-    torch = f", torch {torch_version.partition('+')[0]}" if torch_version else ""
-    return f"diloco {release}{torch}"
-
-
 def check_kernels(theirs: ProbeResponse | None) -> Finding:
     """Names the kernels of both sides; ``theirs`` is None where no ping was answered."""
     here = this_platform().kernels
-    there = (theirs.platform.kernels or "PyTorch") if theirs else "not known"
+    there = theirs.platform.kernels if theirs else "not known"
     detail = f"{here} on both sides" if here == there else f"here {here}; there {there}"
     found = Finding(Check.KERNELS, detail, {"here": here, "there": there})
     sides = {"this machine": here, "the synchronizer": there}

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.security.credentials import Security
@@ -34,13 +34,11 @@ class _Target:
         name: how the report names it.
         address: its advertised address.
         status: its synchronizer's view of it; None if these credentials may not read that.
-        is_owner: whether it is an owner, the predecessor of a shard; see `compat.status`.
     """
 
     name: str
     address: str
     status: ShardStatus | None = None
-    is_owner: bool = False
 
 
 def check_shards(leader: Leader, status: GetStatusResponse, run: RunSettings) -> list[Finding]:
@@ -55,7 +53,6 @@ def check_shards(leader: Leader, status: GetStatusResponse, run: RunSettings) ->
         _Target(f"shard {number} of the leader", address)
         for number, address in enumerate(leader.run.shard_addresses)
     ]
-    targets = targets or [_Target("owner", x.address, is_owner=True) for x in status.owners]
     if not targets:
         return [Finding(Check.SHARDS, "none; the synchronizer holds the model itself")]
     for standby in leader.standbys:
@@ -77,7 +74,7 @@ def _check(security: Security, run: RunSettings, target: _Target) -> Finding:
     if shard is not None and is_failing(shard):
         found = Finding(Check.SHARDS, f"{name} at {shard.address}: {shard_text(shard)}", values)
         return found.warn("start or repair it; that synchronizer cannot merge without it")
-    if problem := _route_problem(Client(parse_address(target.address), security), target):
+    if problem := _route_problem(Client(parse_address(target.address), security)):
         found = Finding(Check.SHARDS, f"{name}: {problem.detail}", values)
         return found.warn(f"{problem.remedy}; {_RELAYED}")
     detail = f"{name} answers at {target.address}"
@@ -93,15 +90,12 @@ def _check(security: Security, run: RunSettings, target: _Target) -> Finding:
     return found
 
 
-def _route_problem(client: Client, target: _Target) -> Finding | None:
+def _route_problem(client: Client) -> Finding | None:
     """Returns why this machine does not reach the process; None if it does."""
     try:
-        is_expected = client.pings().answer.is_shard or target.is_owner
+        if client.pings().answer.is_shard:
+            return None
     except DilocoError as error:
-        if error.reason is not Reason.UNIMPLEMENTED:
-            return explain(client, error, expected="a shard")
-        is_expected = target.is_owner  # an older one answers with this
-    if is_expected:
-        return None
+        return explain(client, error, expected="a shard")
     found = Finding(Check.SHARDS, f"{client.address} answers, but not as a shard")
     return found.warn("correct that shard's --advertise")

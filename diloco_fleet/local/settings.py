@@ -48,7 +48,6 @@ from decoupled_diloco.recipe_choice import (
 from decoupled_diloco.recipes import CLASSIC, DECIDING, LONG_INTERVAL, find_outdated
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
-from diloco_fleet.compat.settings import owners_as_shards
 from diloco_fleet.local.process import Restart
 from diloco_fleet.run_files import RunFiles
 from learner_client.config.automatic import select
@@ -169,9 +168,6 @@ class FleetSettings(LauncherSettings):
         "1 keeps it in the synchronizer; see docs/scale-out.md",
         Group.SHARDS,
         bounds=(1, MAX_SHARDS),
-    )
-    owners: int | None = setting(
-        None, "deprecated: N stands for --shards N+1", Group.SHARDS, bounds=(0, MAX_SHARDS - 1)
     )
     sites: int = setting(
         0,
@@ -312,6 +308,14 @@ class Resolved:
         others = (part.to_toml() for part in self.sections[1:])
         return "\n".join([self.run.to_toml(without=self.left_open), *others])
 
+    def to_synchronizer_toml(self) -> str:
+        """Returns section ``[run]`` for a synchronizer whose store may already hold the run.
+
+        It leaves out the defaults that would replace a value on which the stored state depends.
+        """
+        stored_first = {"strategy", "weighting", "outer_tile"} - given_in(self.run)
+        return self.run.to_toml(without=self.without_recipe().left_open | stored_first)
+
     @property
     def left_to_synchronizer(self) -> frozenset[str]:
         """The run settings that its flags omit. It warns of a default recipe that seems unfit."""
@@ -378,9 +382,7 @@ class _Sources:
     def kept(self, section: str) -> dict[str, object]:
         """Returns the stored settings of a section that no other source replaces."""
         given = self.given(section) | self.unkept
-        if given & {"owners", "shards"}:  # two names for one setting
-            given |= {"owners", "shards"}
-        values = _read(self.stored, section)
+        values = read_stored(self.stored, section)
         return {
             x.name: parse_value(x, values[x.name], f"{self.stored}, [{section}] {x.name}")
             for x in settings_of(SECTIONS[section])
@@ -399,6 +401,26 @@ class _Sources:
 
 def _read(file: Path | None, section: str) -> dict[str, object]:
     return read_section(file, section, SECTIONS[section], SECTIONS) if file else {}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _StoredFleetSettings(FleetSettings):
+    """Section ``[fleet]`` of a run folder. Release 0.1.0 wrote ``owners`` instead of ``shards``."""
+
+    owners: int = setting(0, "one less than the shards", Group.SHARDS, bounds=(0, MAX_SHARDS - 1))
+
+
+def read_stored(file: Path | None, section: str) -> dict[str, object]:
+    """Reads a section of a run folder's ``config.toml``, of any release, with today's names.
+
+    Raises:
+        UsageError: as `read_section`.
+    """
+    sections = {**SECTIONS, "fleet": _StoredFleetSettings}
+    values = read_section(file, section, sections[section], sections) if file else {}
+    if isinstance(owners := values.pop("owners", None), int) and owners:
+        values.setdefault("shards", owners + 1)
+    return values
 
 
 def resolve(
@@ -432,7 +454,7 @@ def resolve(
         UsageError: CONFIG_UNKNOWN_KEY, CONFIG_INVALID, CONFIG_CONFLICT, QUORUM_ABOVE_LEARNERS.
     """
     sources = _Sources(flags, _own_variables(environ), file, stored, unkept)
-    fleet, warnings = owners_as_shards(_load_fleet(sources))
+    fleet = _load_fleet(sources)
     if not fleet.value.command:
         check_environ(environ, SECTIONS.values())  # only a user's command could read the others
     # An unchanged trainer states its own length.
@@ -448,7 +470,9 @@ def resolve(
         run = _load("run", sources, implied, replaced)
         notes = (*notes, 'run.outer_optimizer = "isoloco"  (for the shipped trainer)')
     # A file from before release 0.6.0 has no recipe, and gives all the settings that decide it.
-    is_stored = "outer_optimizer" in _read(stored, "run") and "recipe" not in sources.given("run")
+    is_stored = "outer_optimizer" in read_stored(stored, "run") and "recipe" not in sources.given(
+        "run"
+    )
     recipe = describe_recipe(run, begun or ({"recipe": run.value.recipe} if is_stored else {}))
     _check_together(fleet, run.value)
     return Resolved(
@@ -456,7 +480,7 @@ def resolve(
         trainer=trainer,
         fleet=fleet,
         recipe=recipe,
-        notes=(*warnings, *notes),
+        notes=notes,
         left_open=frozenset(LONG_INTERVAL if is_interval_open(run, begun) else ()),
     )
 
@@ -473,7 +497,7 @@ def _load_run(
         return load_with_recipe(lambda x: _load("run", chosen, {**implied, **x}, replaced), begun)
 
     run = load(sources)
-    if outdated := find_outdated(_read(sources.stored, "run"), run.value.recipe):
+    if outdated := find_outdated(read_stored(sources.stored, "run"), run.value.recipe):
         return load(dataclasses.replace(sources, unkept=sources.unkept | outdated))
     return run
 
@@ -519,7 +543,7 @@ def _replaced_length(sources: _Sources) -> frozenset[str]:
     The first source with a length decides its unit, so a flag replaces a file's length in any unit.
     """
     variables = {name.removeprefix(ENV_PREFIX).lower(): x for name, x in sources.environ.items()}
-    files = _read(sources.file, "run"), _read(sources.stored, "run")
+    files = _read(sources.file, "run"), read_stored(sources.stored, "run")
     for values in (sources.flags, variables, *files):
         has_steps = values.get("total_global_steps") is not None
         if values.get("total_tokens") not in (None, 0, "0"):
@@ -557,7 +581,7 @@ def resolve_resumed(
     Raises:
         UsageError: as `resolve`, or CONFIG_CONFLICT for another run's id.
     """
-    run_id = str(_read(stored, "run").get("run_id", stored.parent.name))
+    run_id = str(read_stored(stored, "run").get("run_id", stored.parent.name))
     begun = begun_in(RunFiles(stored.parent))
     resolved = resolve(flags, environ, file, default_run_id=run_id, stored=stored, begun=begun)
     if resolved.run.value.run_id != run_id:
@@ -618,7 +642,7 @@ def _absolute(location: Path | Url | None) -> Path | Url | None:
 
 def _refuse_trainer_settings(fleet: Loaded[FleetSettings], sources: _Sources) -> None:
     """Refuses, by name, the settings that a user's command would silently ignore."""
-    in_files = _read(sources.stored, "trainer") | _read(sources.file, "trainer")
+    in_files = read_stored(sources.stored, "trainer") | _read(sources.file, "trainer")
     given = [as_written(name, "file", "trainer") for name in in_files]
     of_run = {x.name for x in settings_of(RunSettings)}
     for name in (x.name for x in settings_of(TrainSettings) if x.name not in of_run):

@@ -14,7 +14,6 @@ from rich.text import Text
 from decoupled_diloco.text import printable
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import loss_text
-from diloco_fleet.compat.status import recent_loss
 
 _STATE_STYLES: Final = {
     "live": "green", "expected": "yellow", "disconnected": "yellow", "gone": "red", "left": "dim",
@@ -67,7 +66,6 @@ class LearnerTable:
         leave = list(_LEAST_FIRST)
         if not any(restarts for _, restarts in self.processes.values()):
             leave.sort(key=lambda name: name != "restarts")  # the column is empty
-        # Not every leader fills the next two columns; see `compat.status`.
         if not any(x.HasField("merged_share") for x in self.status.learners):
             shown.remove("in model")
             leave.remove("in model")
@@ -127,7 +125,7 @@ def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str |
     rest = learner.dropped + learner.refused
     return {
         "step": f"{learner.local_step:,}",
-        "loss": loss_text(recent_loss(learner)) if learner.HasField("loss") else "-",
+        "loss": loss_text(learner.recent_loss) if learner.HasField("loss") else "-",
         "tokens/s": f"{learner.tokens_per_second:,.0f}",
         # A learner that has left no longer applies updates.
         "behind": "-" if learner.state in HAS_LEFT else str(learner.versions_behind),

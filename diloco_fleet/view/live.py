@@ -14,11 +14,9 @@ from rich.text import Text
 
 from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.spellings import TOKENS
-from decoupled_diloco.protocol import UNNEGOTIATED
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import duration, wait_text
 from diloco_fleet.admin.status import LEADING, Seen, find_leader
-from diloco_fleet.compat.health import health_of
 from diloco_fleet.report.records import Evaluation
 from diloco_fleet.view.curve_lines import split_curves
 from diloco_fleet.view.data_view import data_lines
@@ -119,9 +117,9 @@ def render(scene: Scene) -> RenderableType:
         waiting = Text("waiting for the synchronizer to answer", style="dim")
         return Group(_headline(scene), waiting, process_table(scene.processes or {}))
     parts: list[RenderableType] = [_headline(scene), _progress(status, scene.eta_s)]
-    health = health_of(status, has_standby=len(scene.synchronizers) > 1)
-    if health is not None and not scene.missed:  # An old answer says nothing about the present.
-        parts.append(render_health(health))
+    # An old answer says nothing about the present.
+    if status.HasField("health") and not scene.missed:
+        parts.append(render_health(status.health))
     losses, further_curves = split_curves(status.curves)
     parts.append(losses)
     if scene.evaluation is not None and not status.curves.evaluations:
@@ -250,8 +248,8 @@ def version_lines(status: admin_pb2.GetStatusResponse, synchronizers: Sequence[S
         synchronizers: all of them, as they last answered.
     """
     newest = {x.address: x.status.newest_protocol_version for x in synchronizers if x.status}
-    spoken = {f"synchronizer {address}": max(v, UNNEGOTIATED) for address, v in newest.items()}
-    latest = max([*spoken.values(), status.newest_protocol_version, UNNEGOTIATED])
+    spoken = {f"synchronizer {address}": v for address, v in newest.items()}
+    latest = max([*spoken.values(), status.newest_protocol_version])
     spoken |= {x.learner_id: x.protocol_version for x in status.learners if x.state == "live"}
     older = [f"{name} {v}" for name, v in spoken.items() if 0 < v < latest]
     return [f"protocol {latest}; older versions in use: {', '.join(older)}"] if older else []

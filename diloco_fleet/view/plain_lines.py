@@ -7,7 +7,6 @@ from typing import Final
 from decoupled_diloco.text import printable
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import duration, loss_text, wait_text
-from diloco_fleet.compat.status import recent_loss
 from diloco_fleet.view.curve_lines import rank_evaluations
 from diloco_fleet.view.learner_table import HAS_LEFT
 from diloco_fleet.view.live import (
@@ -32,7 +31,7 @@ def progress_line(scene: Scene) -> str:
     live = [x for x in status.learners if x.state == "live"]
     # When all have finished, their last losses stay.
     shown = [x for x in live if not x.quarantine and not x.stalled_seconds] or status.learners
-    losses = [recent_loss(x) for x in shown if x.HasField("loss")]
+    losses = [x.recent_loss for x in shown if x.HasField("loss")]
     num_warnings = sum(not x.resolved for x in status.warnings)
     time_left = "" if scene.eta_s is None else f"about {duration(scene.eta_s)} to go"
     speed = f"tokens/s {sum(x.tokens_per_second for x in live):,.0f}" if live else ""

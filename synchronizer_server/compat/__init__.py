@@ -1,6 +1,4 @@
-"""Everything that the synchronizer knows about earlier releases.
+"""Converts the files of earlier releases, and the messages of release 0.8.0, where they are read.
 
-These modules convert a file or a message once, where it is read or written. The rest of the package
-sees today's values, and asks what a peer can do instead of which release it runs. The only
-exception is `core.rules`, which the replay of a tape needs.
+The rest of the package sees only today's values.
 """

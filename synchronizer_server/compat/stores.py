@@ -1,18 +1,25 @@
-"""Completes the settings that earlier releases stored.
-
-Two other differences need no conversion. Stores of release 0.1.0 hold SHA-256 digests, which show
-their own kind. Releases before 0.6.0 refuse a data position with ``restored_places``, so that field
-is written only if it is not empty.
-"""
+"""Completes the settings that earlier releases stored."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, Final
 
-from decoupled_diloco.config.fields import newer_defaults
+from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.recipes import FAST
 from decoupled_diloco.settings import RunSettings
+
+FIRST_SETTINGS: Final = frozenset({
+    "run_id", "num_learners", "quorum", "num_fragments", "sync_interval", "overlap", "strategy",
+    "grace", "grace_gamma", "grace_min", "startup_wait_s", "smoothing", "merge", "granularity",
+    "outer_optimizer", "outer_learning_rate", "outer_momentum", "codec_up", "codec_down",
+    "error_feedback", "retained_updates", "max_outer_gradient_norm", "total_global_steps",
+    "heartbeat_interval_s", "heartbeat_timeout_s", "lease_timeout_s", "replication",
+    "quarantine_after", "norm_bound_factor", "data_mode", "data_length", "data_lease_length",
+    "snapshot_every", "keep_snapshots", "snapshot_timeout_s", "push_floor_s", "push_timeout_s",
+    "trainer_json",
+})  # fmt: skip
+"""The settings that every release knows. A file may lack any other."""
 
 
 def required_settings(found: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
@@ -23,7 +30,8 @@ def required_settings(found: Mapping[str, Any], names: Iterable[str]) -> dict[st
     Raises:
         KeyError: a setting is missing that every release knows.
     """
-    completed = {**newer_defaults(RunSettings), **found}
+    added = (setting for setting in settings_of(RunSettings) if setting.name not in FIRST_SETTINGS)
+    completed = {setting.name: setting.default for setting in added} | dict(found)
     return {name: completed[name] for name in names}
 
 

@@ -30,7 +30,6 @@ from synchronizer_server.node.node import Node
 from synchronizer_server.rpc.access import RULES
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.switchboard import Switchboard
-from synchronizer_server.shards.status import shard_statuses
 from synchronizer_server.stats.loop_delay import LoopDelay
 from synchronizer_server.stats.metric_table import (
     CERTIFICATES,
@@ -399,7 +398,6 @@ def _put_engine(sheet: Sheet, engine: Engine) -> None:
         "diloco_inner_steps_per_merge", count=totals.measured_h_rounds, total=totals.measured_h_sum
     )
     sheet.put("diloco_sync_interval", engine.deps.settings.sync_interval)
-    sheet.put("diloco_owners", sum(x.connected for x in shard_statuses(engine.deps.shards)))
     sheet.put("diloco_sums_lost_total", engine.fragments.num_sums_lost)
     sheet.put("diloco_inflight_bytes", engine.pending_pushes.staged_bytes)
     sheet.put("diloco_inflight_limit_bytes", engine.deps.max_staged_bytes)

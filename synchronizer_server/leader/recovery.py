@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
+from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -96,11 +97,11 @@ class RecoveryBuffer:
 
     # -- the recipient's side --------------------------------------------------------------------
 
-    async def messages(self, keep_alive_s: float | None) -> AsyncIterator[pb.RecoverResponse]:
+    async def messages(self, keep_alive_s: float) -> AsyncIterator[pb.RecoverResponse]:
         """Yields headers and chunks until the state is complete. A new header restarts it.
 
         Args:
-            keep_alive_s: seconds of silence after which ``Waiting`` is yielded. None never does.
+            keep_alive_s: seconds of silence after which ``Waiting`` is yielded.
 
         Raises:
             DilocoError: the recovery failed.
@@ -253,11 +254,12 @@ class Recoveries:
         donate = pb.Donate(
             recovery_id=effect.recovery_id,
             known_global_steps=effect.known_global_steps,
-            accepts_pending=True,
             max_lanes=recovery.lanes.most,
             shard_addresses=recovery.lanes.addresses,
         )
-        self._send_to(effect.learner_id, effect.incarnation, pb.ReportResponse(donate=donate))
+        self._send_to(
+            effect.learner_id, effect.incarnation, pb.ReportResponse(donate=with_flags(donate))
+        )
 
     def _drop(self, recovery: RecoveryBuffer, effect: fx.DropDonor) -> None:
         logger.log(

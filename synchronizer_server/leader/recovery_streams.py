@@ -46,7 +46,7 @@ async def serve_recipient(
             )
         )
         interval_s = engine.core.state.settings.recovery_notice_s
-        async for message in recovery.messages(interval_s if hello.accepts_waiting else None):
+        async for message in recovery.messages(interval_s):
             yield message
             if not message.HasField("waiting"):
                 _progressed(engine, recovery)

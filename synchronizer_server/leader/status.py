@@ -9,7 +9,6 @@ from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.wire import held_to, incarnation_to
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.values.counts import MAX_COUNT
-from synchronizer_server.compat.owners import shards_as_owners
 from synchronizer_server.core.data.records import DataTotals
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.roster import Learner
@@ -63,9 +62,6 @@ def status_message(
         record_term=engine.deps.claim.term,
         replication=None if engine.deps.replicas is None else _replication(engine.deps.replicas),
         data=data_status(engine),
-        owners=shards_as_owners(
-            engine.deps.shards.views if engine.deps.shards else (), engine.layout
-        ),
         shards=shard_statuses(engine.deps.shards),
         newest_protocol_version=ours().newest_on_wire,
         warnings=engine.deps.warnings.to_messages(),

@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from decoupled_diloco.config.fields import FIRST_RELEASE, settings_of, toml_value
+from decoupled_diloco.config.fields import settings_of, toml_value
 from decoupled_diloco.errors import DilocoError, UsageError
 from decoupled_diloco.recipe_choice import Load, describe_recipe, given_in, load_with_recipe
 from decoupled_diloco.recipes import (
@@ -24,7 +24,7 @@ from decoupled_diloco.recipes import (
     has_short_interval,
 )
 from decoupled_diloco.settings import RunSettings
-from synchronizer_server.compat.stores import former_defaults
+from synchronizer_server.compat.stores import FIRST_SETTINGS, former_defaults
 from synchronizer_server.store.stored_settings import (
     ALWAYS_KEPT,
     check_settings,
@@ -35,9 +35,7 @@ from synchronizer_server.store.stored_settings import (
 logger = logging.getLogger(__name__)
 
 _DEFAULTS: Final = {x.name: x.default for x in settings_of(RunSettings)}
-_IN_EVERY_LISTING: Final = frozenset(
-    x.name for x in settings_of(RunSettings) if x.since == FIRST_RELEASE
-) - {"strategy", "trainer_json", *DECIDING}
+_IN_EVERY_LISTING: Final = FIRST_SETTINGS - {"strategy", "trainer_json", *DECIDING}
 """`diloco prepare` of every release writes these, and may omit the others unless they are given."""
 
 _KEPT_IN_LISTINGS: Final = frozenset(ALWAYS_KEPT) - {
@@ -65,7 +63,6 @@ class SettingsChoice:
         given: the names of the settings that the operator has set.
         store: directory of the store.
         tape_dir: directory of the tape, where that is not within the store.
-        classic: the settings of a new store, should the run turn out to be a classic one.
         notes: log lines with their levels, on the settings that are kept and on every change.
     """
 
@@ -73,7 +70,6 @@ class SettingsChoice:
     given: frozenset[str]
     store: Path
     tape_dir: Path | None
-    classic: RunSettings | None
     notes: tuple[tuple[int, str], ...]
 
     @property
@@ -100,10 +96,6 @@ class SettingsChoice:
         Raises:
             SettingsAdopted: with the new settings.
         """
-        if leader.unknown:  # A leader before 0.5.0 has no recipes, and omits some settings.
-            if self.classic is None:
-                return
-            leader = self.classic
         # Synchronizers agree on the strategy through the layout.
         theirs = asdict(leader) | {"strategy": self.run.strategy}
         changes = {name: x for name, x in theirs.items() if x != getattr(self.run, name)}
@@ -139,7 +131,6 @@ def choose_settings(load: Load, store: Path, tape_dir: Path | None = None) -> Se
                 raise
             dropped |= dict.fromkeys(yielding, "it conflicts with a given setting")
     given = given_in(loaded)
-    classic = None if stored or "recipe" in given else load({"recipe": CLASSIC}).value
     if given >= _IN_EVERY_LISTING:
         # The chart and Compose list all settings, so a missing one was removed there.
         loaded = load_with_recipe(load, _kept_in_listing(stored, loaded.value.recipe, given))
@@ -148,7 +139,7 @@ def choose_settings(load: Load, store: Path, tape_dir: Path | None = None) -> Se
     recipe = logging.INFO, describe_recipe(loaded, stored)
     notes = recipe, *_notes(stored, loaded.value, given, dropped)
     return SettingsChoice(
-        run=loaded.value, given=given, store=store, tape_dir=tape_dir, classic=classic, notes=notes
+        run=loaded.value, given=given, store=store, tape_dir=tape_dir, notes=notes
     )
 
 

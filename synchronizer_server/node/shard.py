@@ -114,17 +114,6 @@ class ShardProcess:
                 await self.shard.scrubber.scrub_at_stop()
 
 
-async def run_idle(settings: ServerSettings) -> None:
-    """Answers health checks until cancelled, in place of an owner; see `compat.owners`."""
-    ports = Ports(settings, RunSettings(), settings.security(), Refusals())
-    await ports.start()
-    try:
-        await ports.set_health(serving=True)
-        await asyncio.Event().wait()
-    finally:
-        await ports.stop()
-
-
 class _Meter:
     """Measures the process's use of the machine, for every heartbeat.
 

@@ -164,7 +164,6 @@ RULES: Final[dict[str, Rule]] = {
     "/decoupled_diloco.v1.ProbeService/Probe": Rule(
         roles=frozenset(Role), weight=HEAVY, max_bytes=1024, is_bulk=True
     ),
-    "/decoupled_diloco.v1.OwnerService/Own": Rule(roles=_SYNCHRONIZERS),
     # The leader commands for every learner, whose calls it has already rate-limited.
     _SHARD + "Control": Rule(
         roles=_SYNCHRONIZERS, max_bytes=MAX_MESSAGE_BYTES, is_paced=False, begins=True

@@ -14,6 +14,7 @@ from contextlib import aclosing, closing, contextmanager, suppress
 from typing import Final, Generic, TypeVar
 
 from decoupled_diloco.codecs import Payload, Stager
+from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.rpc.raw_chunks import Bulk, raw_message, raw_messages
@@ -34,7 +35,7 @@ from synchronizer_server.tasks import first_of
 T = TypeVar("T")
 MainRequest = Subscription | RangeFetch | pb.WatchRequest | pb.RecoverHello | ReadRequest
 
-OFFER: Final = pb.StripeOffer(max_connections=MAX_CONNECTIONS, for_any_stream=True)
+OFFER: Final = with_flags(pb.StripeOffer(max_connections=MAX_CONNECTIONS))
 
 
 class Rendezvous(Generic[T]):

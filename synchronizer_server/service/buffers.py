@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
+from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import incarnation_from, malformed
 from decoupled_diloco.v1 import buffers_pb2 as pb
@@ -35,7 +36,7 @@ async def offer_buffers(
         num_tokens=header.num_tokens,
     )
     needs_payload = await handle_offer(engine, offer, header, requests)
-    return pb.OfferBuffersResponse(needs_payload=needs_payload, merges=True)
+    return with_flags(pb.OfferBuffersResponse(needs_payload=needs_payload))
 
 
 async def fetch_buffers(

@@ -11,7 +11,6 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2_grpc
-from synchronizer_server.compat.learners import waiting_learner
 from synchronizer_server.election.authentication import NONCE_BYTES, signed_status
 from synchronizer_server.replication.leader import ReplicationLeader
 from synchronizer_server.rpc.answers import Context, answer, refuse
@@ -153,7 +152,7 @@ class SwitchedAdmin(_Switched, admin_pb2_grpc.AdminServiceServicer):
         """Describes the run. A standby refuses, but notes which learner is waiting for a leader."""
         board = self._board
         if board.admin is None:
-            if name := waiting_learner(request, context):
+            if name := request.waiting_learner_id:
                 board.on_waiting_learner(name[:MAX_ID_CHARS])
             await refuse(context, board.not_leading())
         return await board.admin.GetRun(request, context)

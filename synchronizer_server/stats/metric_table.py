@@ -133,7 +133,6 @@ _TRAFFIC: Final = (
         "leg",
         "codec",
     ),
-    gauge("diloco_owners", "Deprecated: the connected shards; use `diloco_shard_up`."),
     counter(
         "diloco_sums_lost_total",
         "Rounds that were collected again after losing a synchronizer shard.",

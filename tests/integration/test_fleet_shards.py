@@ -29,7 +29,7 @@ def test_a_killed_run_resumes_with_more_shards_fewer_and_none(tmp_path, standby)
         fleet.settle()
         for flags, num_processes in (
             (("--shards", "3"), 3),
-            (("--owners", "1"), 2),
+            (("--shards", "2"), 2),
             (("--shards", "1"), 0),
             (("--shards", "2"), 2),
         ):
@@ -40,7 +40,6 @@ def test_a_killed_run_resumes_with_more_shards_fewer_and_none(tmp_path, standby)
             assert len(fleet.status().get("shards", ())) == num_processes
             fleet.wait_for_updates()
             fleet.assert_intact()
-        assert fleet.text().count("deprecated") == 1
 
 
 @pytest.mark.parametrize("standby", [False, True], ids=["alone", "standby"])

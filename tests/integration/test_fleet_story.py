@@ -14,7 +14,7 @@ import pytest
 from benchmarks.harness.process import SYNCHRONIZER
 from benchmarks.harness.process_set import ProcessSet
 from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, EXIT_TOLD_TO_LEAVE
-from diloco_fleet.plan import free_ports
+from diloco_fleet.local.plan import free_ports
 from tests.support.story.deployment import EVALUATE_EVERY, SYNCHRONIZERS, Deployment
 from tests.support.story.story import Story
 from tests.support.synchronizer.redis_server import running_redis

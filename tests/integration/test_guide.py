@@ -13,7 +13,7 @@ import yaml
 from safetensors.torch import load_model
 
 from benchmarks.harness.polling import wait_for
-from diloco_fleet.plan import free_ports
+from diloco_fleet.local.plan import free_ports
 from examples.pretrain import Transformer
 from tests.support.documents import ROOT, blocks, page, run_shell, started_shell
 from tests.support.programs import require

@@ -7,13 +7,12 @@ import math
 
 import pytest
 
-from decoupled_diloco.config.fields import newer_defaults, settings_of
+from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.local.settings import FleetSettings
 from learner_client.config.settings import LearnerSettings
 from scripts.write_docs import SECTIONS
 from scripts.write_manifests import chart_files
-from tests.compatibility.versions import RELEASES, surface_of
 
 
 @pytest.mark.parametrize("section", SECTIONS)
@@ -31,19 +30,6 @@ def test_every_default_is_within_its_limits_and_other_values_are_refused(section
             with pytest.raises(UsageError, match=f"{setting.name} is ") as refusal:
                 SECTIONS[section](**{setting.name: value})
             assert refusal.value.reason is Reason.CONFIG_INVALID
-
-
-@pytest.mark.parametrize("section", ["run", "trainer"])
-def test_an_exchanged_setting_names_its_first_release(section):
-    """Otherwise an older standby or learner would be sent a default that it refuses."""
-    known = {release: surface_of(release)["settings"] for release in RELEASES}
-    for setting in settings_of(SECTIONS[section]):
-        first = next((x for x in known if f"[{section}] {setting.name}" in known[x]), None)
-        if first is None:
-            assert setting.since not in RELEASES, f"give {setting.name} since=THE_NEXT_RELEASE"
-        else:
-            assert setting.since == first, setting.name
-        assert (setting.name in newer_defaults(SECTIONS[section])) == (first != "0.1.0")
 
 
 def test_the_fleet_and_a_learner_accept_the_same_values():

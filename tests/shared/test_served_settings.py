@@ -30,7 +30,6 @@ def test_every_declared_setting_arrives(unused):
     served = settings_from_proto(settings_to_proto(run))
     assert dataclasses.asdict(served) == values
     assert {run, served, copy.deepcopy(served)} == {run}
-    assert not served.unknown
 
 
 def test_a_learner_needs_neither_the_optimizer_nor_the_names_of_a_newer_leader():
@@ -46,17 +45,3 @@ def test_malformed_settings_are_refused(text):
     message.others_json = text
     with pytest.raises(UsageError, match="the leader's settings"):
         settings_from_proto(message)
-
-
-def test_reading_what_an_older_leader_did_not_send_warns_once(caplog):
-    message = settings_to_proto(RunSettings(run_id="older-leader", outer_momentum=0.5))
-    message.ClearField("others_json")
-    # An island passes the settings on to its ranks like this.
-    served = settings_from_proto(settings_to_proto(settings_from_proto(message).resolved()))
-    assert (served.sync_interval, served.total_tokens, served.weighting) == (24, 0, "paper")
-    assert "outer_momentum" in served.unknown
-    assert not caplog.records
-    assert f"{served.outer_momentum:.1f}" == "0.7"
-    assert RunSettings(**dataclasses.asdict(served)) == served
-    [warning] = caplog.messages
-    assert "outer_momentum" in warning

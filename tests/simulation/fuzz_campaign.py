@@ -2,7 +2,7 @@
 
 A synchronizer leads in its own process, behind gRPC on loopback. Three honest learners and six
 strangers are pulled for the same round; this setup is called a world. Valid message sequences of a
-stranger, operator, standby, owner or observer are mutated by field, by byte and in order. No batch
+stranger, operator, standby or observer are mutated by field, by byte and in order. No batch
 may change the term, leader lease, committed step, versions, quorum or honest learners, and only ids
 that sent a Join may become known. The honest learners then push, and their round must commit. Half
 of the calls are anonymous, in plaintext. The others use TLS with the right or a wrong certificate.

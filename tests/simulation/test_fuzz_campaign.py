@@ -54,7 +54,7 @@ def lacking(*tallies: Counts) -> dict[str, set[str]]:
     found = {}
     for rpc in METHODS:
         heard = {code for x in tallies for name, code in x.answers if name == rpc}
-        words = {"NOT_LEADING" if rpc == "Own" else "MALFORMED", *DEEP.get(rpc, ())} - heard
+        words = {"MALFORMED", *DEEP.get(rpc, ())} - heard
         if words or sum(x.messages[rpc] for x in tallies) < 50:
             found[rpc] = words
     return found

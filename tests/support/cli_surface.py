@@ -19,7 +19,7 @@ SURFACE = {
         --merge --codec-up --codec-down --preset --batch-size --sequence-length --learning-rate
         --precision --seed --pace --slow-learner --restart --max-restarts --redis --standby
         --merge-threads
-        --replication --device --recover --data-mode --tape --error-feedback --owners --tracker
+        --replication --device --recover --data-mode --tape --error-feedback --tracker
         --error-feedback-decay --checkpoints --checkpoint-every-s --snapshots --snapshot-every
         --sites --skip-data --branch-from --branch-schedule --step-timeout-s --stop-timeout-s
         --evaluate-every --port --name --run-dir --resume --snapshot --log-format

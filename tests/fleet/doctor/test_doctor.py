@@ -19,7 +19,6 @@ from decoupled_diloco.kernels import backend
 from decoupled_diloco.layout import Share
 from decoupled_diloco.protocol import ProtocolRange
 from decoupled_diloco.security.identity import Role
-from decoupled_diloco.v1.admin_pb2 import GetStatusResponse, OwnerStatus
 from diloco_fleet.chaos.network.proxy import Proxies, Way
 from diloco_fleet.commands.doctor import command
 from diloco_fleet.doctor import client, examination
@@ -168,17 +167,6 @@ async def test_the_shards_of_a_standby_are_checked_too(tmp_path, monkeypatch):
         found = await of_shards(f"{standby.address},{leader.address}", "--role", "synchronizer")
     assert [x[0] for x in found] == ["ok", "ok", "ok", "warn"]
     assert found[3][1].startswith(f"shard 1 of standby {standby.address} at")
-
-
-async def test_the_owners_of_a_released_leader_are_still_checked(monkeypatch):
-    async with serving() as fleet:
-        owners = [OwnerStatus(address=x) for x in (fleet.address, NOWHERE)]
-        monkeypatch.setattr(AdminService, "status", lambda _: GetStatusResponse(owners=owners))
-        found = await of_shards(fleet.address, "--role", "synchronizer")
-    assert [x[:2] for x in found] == [
-        ("ok", f"owner answers at {fleet.address}"),
-        ("warn", f"owner: {NOWHERE}: nothing listens there"),
-    ]
 
 
 async def test_the_address_of_a_shard_is_recognised(tmp_path):

@@ -81,28 +81,19 @@ def test_shards_divide_the_needs_and_leave_their_synchronizer_the_snapshots():
 
 
 @pytest.mark.parametrize(
-    ("our_torch", "theirs", "status", "there"),
-    [
-        ("2.9.0", Platform(kernels="C"), "ok", ""),
-        ("2.9.0+cu126", Platform(torch_version="2.9.0+cpu"), "ok", ", torch 2.9.0"),
-        ("2.9.0", Platform(torch_version="2.8.0"), "warn", ", torch 2.8.0"),
-        ("", Platform(torch_version="2.8.0"), "ok", ""),
-    ],
+    ("release", "protocol", "status"),
+    [(version(), ours().newest, "ok"), ("0.8.0", 2, "warn"), ("0.7.0", 2, "fail")],
 )
-def test_torch_is_compared_only_if_both_sides_have_it(
-    monkeypatch, our_torch, theirs, status, there
-):
-    monkeypatch.setattr("diloco_fleet.compat.status._torch_version", lambda: our_torch)
-    run = GetRunResponse(protocol_version=ours().newest)
-    found = contact.check_versions(run, ProbeResponse(release=version(), platform=theirs))
-    assert (found.status, found.values["there"]) == (status, f"diloco {version()}{there}")
+def test_only_this_release_and_the_one_before_work_together(release, protocol, status):
+    run = GetRunResponse(protocol_version=protocol)
+    found = contact.check_versions(run, ProbeResponse(release=release))
+    assert (found.status, found.values["there"]) == (status, f"diloco {release}")
 
 
 @pytest.mark.parametrize(
     ("here", "theirs", "detail", "slow"),
     [
         ("C", Platform(kernels="C"), "C on both sides", ""),
-        ("C", Platform(torch_version="2.9.0"), "here C; there PyTorch", ""),
         ("C", Platform(kernels="NumPy"), "here C; there NumPy", "on the synchronizer"),
         ("NumPy", None, "here NumPy; there not known", "on this machine"),
     ],

@@ -124,17 +124,6 @@ def test_a_data_length_that_is_not_the_corpus_length_is_never_replaced_silently(
     assert "warning: [run] data_length is 12345" in result.output
 
 
-def test_default_settings_are_those_that_a_released_standby_reads(
-    tmp_path: Path, text: Path
-) -> None:
-    prepare(tmp_path / "run", data=text)
-    released = Path(__file__).parents[2] / "compatibility/ec0a359/finished/synchronizer.toml"
-    paths = RunFiles(tmp_path / "run").synchronizer_config, released
-    ours, theirs = (tomllib.loads(x.read_text())["run"] for x in paths)
-    assert ours.keys() <= theirs.keys()
-    assert RunSettings(**ours).outer_optimizer == theirs["outer_optimizer"]
-
-
 def test_a_configuration_keeps_the_stored_settings_that_it_omits(
     tmp_path: Path, text: Path
 ) -> None:

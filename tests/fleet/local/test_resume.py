@@ -36,7 +36,7 @@ def changes(tmp_path):
         ("", {}),
         ("trainer.weight_decay = 0.05", {"trainer.weight_decay": 0.05}),
         ("run.sync_interval = 24", {"run.sync_interval": 24}),
-        ("fleet.owners = 2", {"fleet.shards": 3}),
+        ("fleet.shards = 3", {"fleet.shards": 3}),
         (
             "run.total_global_steps = 9000",
             {"run.total_global_steps": 9000, "trainer.total_global_steps": 9000},

@@ -1,4 +1,4 @@
-"""``diloco run --shards``: its processes, their exits, the live view and ``--owners``."""
+"""``diloco run --shards``: its processes, their exits and the live view."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.status import StatusClient
@@ -23,7 +23,7 @@ from synchronizer_server.cli import cli
 from synchronizer_server.settings import ServerSettings
 from tests.support.fleet.plans import parsed, servers, settled, with_program
 from tests.support.fleet.shell_fleet import FINISHES, SERVES, ShellFleet, once
-from tests.support.messages import lines_mention, raises
+from tests.support.messages import lines_mention
 
 
 @pytest.fixture
@@ -79,36 +79,20 @@ def test_shard_count_is_bounded(shards):
 
 
 @pytest.mark.parametrize(
-    ("flags", "environ", "stored", "shards", "warned"),
+    ("flags", "stored", "shards"),
     [
-        ({"owners": 2}, {}, "", 3, "--owners"),
-        ({}, {"DILOCO_OWNERS": "1"}, "shards = 4", 2, "DILOCO_OWNERS"),
-        ({}, {}, "owners = 32", 33, "[fleet] owners"),
-        ({"shards": 1}, {}, "owners = 2", 1, "[fleet] owners"),
-        ({"owners": 0}, {}, "shards = 4", 1, "--owners"),
-        ({}, {}, "owners = 0", 1, None),
-        ({}, {}, "owners = 0\nshards = 2", 2, None),
+        ({}, "owners = 0", 1),
+        ({}, "owners = 32", 33),
+        ({}, "owners = 0\nshards = 2", 2),
+        ({"shards": 1}, "owners = 2", 1),
     ],
 )
-def test_owners_is_an_alias_that_warns_once(tmp_path, *, flags, environ, stored, shards, warned):
+def test_the_owners_in_a_run_folder_of_0_1_0_become_shards(tmp_path, flags, stored, shards):
     file = tmp_path / "config.toml"
     file.write_text(f"[fleet]\n{stored}\n")
-    resolved = resolve(flags, environ, file, default_run_id="run")
+    resolved = resolve(flags, {}, None, default_run_id="run", stored=file)
     assert resolved.fleet.value.shards == shards
-    said = [
-        line.partition(" is deprecated")[0]
-        for line in resolved.describe()
-        if "owners" in line.lower()
-    ]
-    assert said == ([f"warning: {warned}"] if warned else [])
-    file.write_text(resolved.to_toml())
-    resumed = resolve({}, {}, file, default_run_id="run")
-    assert (resumed.fleet.value.shards, resumed.notes) == (shards, ())
-
-
-def test_owners_that_contradict_shards_are_refused():
-    with raises(Reason.CONFIG_CONFLICT, 3, "--shards", 2, kind=UsageError):
-        settled(owners=2, shards=2)
+    assert "\nowners" not in resolved.to_toml()
 
 
 def test_a_shard_that_is_given_up_fails_the_run_with_its_error(fleet):

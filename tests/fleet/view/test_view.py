@@ -64,7 +64,7 @@ def test_processes_with_an_older_protocol_are_named() -> None:
     seen.learners[0].protocol_version = 1
     seen.learners[1].protocol_version = 1  # it is gone
     seen.learners[2].protocol_version = 2
-    older = admin_pb2.GetStatusResponse(role="following")
+    older = admin_pb2.GetStatusResponse(role="following", newest_protocol_version=1)
     both = [Seen(address="127.0.0.1:5", status=seen), Seen(address="127.0.0.1:6", status=older)]
     text = drawn(scene(status=seen, synchronizers=both))
     words = "protocol 2; older versions in use: synchronizer 127.0.0.1:6 1, learner-0 1"
@@ -242,7 +242,7 @@ def test_the_progress_of_a_large_run_fits_on_one_line() -> None:
     )
     large.warnings.add(reason="STALLED")
     for _ in range(1000):
-        large.learners.add(state="live", loss=3e-7, tokens_per_second=1e6)
+        large.learners.add(state="live", loss=3e-7, recent_loss=3e-7, tokens_per_second=1e6)
     line = progress_line(scene(status=large))
     assert line.endswith("live 1000/1000 | warnings 1 | loss 3e-07")
     assert len(f"00:00:00 {line}") <= 100
@@ -281,26 +281,6 @@ def test_the_third_line_is_the_verdict_of_the_synchronizer(
     assert "cause" not in drawn(scene(status=seen, away_s=5.0))
     notes = note_lines(scene(status=seen))
     assert any("cause" in line for line in notes) == (state == "stalled")
-
-
-def test_the_status_of_an_older_leader_is_judged_by_its_waits() -> None:
-    seen = status()
-    seen.warnings.add(reason="LOSS_SPIKE")
-    assert drawn(scene(status=seen)).splitlines()[2] == (
-        "needs attention: 2 of 3 learners live, 1 gone, merging waits for quorum, "
-        "warnings: LOSS_SPIKE"
-    )
-    seen.warnings[0].resolved = True
-    seen.learners[1].state = "live"
-    seen.pace.step_seconds = 20.0  # The wait of 12 s is then normal.
-    assert drawn(scene(status=seen)).splitlines()[2].startswith("starting: 3 of 3 ")
-    seen.totals.rounds = 20
-    assert drawn(scene(status=seen)).splitlines()[2].startswith("healthy: 3 of 3 ")
-    assert "healthy" not in drawn(scene(status=seen, away_s=5.0))
-    seen.waits.add(subject="round 9", reason="merging", seconds=300.0)
-    assert "needs attention" in drawn(scene(status=seen)).splitlines()[2]
-    seen.shards.add(connected=False)
-    assert "shard 0 is down" in drawn(scene(status=seen)).splitlines()[2]
 
 
 def test_many_curves_and_sources_hide_neither_learners_nor_warnings() -> None:

@@ -14,12 +14,12 @@ from diloco_fleet.view.live import Scene, render
 def status() -> admin_pb2.GetStatusResponse:
     learners = [
         admin_pb2.LearnerStatus(
-            learner_id="learner-0", state="live", local_step=1234, loss=2.345,
+            learner_id="learner-0", state="live", local_step=1234, loss=2.345, recent_loss=2.345,
             tokens_per_second=5000.4, versions_behind=3, bytes_up=1_500_000, bytes_down=999,
             accepted=40, dropped=1, refused=1, last_reason="TOO_LATE",
         ),
         admin_pb2.LearnerStatus(learner_id="learner-10", state="gone", local_step=7),
-        admin_pb2.LearnerStatus(learner_id="learner-2", state="live", loss=2.445),
+        admin_pb2.LearnerStatus(learner_id="learner-2", state="live", loss=2.445, recent_loss=2.445),
     ]  # fmt: skip
     return admin_pb2.GetStatusResponse(
         run_id="amber",
@@ -52,7 +52,7 @@ def scene(**values: object) -> Scene:
         "phase": "running",
         "status": status(),
         "eta_s": 95.0,
-        "evaluation": Evaluation(time=1.0, global_step=150, loss=2.71828),
+        "evaluation": Evaluation(time=1.0, global_step=150, loss=2.71828, recent_loss=2.71828),
         "processes": {"learner-0": ("running", 2), "learner-3": ("waiting", 1)},
         "pages": ("http://127.0.0.1:6/", "http://127.0.0.1:7/"),
     }

@@ -17,7 +17,6 @@ from decoupled_diloco.rpc.wire import INNER_STATE_CODEC, version_to
 from decoupled_diloco.v1 import (
     admin_pb2,
     buffers_pb2,
-    owner_pb2,
     probe_pb2,
     replication_pb2,
     shard_pb2,
@@ -254,7 +253,7 @@ class Sequences:
         run_id = self._world.settings.run_id
         return [buffers_pb2.FetchBuffersRequest(run_id=run_id, learner_id=learner_id)]
 
-    # -- observers, operators, standbys, owners ----------------------------------------------------
+    # -- observers, operators, standbys ------------------------------------------------------------
 
     def get_run(self) -> list[Message]:
         return [admin_pb2.GetRunRequest(protocol_version=PROTOCOL_VERSION)]
@@ -330,11 +329,6 @@ class Sequences:
         ]
         return [pb.RelayRequest(hello=hello), *(pb.RelayRequest(result=x) for x in results)]
 
-    def own(self) -> list[Message]:
-        """The hello of an owner of release 0.1.0, which is refused unread."""
-        hello = owner_pb2.OwnerHello(address="owner:50061", nonce=new_nonce())
-        return [owner_pb2.OwnRequest(hello=hello)]
-
 
 BUILDERS: Final[dict[str, Callable[[Sequences], list[Message]]]] = {
     "Join": Sequences.join,
@@ -355,7 +349,6 @@ BUILDERS: Final[dict[str, Callable[[Sequences], list[Message]]]] = {
     "Promote": Sequences.promote,
     "RecordEvaluation": Sequences.record_evaluation,
     "Replicate": Sequences.replicate,
-    "Own": Sequences.own,
     "Probe": Sequences.probe,
     "Relay": Sequences.relay,
 }

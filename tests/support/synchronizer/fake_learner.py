@@ -255,7 +255,6 @@ class FakeLearner:
             "request_id": self.request_id,
             "tensors": tensors_to(TENSORS),
             "records_parts": True,
-            "knows_sources": True,
         }
         return pb.JoinRequest(**(values | changes))
 

@@ -136,7 +136,7 @@ class Lineage:
             gradient, codec = drawn_state(fragment, term, step).published, get_codec("bf16")
             outer = OuterStep(
                 gradient=codec.encode(gradient), gradient_codec=codec, update_codec=codec,
-                optimizer=OuterSettings(learning_rate=0.5, momentum=0.5, nesterov=True), adam=adam,
+                optimizer=OuterSettings(learning_rate=0.5, momentum=0.5, nesterov=True), rule=adam,
             )  # fmt: skip
             state, _, is_taken = outer.apply(self.states[fragment])
             assert is_taken

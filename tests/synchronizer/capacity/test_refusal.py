@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 
@@ -123,8 +122,6 @@ async def test_learner_ends_with_the_refusal_and_the_run_can_still_begin(
             async with training(replica):
                 pass
         assert caught.value.exit_code == EXIT_USAGE
-        released = Path(__file__).parents[2] / "compatibility/ec0a359/surface.json"
-        assert caught.value.reason in released.read_text(), "release 0.1.0 knows it"
         assert not (tmp_path / "run.json").exists()
         monkeypatch.setattr(machine, "memory_limit", lambda: GB)
         for number in list(replica.shards):

@@ -37,7 +37,7 @@ async def test_leader_exports_the_work_and_the_machine_of_each_shard(tmp_path):
     async with running(tmp_path, 2) as replica, training(replica) as fleet:
         await fleet.rounds(NUM_FRAGMENTS)
         scrape = Scrape(replica)
-        assert scrape("diloco_shards") == scrape("diloco_owners") == 2
+        assert scrape("diloco_shards") == 2
         held = [scrape("diloco_shard_parameters", shard=x) for x in "01"]
         assert sum(held) == replica.engine.layout.num_parameters
         for x in "01":

@@ -237,13 +237,12 @@ async def test_recovery_outlasts_h_global_steps() -> None:
         assert recipient.data == STATE
 
 
-@pytest.mark.parametrize("accepts_waiting", [True, False])
-async def test_only_a_recipient_that_accepts_them_gets_keep_alives(accepts_waiting: bool) -> None:
+async def test_a_recipient_gets_keep_alives_while_the_donor_copies() -> None:
     async with serving(**recovering()) as fleet:
         (a,) = await trained(fleet, "a")
         object.__setattr__(fleet.engine.deps.settings, "heartbeat_interval_s", 0.01)
         x = await fleet.learner("x")
-        call = fleet.stub.Recover(iter([hello(x, accepts_waiting=accepts_waiting)]))
+        call = fleet.stub.Recover(iter([hello(x)]))
         asked = await a.expect("donate")
         assert asked.accepts_pending
         donor = fleet.stub.Recover()
@@ -259,7 +258,7 @@ async def test_only_a_recipient_that_accepts_them_gets_keep_alives(accepts_waiti
         for message in (offer(a, asked), *chunks(STATE)):
             await donor.write(message)
         kinds = [message.WhichOneof("kind") async for message in call]
-        assert kinds[0] == ("waiting" if accepts_waiting else "header")
+        assert kinds[0] == "waiting"
         assert [x for x in kinds if x != "waiting"] == ["header"] + ["chunk"] * len(chunks(STATE))
 
 

@@ -12,8 +12,6 @@ from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.v1 import (
-    owner_pb2,
-    owner_pb2_grpc,
     shard_pb2,
     shard_pb2_grpc,
     synchronizer_pb2_grpc,
@@ -165,14 +163,6 @@ async def test_mutated_calls_are_answered_or_refused_and_rounds_continue(tmp_pat
     assert log.lines == []
     assert {OK, "MALFORMED", "NOT_ASKED", "NOT_LEADING"} <= codes
     assert "INTERNAL" not in codes
-
-
-async def test_owner_of_release_0_1_0_is_told_to_wait():
-    async with serving() as fleet, fleet.channel("owner") as channel:
-        call = owner_pb2_grpc.OwnerServiceStub(channel).Own(iter([owner_pb2.OwnRequest()]))
-        assert (await call.read()).HasField("challenge")
-        error = await refusal(call.read())
-    assert (error.reason, error.entry.retry) == (Reason.NOT_LEADING, True)
 
 
 async def test_synchronizer_that_is_listed_as_a_shard_says_so():

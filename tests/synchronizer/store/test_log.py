@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.values.versions import DigestKind
 from synchronizer_server.store import DiskStore
 from synchronizer_server.store.logs import at_once
 from tests.support.synchronizer.store_faults import open_disk
@@ -181,9 +180,7 @@ def test_state_at_rebuilds_the_retained_versions_and_no_others(make):
         for fragment in range(NUM_FRAGMENTS):
             for record in made[-3:]:
                 version, state = record.versions[fragment], state_of(record)[fragment]
-                for kind in DigestKind:
-                    found = store.state_at(fragment, replace(version, digest=state.digest(kind)))
-                    assert bits({0: found}) == bits({0: state})
+                assert bits({0: store.state_at(fragment, version)}) == bits({0: state})
         for record in made[:-3]:
             with pytest.raises(DilocoError, match="STALE_BASE"):
                 store.state_at(2, record.versions[2])
