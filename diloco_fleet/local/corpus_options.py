@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from decoupled_diloco.config.fields import toml_value
 from decoupled_diloco.config.loading import CommandT, click_options
 from decoupled_diloco.errors import Reason, UsageError
-from diloco_fleet.local.settings import FleetSettings, Resolved, read_stored, stored_fleet
+from diloco_fleet.local.settings import FleetSettings, Resolved, read_values, stored_fleet
 from learner_client.train.settings import TrainSettings
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def as_prepared(resolved: Resolved, stored: Path, info: CorpusInfo) -> Resolved:
     if stored.is_file():
         fleet = stored_fleet(stored)
         used = {("fleet", name): getattr(fleet, name) for name in _OF_FLEET}
-        trainer = read_stored(stored, "trainer")
+        trainer = read_values(stored, "trainer")
         used["trainer", "tokenizer"] = trainer.get("tokenizer", resolved.trainer.value.tokenizer)
     elif sources and sources != info.sources:
         used["fleet", "data"] = info.sources

@@ -382,7 +382,7 @@ class _Sources:
     def kept(self, section: str) -> dict[str, object]:
         """Returns the stored settings of a section that no other source replaces."""
         given = self.given(section) | self.unkept
-        values = read_stored(self.stored, section)
+        values = read_values(self.stored, section)
         return {
             x.name: parse_value(x, values[x.name], f"{self.stored}, [{section}] {x.name}")
             for x in settings_of(SECTIONS[section])
@@ -392,15 +392,11 @@ class _Sources:
     def given(self, section: str) -> set[str]:
         """Returns the settings of a section that a flag, a variable or the user's file gives."""
         names = (x.name for x in settings_of(SECTIONS[section]))
-        return {*filter(self.overrides_files, names), *_read(self.file, section)}
+        return {*filter(self.overrides_files, names), *read_values(self.file, section)}
 
     def overrides_files(self, name: str) -> bool:
         """Whether a flag or a variable gives a setting."""
         return self.flags.get(name) not in (None, ()) or ENV_PREFIX + name.upper() in self.environ
-
-
-def _read(file: Path | None, section: str) -> dict[str, object]:
-    return read_section(file, section, SECTIONS[section], SECTIONS) if file else {}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -410,8 +406,8 @@ class _StoredFleetSettings(FleetSettings):
     owners: int = setting(0, "one less than the shards", Group.SHARDS, bounds=(0, MAX_SHARDS - 1))
 
 
-def read_stored(file: Path | None, section: str) -> dict[str, object]:
-    """Reads a section of a run folder's ``config.toml``, of any release, with today's names.
+def read_values(file: Path | None, section: str) -> dict[str, object]:
+    """Reads a section of a file, such as any release's ``config.toml``, with today's names.
 
     Raises:
         UsageError: as `read_section`.
@@ -470,7 +466,7 @@ def resolve(
         run = _load("run", sources, implied, replaced)
         notes = (*notes, 'run.outer_optimizer = "isoloco"  (for the shipped trainer)')
     # A file from before release 0.6.0 has no recipe, and gives all the settings that decide it.
-    is_stored = "outer_optimizer" in read_stored(stored, "run") and "recipe" not in sources.given(
+    is_stored = "outer_optimizer" in read_values(stored, "run") and "recipe" not in sources.given(
         "run"
     )
     recipe = describe_recipe(run, begun or ({"recipe": run.value.recipe} if is_stored else {}))
@@ -497,7 +493,7 @@ def _load_run(
         return load_with_recipe(lambda x: _load("run", chosen, {**implied, **x}, replaced), begun)
 
     run = load(sources)
-    if outdated := find_outdated(read_stored(sources.stored, "run"), run.value.recipe):
+    if outdated := find_outdated(read_values(sources.stored, "run"), run.value.recipe):
         return load(dataclasses.replace(sources, unkept=sources.unkept | outdated))
     return run
 
@@ -543,7 +539,7 @@ def _replaced_length(sources: _Sources) -> frozenset[str]:
     The first source with a length decides its unit, so a flag replaces a file's length in any unit.
     """
     variables = {name.removeprefix(ENV_PREFIX).lower(): x for name, x in sources.environ.items()}
-    files = _read(sources.file, "run"), read_stored(sources.stored, "run")
+    files = read_values(sources.file, "run"), read_values(sources.stored, "run")
     for values in (sources.flags, variables, *files):
         has_steps = values.get("total_global_steps") is not None
         if values.get("total_tokens") not in (None, 0, "0"):
@@ -581,7 +577,7 @@ def resolve_resumed(
     Raises:
         UsageError: as `resolve`, or CONFIG_CONFLICT for another run's id.
     """
-    run_id = str(read_stored(stored, "run").get("run_id", stored.parent.name))
+    run_id = str(read_values(stored, "run").get("run_id", stored.parent.name))
     begun = begun_in(RunFiles(stored.parent))
     resolved = resolve(flags, environ, file, default_run_id=run_id, stored=stored, begun=begun)
     if resolved.run.value.run_id != run_id:
@@ -642,7 +638,7 @@ def _absolute(location: Path | Url | None) -> Path | Url | None:
 
 def _refuse_trainer_settings(fleet: Loaded[FleetSettings], sources: _Sources) -> None:
     """Refuses, by name, the settings that a user's command would silently ignore."""
-    in_files = read_stored(sources.stored, "trainer") | _read(sources.file, "trainer")
+    in_files = read_values(sources.stored, "trainer") | read_values(sources.file, "trainer")
     given = [as_written(name, "file", "trainer") for name in in_files]
     of_run = {x.name for x in settings_of(RunSettings)}
     for name in (x.name for x in settings_of(TrainSettings) if x.name not in of_run):
@@ -671,7 +667,7 @@ def _load_trainer(
 ) -> tuple[Loaded[TrainSettings], tuple[str, ...]]:
     """Loads the trainer's section; also returns notes for the user."""
     num_steps = run.total_global_steps or TrainSettings().total_global_steps
-    in_file = _read(sources.file, "trainer")
+    in_file = read_values(sources.file, "trainer")
     followed = _followed(sources.file, run)
     if "total_global_steps" not in in_file:
         followed = _followed(sources.stored, run).difference(in_file)
@@ -731,7 +727,7 @@ def _followed(file: Path | None, run: RunSettings) -> frozenset[str]:
     """
     if file is None or not run.total_global_steps:
         return frozenset()
-    in_file = {section: _read(file, section) for section in ("run", "trainer")}
+    in_file = {section: read_values(file, section) for section in ("run", "trainer")}
     # A schedule that was spread over tokens had the run's length too.
     before = in_file["trainer" if in_file["run"].get("total_tokens") else "run"].get(
         "total_global_steps"
@@ -756,7 +752,7 @@ def _load(
 ) -> Loaded[Any]:
     """Loads one section. ``implied`` overrides defaults and the files' ``followed`` values."""
     kept = sources.kept(section)
-    in_files = kept | _read(sources.file, section)
+    in_files = kept | read_values(sources.file, section)
     missing = {
         name: value
         for name, value in implied.items()

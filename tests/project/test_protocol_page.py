@@ -13,8 +13,10 @@ import pytest
 import zstandard
 
 from decoupled_diloco.codecs import codec_names, get_codec
+from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout import Role, Strategy, TensorSpec, build_layout
+from decoupled_diloco.v1 import synchronizer_pb2
 from tests.support.documents import blocks, page
 
 PAGE = page("protocol")
@@ -23,18 +25,13 @@ SCHEMAS = [
     for path in (Path(__file__).parents[2] / "protos/decoupled_diloco/v1").glob("*.proto")
 ]
 MESSAGES = {name: x for schema in SCHEMAS for name, x in schema.message_types_by_name.items()}
-HANDSHAKES = re.compile(
-    r"Join\w+|(Report|Recover|Relay|Replicate)Hello|ReplicateRun|WatchRequest|ShardInfo"
-)
-NO_CAPABILITIES = {
+NO_OPTIONS = {
     "JoinRequest": {"relays_claim"},
-    "JoinResponse": {"seed", "is_recipe_default"},
-    "WatchRequest": {"fetches", "asks_for_stripes", "asks_for_seed", "ends_cut"},
+    "ReportHello": set(),
+    "WatchRequest": {"asks_for_stripes", "asks_for_seed", "ends_cut"},
     "RecoverHello": {"donor", "pending"},
-    "OfferBuffersResponse": {"needs_payload"},
-    "ShardInfo": {"has_rounds", "has_c_kernels"},
 }
-"""Flags that select an operation, report a state, or are no longer read."""
+"""A learner's opening messages, with the flags that select an operation or report a state."""
 
 
 def names_in(text):
@@ -55,12 +52,15 @@ def test_the_page_lists_exactly_the_calls_of_each_service():
     assert table_under("Calls") == {x.name: set(x.methods_by_name) for x in services}
 
 
-def test_the_page_lists_exactly_the_capabilities():
-    table = table_under("Capabilities")
-    for name in {*table, *filter(HANDSHAKES.fullmatch, MESSAGES)}:
+def test_the_page_lists_exactly_the_options():
+    table = table_under("Options")
+    assert table.keys() <= NO_OPTIONS.keys()
+    for name, others in NO_OPTIONS.items():
         fields = MESSAGES[name].fields
         flags = {x.name for x in fields if x.type == x.TYPE_BOOL or x.name.startswith("max_")}
-        assert table.get(name, set()) == flags - NO_CAPABILITIES.get(name, set()), name
+        always_set = with_flags(getattr(synchronizer_pb2, name)()).ListFields()
+        flags -= {field.name for field, _ in always_set}
+        assert table.get(name, set()) == flags - others, name
 
 
 @pytest.mark.parametrize("name", ["ReportResponse", "WatchResponse"])

@@ -80,7 +80,7 @@ class MistakeMonitor:
         """Handles a change of a learner's membership state."""
         name = change.learner_id
         state = self._state
-        # A learner without signals gives this reason after SIGTERM too; see `compat.learners`.
+        # A learner that has sent no signals has not shown how its script began.
         has_ended = change.reason == SCRIPT_ENDED and name in self._openings
         self._rates.forget(name)
         self._steps_without_tokens.pop(name, None)

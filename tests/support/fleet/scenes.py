@@ -19,7 +19,8 @@ def status() -> admin_pb2.GetStatusResponse:
             accepted=40, dropped=1, refused=1, last_reason="TOO_LATE",
         ),
         admin_pb2.LearnerStatus(learner_id="learner-10", state="gone", local_step=7),
-        admin_pb2.LearnerStatus(learner_id="learner-2", state="live", loss=2.445, recent_loss=2.445),
+        admin_pb2.LearnerStatus(learner_id="learner-2", state="live", loss=2.445,
+                                recent_loss=2.445),
     ]  # fmt: skip
     return admin_pb2.GetStatusResponse(
         run_id="amber",
@@ -52,7 +53,7 @@ def scene(**values: object) -> Scene:
         "phase": "running",
         "status": status(),
         "eta_s": 95.0,
-        "evaluation": Evaluation(time=1.0, global_step=150, loss=2.71828, recent_loss=2.71828),
+        "evaluation": Evaluation(time=1.0, global_step=150, loss=2.71828),
         "processes": {"learner-0": ("running", 2), "learner-3": ("waiting", 1)},
         "pages": ("http://127.0.0.1:6/", "http://127.0.0.1:7/"),
     }
