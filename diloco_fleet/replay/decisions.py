@@ -42,8 +42,7 @@ def replay_decisions(tape: Iterable[TapeRecord]) -> Decided:
 
     Raises:
         DilocoError: REPLAY_DIVERGED at the first effect that differs; NOT_REPLAYABLE if the tape is
-            not of level full, has a gap or is from another release;
-            any error from reading the tape.
+            not of level full, has a gap or is from another release; any error from reading it.
     """
     decided = Decided()
     _feed(tape, decided)

@@ -1,14 +1,21 @@
 """Decides when a pulled push is late.
 
-Time for which the leader holds a push, waiting for staging room or validation, never counts.
+A pull starts the push's clock. The learner may then report that it is preparing the push, sends the
+header, and streams the bytes. Each of these is *progress*. Before the leader reads the bytes, it
+reserves memory for them, called *staging room*, of which it has ``max_staged_mb``. The leader
+*holds* a push that waits for room, for validation or for a relay, and the clock stands still.
 
-- A push that shows no progress at all gets its adaptive limit, `Pace.push_limit_s`.
+No deadline is computed until a push has outlasted its adaptive limit, `Pace.push_limit_s`. Its
+round is then *overdue*, and `PushHandler.drop_late` asks this module again after every event that
+could move a deadline:
+
+- A push that shows no progress at all gets only its adaptive limit.
 - A push that the quorum still needs is late only after ``push_timeout_s`` without progress. The
   scheduler pulls other learners meanwhile, so endless progress cannot hold the round.
 - Once the round has its quorum, a push gets its adaptive limit or twice the time that the quorum's
   slowest push took, whichever is longer. Progress does not extend that.
 - A push that occupies staging room while another learner waits for room is dropped once its *turn*,
-  a generous time limit, is over.
+  a generous time limit, is over. Otherwise one trickling push could keep out all that would arrive.
 """
 
 from __future__ import annotations
@@ -50,13 +57,14 @@ class PushDeadlines:
         """Returns the deadline of each pending push, by learner id."""
         times_s = round_.transfers_s[: self.state.quorum]
         quorum_s = max(times_s) if len(times_s) == self.state.quorum else None
-        found = {k: self._of_push(x, quorum_s) for k, x in round_.pending.items()}
+        found = {name: self._of_push(push, quorum_s) for name, push in round_.pending.items()}
         if (wanted_since := self._room_wanted_since()) is not None:
             usual_s = _TIMES_THE_USUAL_TURN * (self.usual_transfer_s() or 0.0)
             # The turn doubles so that a push of any size eventually fits, even the very first.
             turn_s = max(self.state.settings.push_timeout_s, usual_s) * 2.0**round_.num_turns_ended
             message = f"kept other learners waiting for staging room for {turn_s:.2f} s"
             for learner_id, pending in round_.pending.items():
+                # A turn begins only when a learner waits. Until then, the room is not missed.
                 at = max(pending.staging_since, wanted_since) + turn_s
                 if pending.is_receiving and at < found[learner_id].at:
                     found[learner_id] = Deadline(at, message, ends_turn=True)
@@ -65,12 +73,14 @@ class PushDeadlines:
     def usual_transfer_s(self) -> float | None:
         """The median transfer time of the learners that have contributed; None without any."""
         learners = self.state.roster.taking_part()
-        times_s = [x.transfer_s for x in learners if x.num_accepted and x.transfer_s is not None]
+        measured = (learner.transfer_s for learner in learners if learner.num_accepted)
+        times_s = [transfer_s for transfer_s in measured if transfer_s is not None]
         return statistics.median_low(times_s) if times_s else None
 
     def _of_push(self, pending: Pending, quorum_s: float | None) -> Deadline:
+        """``quorum_s`` is the time of the quorum's slowest push; None without a quorum."""
         if pending.held_for:
-            return Deadline(math.inf, "")
+            return Deadline(math.inf, "")  # The end of the hold is an event, which sets a new one.
         if pending.progressed_at is None:
             return _after(pending, pending.limit_s)
         timeout_s = self.state.settings.push_timeout_s
@@ -82,13 +92,14 @@ class PushDeadlines:
 
     def _room_wanted_since(self) -> float | None:
         """Since when a learner without any staging room has been waiting for some, seconds."""
-        pushes = [x for round_ in self.state.rounds for x in round_.pending.items()]
-        waiting = [(k, x.held_since) for k, x in pushes if x.held_for == WAIT_FOR_ROOM]
+        pushes = [pulled for round_ in self.state.rounds for pulled in round_.pending.items()]
+        waiting = [(name, push) for name, push in pushes if push.held_for == WAIT_FOR_ROOM]
         if not waiting:
             return None
         # Ignore learners that already hold room. They may just be at their own limit, max_peer_mb.
-        has_room = {k for k, x in pushes if x.header is not None and x.held_for != WAIT_FOR_ROOM}
-        return min((since for k, since in waiting if k not in has_room), default=None)
+        has_room = {name for name, push in pushes if push.header and push.held_for != WAIT_FOR_ROOM}
+        since = (push.held_since for name, push in waiting if name not in has_room)
+        return min(since, default=None)
 
 
 def _after(pending: Pending, limit_s: float) -> Deadline:

@@ -1,7 +1,20 @@
 """Decides which pushes are staged, accepted, dropped or refused.
 
-A refused push never affects a sum, because a push is accumulated only after it has been staged,
-validated and accepted.
+The scheduler's pull makes a learner *pending* in a round. Its push then goes through these steps:
+
+1. `PushHandler.on_opened` checks the header, and lets the shell receive the bytes.
+2. `PushHandler.on_progressed` and `PushHandler.on_held` move its deadline; see `push_deadlines`.
+3. The shell validates the complete push. `PushHandler.on_staged` then checks its norm, clamps its
+   counters, and accepts it. Behind a relay, it is only weighed here, and accepted together with
+   the site's other pushes in `PushHandler.on_sum_staged`.
+
+At any point before that, the learner can be taken out of the round. A *dropped* push was valid but
+is not wanted, and a *refused* one was wrong. Neither affects a sum, because the shell accumulates a
+push only after it is accepted.
+
+Pushes use other connections than pulls and reports, and learners resend them. An event may thus
+arrive late, twice, or after its round has ended. The first answer for each key is remembered and
+repeated, so that the learner and the leader agree on which steps are merged.
 """
 
 from __future__ import annotations
@@ -87,6 +100,7 @@ class PushHandler:
         """Handles a header. Returns True if the push is staged, False if it is answered."""
         key = event.key
         if (first := self._answers.get(key)) is not None:
+            # The learner has lost our answer, or we dropped it before its header arrived.
             self.settle(key, first)
             return False
         round_, pending = self._find_pending(key)
@@ -104,6 +118,7 @@ class PushHandler:
             remove = self._take_out if pending.is_pulled_again else self.drop
             remove(round_, key.learner_id, _refused(Reason.MALFORMED, message))
             return False
+        # Sending the same header again is no progress, or retries could go on for ever.
         if pending.header is None:
             pending.progressed_at = pending.staging_since = self.state.now
         pending.header = event
@@ -128,6 +143,7 @@ class PushHandler:
         _, pending = self._find_pending(event.key)
         if pending is None or pending.header is None:
             return
+        # A push that is sent again starts at 0, and progresses only beyond its earlier attempt.
         if event.staged_bytes > pending.staged_bytes:
             pending.staged_bytes = event.staged_bytes
             pending.progressed_at = self.state.now
@@ -141,7 +157,7 @@ class PushHandler:
         """
         key = event.key
         if key in self._answers:
-            return False
+            return False  # It was dropped during its validation, or a second copy has completed.
         round_, pending = self._find_pending(key)
         if round_ is None or pending is None or sender is None:
             self.settle(key, self._not_wanted(key))
@@ -178,7 +194,7 @@ class PushHandler:
             round_, pending = self._find_pending(key)
             sender = self.state.roster.current(key.learner_id, key.incarnation)
             if round_ is None or pending is None or pending.weighed is None or sender is None:
-                return
+                return  # The dropped push is part of the sum, and cannot be taken out of it.
             pushes.append((round_, sender, *pending.weighed))
         for push in pushes:
             self._accept(*push, now)
@@ -227,6 +243,7 @@ class PushHandler:
 
     def on_failed(self, event: PushFailed) -> None:
         """Handles a push that was invalid or did not arrive."""
+        # One copy of a push can fail after another was accepted, and the first answer stands.
         if event.key in self._answers:
             return
         make = _refused if event.refused else dropped
@@ -298,15 +315,16 @@ class PushHandler:
         for learner_id in list(round_.pending):
             self.drop(round_, learner_id, SUM_LOST)
         published = self.state.lineage.current(fragment).global_step
-        for learner_id, x in round_.accepted.items():
+        for learner_id, push in round_.accepted.items():
             learner = self.state.roster.find(learner_id)
             assert learner is not None, "the roster forgets no learner"
             learner.num_accepted = max(learner.num_accepted - 1, 0)
-            learner.merged_steps[fragment] = x.local_step - x.num_steps
+            learner.merged_steps[fragment] = push.local_step - push.num_steps
             # Its base includes all its earlier contributions, or it would have been refused.
-            self.state.lineage.contribute(fragment, learner_id, min(x.base.global_step, published))
+            contributed = min(push.base.global_step, published)
+            self.state.lineage.contribute(fragment, learner_id, contributed)
             round_.dropped[learner_id] = SUM_LOST.reason
-            self._remember(PushKey(learner_id, x.incarnation, step, fragment), SUM_LOST)
+            self._remember(PushKey(learner_id, push.incarnation, step, fragment), SUM_LOST)
         round_.accepted.clear()
         round_.transfers_s.clear()
 
@@ -423,6 +441,7 @@ class PushHandler:
         state.scale.observe(fragment, name, norm, header.num_steps)
         state.quarantine.accepted(name)
         state.lineage.contribute(fragment, name, global_step)
+        # The fragment's previous update may not have reached the learner when it made its copy.
         rebase = header.base.digest != state.lineage.current(fragment).digest
         self._remember(key, _ACCEPTED_BEFORE)
         state.effects.append(AcceptPush(key, weight, rebase))
@@ -494,6 +513,7 @@ class PushHandler:
                     Reason.STALE_BASE,
                     f"base {event.base} is no longer retained; the current version is {ours}",
                 )
+        # A fragment can be pulled again before the learner has applied its previous update.
         if lineage.contributed_since(key.fragment, key.learner_id, event.base):
             return _refused(
                 Reason.ALREADY_MERGED,

@@ -1,8 +1,16 @@
 """Learner recovery: copying inner state from a donor to a recipient (paper 7.2).
 
-The shell relays the bytes. This module chooses the donor, limits each donor to one recipient at a
-time, and replaces a donor that fails. A recovery may take any time, and is late only when it
-stops making progress.
+The shell relays the bytes, and this module takes each recovery through its `Phase`:
+
+1. CHOOSING: the recipient has asked. It waits here while all possible donors are busy, because a
+   donor serves one recipient at a time.
+2. ASKED: the donor copies its state, at a step at which it has the recipient's versions.
+3. SENDING: the bytes pass from the donor to the recipient.
+4. DELIVERING: the donor has sent everything and is free. The recovery ends when the recipient has
+   read the rest.
+
+A recovery may take any time, and is late only when it stops making progress. If the donor is at
+fault, the recovery returns to CHOOSING, for up to `MAX_DONORS`. If the recipient is, it ends.
 
 Behind a relay, only a site's first learner fetches the state over the site's link. The others wait,
 and then recover from that learner.
@@ -150,6 +158,7 @@ class RecoveryTracker:
     # -- events --------------------------------------------------------------------------------
 
     def _asked(self, event: ev.RecoveryAsked, now: float) -> None:
+        # The learner may notice a broken stream, and ask again, before the shell notices it.
         for other in list(self._recoveries.values()):
             if other.learner_id == event.learner_id:
                 self._end(other, Reason.RECOVERY_VOID, "the learner asked again")
@@ -168,7 +177,7 @@ class RecoveryTracker:
     def _progressed(self, event: ev.DonationProgressed, now: float) -> None:
         recovery = self._recoveries.get(event.recovery_id)
         if recovery is None or not _is_donor(recovery, event.learner_id):
-            return
+            return  # A donor that was dropped may still have bytes on their way.
         recovery.due_at = now + self._limit_s(event.learner_id)
         if event.is_copying:
             recovery.is_copying = True
@@ -197,6 +206,7 @@ class RecoveryTracker:
         if refusal is not None:
             self._end(recovery, *refusal)
         elif recovery.donor is not None and recovery.is_blocked and now >= recovery.due_at:
+            # This precedes `_check_donor`, which would blame the donor for the same standstill.
             self._end(recovery, Reason.NO_PROGRESS, f"{recovery.learner_id} stopped reading")
         else:
             return False
@@ -204,7 +214,7 @@ class RecoveryTracker:
 
     def _check_donor(self, recovery: Recovery, now: float) -> None:
         if recovery.donor is None or recovery.phase is Phase.DELIVERING:
-            return
+            return  # A donor that dies after its last byte has done its job.
         learner = self._state.roster.current(*recovery.donor)
         if learner is None or not learner.live:
             self._drop_donor(recovery, Reason.LEARNER_GONE, "the donor is no longer live")
@@ -220,6 +230,7 @@ class RecoveryTracker:
         near = [x for x in able if recovery.site and x.site == recovery.site]
         recovery.neighbour = "" if near else self._coming_neighbour(recovery.site)
         free = [x for x in near or able if not self._gives(x.learner_id)]
+        # The recovery stays in CHOOSING, and the next `advance` tries again.
         if recovery.neighbour or not free:
             return
         donor = min(free, key=lambda x: self._rank(x, recovery))

@@ -1,7 +1,19 @@
 """The roster: which learners exist, which are live, and which are fresh.
 
-Heartbeats keep a learner live, but only step reports make it fresh. All times come from the
-synchronizer's monotonic clock and are passed in.
+Each join grants a new incarnation, with a new `Learner` that replaces the id's previous one. The
+roster never forgets an id. An incarnation moves through these states:
+
+- JOINED until it opens its report stream, and LIVE from then on. Rounds count only live learners.
+- DISCONNECTED when the stream breaks, or GONE after a heartbeat timeout of silence. A new stream
+  makes it live again, unless it has lost its data leases meanwhile.
+- LEFT when it says goodbye, or DRAINED if an operator had asked it to. Only a join follows these.
+
+A new leader restores the learners from the last record. Those that were alive until the failover
+are EXPECTED, and its first round waits for them. Each must join again, because an incarnation
+belongs to one term.
+
+Heartbeats keep a learner live, but only step reports make it *fresh*, which means that it has
+stepped since its last pull. All times come from the synchronizer's monotonic clock.
 """
 
 from __future__ import annotations
@@ -215,6 +227,7 @@ class Roster:
         unmerged work and rejoin.
         """
         known = self._learners.get(learner_id)
+        # A later incarnation than ours was granted by a leader that died before recording it.
         if known is None or known.incarnation < incarnation:
             return Reason.UNKNOWN_LEARNER, f"{learner_id[:40]} has not joined; join again"
         if known.incarnation > incarnation:
@@ -373,7 +386,8 @@ class Roster:
             # The user may have loaded an older checkpoint. An incarnation's first step counts.
             learner.asked_step = min(learner.asked_step, event.local_step - 1)
         elif event.local_step <= learner.local_step:
-            return None
+            return None  # A new stream repeats a report that the broken one had delivered.
+        # The first report of a stream has no interval, because the gap includes the outage.
         if learner.reported_at is not None:
             interval = _duration_of(event, now - learner.reported_at, learner.step_s)
             learner.last_step_s = interval / event.num_steps

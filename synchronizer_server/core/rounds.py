@@ -1,5 +1,10 @@
 """A round, which is the work for one global step, and its state transitions.
 
+A round is COLLECTING until it has a quorum, in GRACE while it waits for the other learners, and
+PULLING until each pulled learner is accepted or dropped. The shell then computes the outer step
+(MERGING). The round waits for its turn (MERGED), is written and replicated (PERSISTING), and is
+PUBLISHED. `scheduler` decides when each transition happens.
+
 The transition table is the specification: any pair that it lacks is illegal.
 """
 
@@ -59,17 +64,21 @@ TRANSITIONS: Final[dict[tuple[RoundState, RoundInput], RoundState]] = {
     (RoundState.SUSPENDED, RoundInput.ABANDON): RoundState.ABANDONED,
     (RoundState.SUSPENDED, RoundInput.ROLL_BACK): RoundState.MERGING,
     (RoundState.GRACE, RoundInput.GRACE_OVER): RoundState.PULLING,
+    # A learner or a shard was lost after the quorum was counted.
     (RoundState.GRACE, RoundInput.QUORUM_LOST): RoundState.COLLECTING,
     (RoundState.GRACE, RoundInput.EARLIER_COLLECTS): RoundState.SUSPENDED,
     (RoundState.GRACE, RoundInput.ABANDON): RoundState.ABANDONED,
     (RoundState.GRACE, RoundInput.ROLL_BACK): RoundState.MERGING,
+    # Pulled learners declined or failed. This suspends a later round that collects by now.
     (RoundState.PULLING, RoundInput.TOO_FEW_ACCEPTED): RoundState.COLLECTING,
     (RoundState.PULLING, RoundInput.FULL): RoundState.MERGING,
     (RoundState.PULLING, RoundInput.ROLL_BACK): RoundState.MERGING,
     (RoundState.MERGING, RoundInput.MERGED): RoundState.MERGED,
+    # A shard died with its part of the sum. No learner knows yet that its push was accepted.
     (RoundState.MERGING, RoundInput.SUM_LOST): RoundState.PULLING,
     (RoundState.MERGED, RoundInput.IN_TURN): RoundState.PERSISTING,
     (RoundState.PERSISTING, RoundInput.PERSISTED): RoundState.PUBLISHED,
+    # The merged result is kept, and only the write is repeated.
     (RoundState.PERSISTING, RoundInput.PERSIST_FAILED): RoundState.MERGED,
 }
 
@@ -132,6 +141,7 @@ class Pending:
         """Stops the push's clock for a cause, or restarts it if the cause is empty."""
         if self.held_for:
             self.held_s += now - self.held_since
+            # The learner could not progress during the hold, so its silence starts anew.
             self.progressed_at = self.staging_since = now
         self.held_for = cause
         self.held_since = now

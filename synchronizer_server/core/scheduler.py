@@ -1,4 +1,21 @@
-"""Advances rounds through opening, quorum, grace window, pulling and commit."""
+"""Advances rounds through opening, quorum, grace window, pulling and commit.
+
+The core calls `Scheduler.advance` after every event that may decide something. It applies the
+transitions of `rounds` until none is possible. An undisturbed round goes through these steps:
+
+1. It opens when its time has come, no other round collects, and fewer than tau are in flight.
+2. It collects until K learners have reported a step that can serve it.
+3. It waits for the others until the grace window ends, or until all have reported.
+4. It pulls all that can serve it. The next round may now open, so the remaining steps overlap.
+5. `PushHandler` accepts or drops each push. With K accepted, the shell gets `MergeRound`.
+6. The shell answers with `RoundMerged`. Once all earlier rounds are published, the round settles
+   the learners' work and data, and the shell gets `PersistRound`.
+7. The shell answers with `RoundPersisted`, and the round is published.
+
+A round never gives up its global step, because that would leave a gap in the commits. If it loses
+its quorum in step 3, or accepts too few in step 5, it goes back to step 2 and keeps what it has
+accepted. Only the newest rounds are ever abandoned, when the run ends or the leader drains.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +90,7 @@ class Scheduler:
         if active is None:
             return self._try_open(now)
         if state.shards_problem:
+            # A push sent now could not be summed, so the round waits as if it had no quorum.
             if is_in_grace := active.state is RoundState.GRACE:
                 active.move(RoundInput.QUORUM_LOST)
             return is_in_grace
@@ -83,7 +101,8 @@ class Scheduler:
     def _summary(self, round_: Round) -> RoundSummary:
         """Builds the summary to persist, and settles the learners' work and data."""
         state = self.state
-        if round_.persisted_as is None:  # not again after a failure to persist
+        # A retry after a failed write comes here again, and must not count the work twice.
+        if round_.persisted_as is None:
             state.account.on_commit(round_)
         if state.data is not None:
             round_.merged_data += state.data.settle(
@@ -103,6 +122,9 @@ class Scheduler:
             if oldest is None:
                 oldest = round_
             elif round_.state is not RoundState.SUSPENDED:
+                # The earlier round had pulled when this one opened, but accepted too few. A step
+                # serves the round that pulls it, so this one could take every step that the earlier
+                # one needs, and yet could never commit before it.
                 round_.move(RoundInput.EARLIER_COLLECTS)
         if oldest is not None and oldest.state is RoundState.SUSPENDED:
             oldest.move(RoundInput.RESUMED)
@@ -213,6 +235,7 @@ class Scheduler:
         round_.startup = (round_.startup and first) or self.state.pace.step_s is None
         if first:
             round_.quorum_s = now - round_.opened_at
+            # A startup round also waits for processes to start, which is not the fleet's pace.
             if not round_.startup:
                 self.state.pace.observe_quorum(round_.quorum_s)
         round_.quorum_at = now
@@ -318,6 +341,8 @@ class Scheduler:
             pending = round_.pending[name] = Pending(incarnation, now, limit_s, now + limit_s)
             pending.is_hurried = limit_s < usual_s
             pending.is_pulled_again = round_.dropped.pop(name, None) is not None
+            # If this round has dropped the learner before, its new push has the same key, and must
+            # not get the earlier answer.
             self.pushes.forget((name, incarnation, step, fragment))
             state.effects.append(SendPull(name, incarnation, step, fragment))
 
@@ -351,6 +376,7 @@ class Scheduler:
         if order is None or round_.accepted or not free:
             return False
         del state.roll_backs[round_.fragment]
+        # Rounds of this fragment were published after the order, and have displaced the target.
         if not state.lineage.retains(round_.fragment, order.target):
             message = f"version {order.target} of fragment {round_.fragment} is no longer retained"
             state.effects.append(RollBackFailed(fragment=round_.fragment, message=message))
@@ -384,6 +410,7 @@ class Scheduler:
                 MergeRound(global_step=round_.global_step, fragment=round_.fragment)
             )
         else:
+            # The accepted pushes stay in the sum. The schedule asks for this fragment again.
             round_.move(RoundInput.TOO_FEW_ACCEPTED)
             self._send_schedule()
 
@@ -398,6 +425,7 @@ class Scheduler:
         """Empties a round so that it collects again. An abandoned round stays abandoned."""
         if (round_ := self.state.round(global_step)) is not None:
             self.pushes.take_back(round_)
+            # With no push pending or accepted, a pulling round collects again at `advance`.
             if round_.state is RoundState.MERGING:
                 round_.move(RoundInput.SUM_LOST)
 

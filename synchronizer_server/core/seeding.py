@@ -1,4 +1,15 @@
-"""Seeding: one learner uploads the initial weights of a run."""
+"""Seeding: one learner uploads the initial weights of a run.
+
+1. The first learner to join becomes the *seeder*, and the answer to its join tells it so.
+2. It pushes every fragment. If it is lost, or stalls while others wait, all its fragments are
+   discarded, because another learner's weights may differ. The next learner to join then seeds.
+3. After the last fragment, the shell persists the seed, and retries until that succeeds. From here
+   on the seeder is no longer needed, and cannot be replaced.
+4. `SeedPersisted` publishes the seed, and rounds can open.
+
+If a learner joins with merged versions before step 3, the run exists but its store is lost. Seeding
+is then forbidden, because it would silently restart the training.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +46,8 @@ class Seeding:
         state = self.state
         if state.seeded or state.seed_persisting or state.seed_forbidden:
             return
+        # If the seeder itself joins again, it starts over. It may be a new process with other
+        # weights.
         if state.seeder is not None and state.seeder[0] != learner_id:
             return
         state.seeder = (learner_id, incarnation)
@@ -108,7 +121,7 @@ class Seeding:
         if state.seed_persisting:
             return state.seed_retry_at
         if state.seeder is None or not self._others_live():
-            return None
+            return None  # A slow seeder is better than none.
         # A seeder is silent while it reads a fragment. The timeout doubles with each stalled
         # seeder, in case every learner needs longer than that.
         return state.seed_progress_at + state.settings.push_timeout_s * 2.0**self._num_stalled
@@ -144,6 +157,7 @@ class Seeding:
         state = self.state
         if self.refusal(event.learner_id, event.incarnation, event.fragment) is not None:
             return
+        # Sending a fragment again is no progress, or a seeder could keep the run waiting for ever.
         if event.fragment not in state.seeded_fragments:
             state.seed_progress_at = now
         state.seeded_fragments.add(event.fragment)

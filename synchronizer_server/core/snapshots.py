@@ -2,8 +2,18 @@
 
 A snapshot is named by its cut S, a committed global step. It consists of round record S, the
 fragments that this record names, and each learner's checkpoint from before any update above S.
-Contributions to later rounds are excluded, so no in-flight messages need to be stored. The
-synchronizer's state alone makes a valid snapshot: a learner that is left out returns as a new one.
+Contributions to later rounds are excluded, so no in-flight messages need to be stored.
+
+1. A snapshot that is due or requested begins as the next round is published. `BeginSnapshot` pins
+   that round, and every live learner that writes checkpoints is *awaited*. Rounds go on.
+2. Each awaited learner becomes *recorded* when it reports its checkpoint, or is *left out* when it
+   is lost or stops making progress.
+3. Once none is awaited, `KeepSnapshot` has the shell write the manifest.
+4. `SnapshotKept` ends the snapshot. So does `SnapshotFailed`, at any point.
+
+After the training, no further round comes, so a snapshot then begins at once and awaits no learner.
+The synchronizer's state alone makes a valid snapshot: a learner that is left out returns as a new
+one.
 """
 
 from __future__ import annotations
@@ -137,6 +147,7 @@ class Snapshots:
         match event:
             case ev.SnapshotWanted():
                 self.wanted = True
+                # At rest, a request repeats a failed snapshot, but not one that is in progress.
                 self._has_tried &= self.pending is not None
             case ev.SnapshotProgressed():
                 self._progressed(event, now)
@@ -158,6 +169,8 @@ class Snapshots:
             if reason is not None:
                 del pending.awaited[learner_id]
                 pending.left_out[learner_id] = reason
+        # A learner can lose its leases after its checkpoint, and another can receive them before
+        # writing its own. After a restore, both would then claim the same samples.
         for learner_id, incarnation in list(pending.recorded.items()):
             if self._has_given_back(learner_id, incarnation):
                 del pending.recorded[learner_id]
@@ -218,9 +231,9 @@ class Snapshots:
     def _recorded(self, event: ev.SnapshotRecorded, now: float) -> None:
         pending = self.pending
         if pending is None or pending.global_step != event.global_step or pending.keeping:
-            return
+            return  # The checkpoint comes too late for its snapshot's manifest.
         if pending.awaited.get(event.learner_id) != event.incarnation:
-            return
+            return  # It was left out meanwhile, or has sent its notice again.
         if event.missing:
             del pending.awaited[event.learner_id]
             pending.left_out[event.learner_id] = event.missing
@@ -234,6 +247,7 @@ class Snapshots:
             return "a later incarnation joined"
         if learner.state.has_left or learner.state is LearnerState.GONE:
             return str(learner.state)
+        # A broken stream alone is no reason, because the learner writes on and reconnects.
         if not learner.live and now >= learner.last_seen_at + self._silence_s:
             return str(learner.state)
         assert self.pending is not None, "asked while one is pending"

@@ -2,6 +2,12 @@
 
 The same core runs in production, in tests and in simulation. It holds no tensors, no sockets, no
 clock and no randomness: the same events at the same times give the same effects.
+
+The shell makes one core per term, and passes it one event at a time. `SynchronizerCore.handle`
+first gives the event to the component that records it. It then lets all components act on the new
+state: learners and leases expire, late pushes are dropped, and rounds, recoveries and snapshots
+advance. The shell executes the effects in order, reports their results as further events, and sends
+a `Tick` if no event comes before `SynchronizerCore.wake_at`.
 """
 
 from __future__ import annotations
@@ -295,7 +301,7 @@ class SynchronizerCore:
     def _on_joined(self, event: ev.LearnerJoined, now: float) -> None:
         before = self.state.roster.find(event.learner_id)
         if before is not None and before.incarnation >= event.incarnation:
-            return
+            return  # A repeated or overtaken join must not fence the incarnation that trains.
         learner = self.state.roster.join(event, now)
         learner.is_late = self.state.finished and event.previous is None
         self.state.account.on_joined(event)
@@ -362,7 +368,7 @@ class SynchronizerCore:
         if learner.state is state or (learner.state.has_left and state is not LearnerState.DRAINED):
             return
         if state is LearnerState.DISCONNECTED and learner.state is LearnerState.GONE:
-            return
+            return  # We closed this stream ourselves, when the learner fell silent.
         self.state.roster.move(learner, state)
         if state.has_left:
             self._data.on_left(learner, self.state.now)

@@ -47,8 +47,8 @@ class DataPositions:
         """Reads the store; blocks. Damage does not stop the run, since learners send theirs again.
 
         Args:
-            restored_term: the term of the last restore. A restore by a release before 0.5.0, or of
-                a snapshot without positions, leaves the discarded rounds' positions in the store.
+            restored_term: the term of the last restore. If the snapshot had no positions, the store
+                still holds those of the discarded rounds.
         """
         try:
             stored = self._deps.committer.store.read_positions()

@@ -367,7 +367,7 @@ class DataTotals:
         issued: samples ever leased, each once per epoch; the sum of the next three.
         merged: samples merged into the model.
         leased: samples on lease and not merged.
-        free: samples that wait for a holder; see `DataRecord.returned`.
+        free: samples that wait for a holder; see `SourceRecord.returned`.
         returned: samples that were ever reclaimed.
     """
 

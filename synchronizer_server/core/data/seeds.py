@@ -48,7 +48,7 @@ class Seeds:
         return seed
 
     def before_wish(self, wish: LeaseWish) -> None:
-        """Closes a source for a learner that never states its script's seed, which may differ."""
+        """Closes a source if a learner already shuffles it by a seed that is not its script's."""
         if wish.source.seed and not wish.script_seed:
             self._open.discard(wish.source.name)
 
