@@ -13,8 +13,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout.in_flight import most_retained
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
-from diloco_fleet.planning.kernel import Kernel
-from diloco_fleet.planning.link import MESSAGE, STEP, TIMER, Pipe
+from diloco_fleet.planning.kernel import MESSAGE, STEP, TIMER, Kernel, Pipe
 from diloco_fleet.planning.model import INNER_STATE_BITS, PARAMETER_BITS, FleetModel
 from diloco_fleet.planning.outages import episodes
 from diloco_fleet.planning.timeline import Interval, Timeline, source

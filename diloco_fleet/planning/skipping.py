@@ -24,7 +24,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout.in_flight import most_retained
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.decisions import Merging, tally
-from diloco_fleet.planning.link import MESSAGE, STEP, TIMER, Pipe
+from diloco_fleet.planning.kernel import MESSAGE, STEP, TIMER, Pipe
 from diloco_fleet.planning.model import FleetModel
 from diloco_fleet.planning.timeline import Floats, Integers, Timeline, on_grid, source
 from synchronizer_server.core.pacing import RECENT_STEPS, Pace, fleet_step_s

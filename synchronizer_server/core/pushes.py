@@ -193,8 +193,9 @@ class PushHandler:
         for key in event.keys:
             round_, pending = self._find_pending(key)
             sender = self.state.roster.current(key.learner_id, key.incarnation)
+            # A push that was dropped meanwhile is part of the sum, and cannot be taken out of it.
             if round_ is None or pending is None or pending.weighed is None or sender is None:
-                return  # The dropped push is part of the sum, and cannot be taken out of it.
+                return
             pushes.append((round_, sender, *pending.weighed))
         for push in pushes:
             self._accept(*push, now)

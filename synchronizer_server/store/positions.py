@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, Self
 
-from decoupled_diloco.storage.records import corrupt, require_keys
+import msgspec
+
+from decoupled_diloco.storage.records import require_keys
 from decoupled_diloco.storage.store_format import STORE_FORMAT, seal, unseal
+from synchronizer_server.core.strict_json import Count, convert, form_of
 
 
 class ShardPosition(NamedTuple):
@@ -19,10 +21,15 @@ class ShardPosition(NamedTuple):
     places: bytes
     restored_places: bytes = b""
 
-    def to_row(self) -> list[int | str]:
-        """Returns JSON values. Empty `restored_places` are left out; see `compat.stores`."""
-        parts = self[1:] if self.restored_places else (self.starts, self.places)
-        return [self.local_step, *(base64.b64encode(x).decode() for x in parts)]
+
+class _Row(NamedTuple):
+    """A shard and its position, as a JSON list with Base64. An empty last field is left out."""
+
+    shard: Count
+    local_step: Count
+    starts: bytes
+    places: bytes
+    restored_places: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +46,11 @@ class Positions:
 
     def encode(self) -> bytes:
         """Returns the bytes of the file."""
-        rows = [[shard, *position.to_row()] for shard, position in sorted(self.shards.items())]
-        return seal({"format": STORE_FORMAT, "term": self.term, "shards": rows})
+        full = (_Row(shard, *position) for shard, position in sorted(self.shards.items()))
+        rows = [row if row.restored_places else row[:-1] for row in full]
+        return seal(
+            {"format": STORE_FORMAT, "term": self.term, "shards": msgspec.to_builtins(rows)}
+        )
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
@@ -50,17 +60,6 @@ class Positions:
             DilocoError: STORE_CORRUPT, STORE_TOO_NEW.
         """
         content = require_keys(unseal(data), {"term", "shards"})
-        try:
-            shards = {
-                _count(shard): ShardPosition(_count(local_step), *map(base64.b64decode, parts))
-                for shard, local_step, *parts in content["shards"]
-            }
-            return cls(_count(content["term"]), shards)
-        except (ValueError, TypeError) as error:
-            raise corrupt(f"its data positions are malformed ({error})") from error
-
-
-def _count(value: object) -> int:
-    if type(value) is not int or not 0 <= value < 1 << 63:
-        raise ValueError("a number is out of range")
-    return value
+        rows = convert(content["shards"], list[_Row], "shards")
+        shards = {row.shard: ShardPosition(*row[1:]) for row in rows}
+        return cls(form_of(int).read(content["term"], "term"), shards)
