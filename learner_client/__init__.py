@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     )
     from learner_client.core.connection import Change, State
     from learner_client.core.leadership import Move
-    from learner_client.data.leased_data import DataStatus, LeasedData, epoch_order
+    from learner_client.data.leased_data import DataStatus, LeasedData
+    from learner_client.data.order import epoch_order
     from learner_client.errors import DilocoError, Reason, UsageError
     from learner_client.evaluator import Evaluator, PublishedCopy
     from learner_client.island.island import Island
@@ -84,7 +85,8 @@ _HOMES = {
     "decoupled_diloco.values.versions": ("Version",),
     "learner_client.core.connection": ("Change", "State"),
     "learner_client.core.leadership": ("Move",),
-    "learner_client.data.leased_data": ("DataStatus", "LeasedData", "epoch_order"),
+    "learner_client.data.leased_data": ("DataStatus", "LeasedData"),
+    "learner_client.data.order": ("epoch_order",),
     "learner_client.errors": ("DilocoError", "Reason", "UsageError"),
     "learner_client.evaluator": ("Evaluator", "PublishedCopy"),
     "learner_client.model.inner_state": ("InnerState", "OptimizerState"),

@@ -538,11 +538,7 @@ class Participant(ABC):
 
     @property
     def settings(self) -> RunSettings:
-        """The run's settings, as received from the synchronizer.
-
-        A leader before release 0.5.0 sends only some. ``settings.unknown`` names the others, which
-        hold their defaults. Reading one of them logs a warning.
-        """
+        """The run's settings, as received from the synchronizer."""
         return self._view.settings
 
     @property

@@ -8,11 +8,12 @@ from typing import Final
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
-from learner_client.data.leased_data import Index, LeasedData
+from learner_client.data.leased_data import LeasedData
+from learner_client.data.leases.samples import Index
 from learner_client.data.leases.values import Lease
 from learner_client.data.mixture import Mixture
 from learner_client.island.dealing import BlockDealer
-from learner_client.sync.lease_messages import places_to
+from learner_client.sync.lease_messages import add_places
 from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.rpc.convert import places_from
@@ -56,7 +57,9 @@ class Fleet:
         while (batch := site.data.take(self._batch_size, mixture=self._mixture)) is None:
             self._grant(name)
         site.batches.append(site.dealer.arrange(batch, self._mixture))
-        places = places_from(pb.InnerStep(data_places=places_to(site.data.trained().named)))
+        report = pb.InnerStep()
+        add_places(report, site.data.trained().places)
+        places = places_from(report)
         step = len(site.batches)
         self.leases.reported(name, _FIRST, local_step=step, lease_id=0, position=0, named=places)
         if step > _SETTINGS.sync_interval:

@@ -26,7 +26,7 @@ from diloco_fleet.report.text import markdown_table
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases.values import Lease
 from learner_client.data.mixture import Mixture
-from learner_client.sync.lease_messages import places_to
+from learner_client.sync.lease_messages import add_places
 from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.records import AccountRecord, RoundRecord
@@ -104,15 +104,15 @@ class LeasingFleet:
     def _train(self, name: str, data: LeasedData) -> None:
         while data.take(BATCH, length=LENGTH, mixture=self._mixture) is None:
             self._grant(name, data)
-        progress = data.trained()
-        report = pb.InnerStep(data_places=places_to(progress.named))
+        report = pb.InnerStep()
+        add_places(report, data.trained().places)
         with self._at_leader():
             self._leases.reported(
                 name,
                 FIRST,
                 local_step=self._step,
-                lease_id=progress.lease_id,
-                position=progress.position,
+                lease_id=report.data_lease_id,
+                position=report.data_position,
                 named=places_from(report),
             )
         self._grant(name, data)

@@ -77,7 +77,7 @@ def prepare(layout: Layout, shards: Sequence[str], codec: str, seed: int) -> lis
 
     @cache
     def encoded(start: int, stop: int) -> tuple[types_pb2.Encoding, Payload]:
-        return encode(noise[start:stop], codec, PROTOCOL_VERSION)
+        return encode(noise[start:stop], codec)
 
     def of(fragment: Fragment) -> Encoded:
         return encode_for(

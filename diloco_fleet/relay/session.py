@@ -10,7 +10,6 @@ from functools import partial
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import MAX_SHARDS, Layout, Range, Share
-from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.range_updates import RangeUpdate, range_request
 from decoupled_diloco.rpc.wire import malformed, version_from
 from decoupled_diloco.security.identity import relay_id
@@ -180,7 +179,7 @@ class Session(Obeying):
             weights = [x.weight for x in order.pushes]
             total = merger.site_sum(fragment, [vector for _, vector in pushes], weights, norms)
             codec = pushes[0][0].encoding.codec
-            return encode(total, codec, PROTOCOL_VERSION, compress=order.compress)
+            return encode(total, codec, compress=order.compress)
 
         self._sums[number] = self._spawn(self._send(number, name, compute))
 

@@ -106,8 +106,8 @@ class ResumePoint:
             )
         if self.leases is not None:
             state["leases"] = self.leases.to_tensor()
-            if self.leases.named:
-                state["named_leases"] = json_tensor(self.leases.named_to_json())
+            if named := self.leases.named_to_json():
+                state["named_leases"] = json_tensor(named)
         if self.trace:
             state["trace"] = torch.tensor(list(self.trace), dtype=torch.uint8, device="cpu")
         if self.origin.run_uid:

@@ -57,7 +57,7 @@ class OutgoingTensors:
         self.num_bytes = sum(map(len, self._views))
 
     async def describe(self, runtime: Runtime, meter: ProgressMeter, /) -> types_pb2.Encoding:
-        """Returns the payload's size and SHA-256, which recipients of every version can check."""
+        """Returns the payload's size and SHA-256."""
         digest = hashlib.sha256()
         views = self.slices()
 

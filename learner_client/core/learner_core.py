@@ -152,8 +152,7 @@ class LearnerCore:
     def joined(self, *, term: int, local_step: int, global_step: int) -> None:
         """Records the grant of a join. The local step never decreases.
 
-        A local step too large to increment is ignored. A synchronizer of an earlier release may
-        have accepted such a value.
+        A local step too large to increment is ignored. An old store may hold such a value.
         """
         if term != self._term:
             self._term = term
@@ -260,25 +259,12 @@ class LearnerCore:
         loss: float | None,
         step_s: float,
         overhead_s: float,
-        data_lease_id: int = 0,
-        data_position: int = 0,
         data_places: LeasePlaces | None = None,
     ) -> None:
         """Queues this step's report, merged with any unsent one."""
         step = self._local_step
         applied = self.known_global_steps
-        newer = StepReport(
-            step,
-            1,
-            num_tokens,
-            loss,
-            step_s,
-            overhead_s,
-            applied,
-            data_lease_id,
-            data_position,
-            data_places,
-        )
+        newer = StepReport(step, 1, num_tokens, loss, step_s, overhead_s, applied, data_places)
         self._report = merge_reports(self._report, newer)
 
     def _adopt(self, fragment: int, version: Version) -> None:

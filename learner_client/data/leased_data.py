@@ -17,9 +17,6 @@ Each source has its own `LeaseQueue`. The training loop draws samples, and `Leas
 counts them at each step, oldest first. The learner's background thread sends the result of
 `list_wishes` to the leader, and passes the answer to `on_granted`. The leader leases again whatever
 is not merged, so a sample must never count as trained too early.
-
-A leader before release 0.7.0 (``leader_has_sources`` is False) leases only the default source, in
-ranges of a fixed length.
 """
 
 from __future__ import annotations
@@ -39,15 +36,12 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.data_sources import DataSource, describe_source, is_nameless
 from decoupled_diloco.values.versions import Incarnation
-from learner_client.compat.leases import pop_default_place
 from learner_client.data.leases.prefetching import Prefetch, calling_iterator
 from learner_client.data.leases.queue import LeaseQueue
-from learner_client.data.leases.samples import Index as Index  # noqa: PLC0414 - a released path
-from learner_client.data.leases.samples import Run
+from learner_client.data.leases.samples import Index, Run
 from learner_client.data.leases.sources import LeasedSources
 from learner_client.data.leases.values import Lease, LeaseProgress, SavedLeases
 from learner_client.data.mixture import Mixture, check_same_length
-from learner_client.data.order import epoch_order as epoch_order  # noqa: PLC0414 - a released path
 from learner_client.private_names import Warn, log_warning
 
 _PLANNED_LEASES: Final = 512
@@ -397,12 +391,6 @@ class LeasedData:
                 Reason.CONFIG_CONFLICT, f"cannot take {num_samples} samples; take at least 1"
             )
         lease_length = self._compute_min_lease_length(num_samples)
-        if not self._sources.leader_has_sources and lease_length > self._settings.data_lease_length:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"the synchronizer's leases are too short for {num_samples} samples at once; raise "
-                "data_lease_length, or upgrade it to 0.7.0 or later",
-            )
         for queue, share in shares.items():
             if 0 < queue.source.length < share * lease_length:
                 message = (
@@ -410,9 +398,6 @@ class LeasedData:
                     f"{describe_source(queue.name)} more than {_PLANNED_LEASES // 2} times in each "
                     "sync; use more data, or a lower batch size or weight"
                 )
-                # Before release 0.7.0, each lease ends with its epoch, so this would need too many.
-                if not self._sources.leader_has_sources:
-                    raise UsageError(Reason.CONFIG_CONFLICT, message)
                 self._sources.warn_once(Reason.SOURCE_REPEATS, queue.name, message)
 
     def _awaits_answer(self, queue: LeaseQueue) -> bool:
@@ -424,7 +409,7 @@ class LeasedData:
         if queue.awaits_growth:
             return True
         is_unconfirmed = bool(queue.declared.seed) and not (queue.run_seed or queue.num_handed)
-        return is_unconfirmed and self.may_wait and self._sources.leader_has_sources
+        return is_unconfirmed and self.may_wait
 
     def _follow_loader(self, iterator: object | None) -> None:
         """Tracks the loader that is drawing samples, and reclaims an abandoned loader's samples.
@@ -482,23 +467,18 @@ class LeasedData:
 
     def _make_progress(self, is_lost: bool) -> LeaseProgress:
         places = {name: at for name, x in self._sources.queues.items() if (at := x.place)}
-        lease_id, position = pop_default_place(places)
-        return LeaseProgress(
-            lease_id=lease_id, position=position, is_lost=is_lost, named=places or None
-        )
+        return LeaseProgress(places or None, is_lost)
 
     def saved(self, incarnation: Incarnation) -> SavedLeases:
         """Returns the leases to store in a snapshot. Prefetched samples count as untrained."""
         with self._lock:
-            queues = self._sources.queues.values()
-            named = {x.source: x.save(incarnation) for x in queues if x is not self._default}
-            return replace(self._default.save(incarnation), named=named)
+            queues = {queue.source: queue.save() for queue in self._sources.queues.values()}
+        return SavedLeases(incarnation=incarnation, queues=queues)
 
     def restore(self, saved: SavedLeases) -> None:
         """Restores the leases of a snapshot. Call it before the learner joins."""
         with self._lock:
-            self._default.restore(saved)
-            for source, own in saved.named.items():
+            for source, own in saved.queues.items():
                 # The script may have changed the seed of nameless data since the snapshot.
                 seed = "" if is_nameless(source.name) else source.seed
                 self._sources.open(replace(source, seed=seed)).restore(own)
@@ -532,8 +512,8 @@ class LeasedData:
 
     # -- called by the background thread ---------------------------------------------------------
 
-    def begin(self, settings: RunSettings, sources: Sequence[DataSource] | None = None) -> None:
-        """Applies the run's settings, and its sources if the leader's release records them."""
+    def begin(self, settings: RunSettings, sources: Sequence[DataSource] = ()) -> None:
+        """Applies the run's settings, and the sources that it has recorded."""
         with self._lock:
             self._settings = settings
             self._is_leased = settings.data_mode == "leases"
@@ -570,7 +550,7 @@ class LeasedData:
         num_sources = sources.count
         if not self._is_leased:
             return
-        for queue in sources.queues.values() if sources.leader_has_sources else [self._default]:
+        for queue in sources.queues.values():
             is_default = queue is self._default
             if queue.is_outgrown:
                 continue  # Further leases might hold samples that the script lacks.
@@ -607,20 +587,10 @@ class LeasedData:
             for queue in self._sources.queues.values():
                 queue.on_requested()
 
-    @property
-    def claims(self) -> list[Lease]:
-        """The default source's leases that may still have unmerged samples, in order."""
-        with self._lock:
-            return self._default.claims
-
     def list_claims(self) -> dict[DataSource, list[Lease]]:
-        """Returns the `claims` of every source that has any."""
+        """Returns the leases that may still have unmerged samples, by source and in order."""
         with self._lock:
             return {x.source: own for x in self._sources.queues.values() if (own := x.claims)}
-
-    def failed_on(self) -> list[Lease]:
-        """Returns the `list_failures` of the default source."""
-        return self.list_failures().get(self._default.source, [])
 
     def list_failures(self) -> dict[DataSource, list[Lease]]:
         """If the script has raised, returns the samples that it received and did not train on."""
@@ -628,18 +598,6 @@ class LeasedData:
             queues = self._sources.queues.values()
             parts = {x.source: own for x in queues if (own := x.list_untrained())}
         return parts if parts and self.has_failed() else {}
-
-    def offer(self, lease: Lease, length: int | None = None) -> None:
-        """Adds a lease of the default source, with the run's ``length`` if the leader stated it.
-
-        Only a leader without named sources answers in this form. Other answers go to `on_granted`.
-
-        Raises:
-            DilocoError: MALFORMED if the lease is invalid.
-        """
-        length = self._settings.data_length if length is None else length
-        self.on_requested()  # Records a round trip of 0, as that leader ignores requested lengths.
-        self.on_granted({DataSource(self._default.name, length): [lease]})
 
     def on_granted(self, granted: Mapping[DataSource, Sequence[Lease]]) -> None:
         """Applies the leader's answer: sources as the run has recorded them, with new leases.

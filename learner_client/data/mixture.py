@@ -25,7 +25,6 @@ from decoupled_diloco.values.data_sources import (
     MAX_OPEN_BLOCKS,
     MAX_SOURCES,
     SOURCE_NAME,
-    WITHHELD_LENGTH,
     DataSource,
     describe_source,
 )
@@ -132,12 +131,6 @@ class Mixture:
 
 def check_same_length(declared: DataSource, recorded: int) -> None:
     """Raises ``CONFIG_CONFLICT`` unless a named source has the length that the run has recorded."""
-    if recorded == WITHHELD_LENGTH != declared.length:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "the synchronizer's release does not know the order of "
-            f"{describe_source(declared.name)}; upgrade it to 0.8.0 or later",
-        )
     if declared.length == recorded:
         return
     remedy = "give every learner the same data, and new data a new name"
@@ -145,8 +138,8 @@ def check_same_length(declared: DataSource, recorded: int) -> None:
         remedy += ". If samples were appended to leased data, give Source(data, may_grow=True)"
     elif declared.length > recorded:
         remedy = (
-            f"a source can grow up to {MAX_GROWTHS} times, with data_mode = leases and a "
-            "synchronizer of release 0.8.0 or later. Otherwise give the new samples a new name"
+            f"a source can grow up to {MAX_GROWTHS} times, with data_mode = leases. "
+            "Otherwise give the new samples a new name"
         )
     raise UsageError(
         Reason.CONFIG_CONFLICT,
@@ -175,8 +168,7 @@ def describe_other_blocks(own: DataSource, recorded: DataSource) -> str:
     name = own.given_name or own.name
     return (
         f"this script shuffles {describe_source(name)} {_describe_blocks(own)}, but it follows "
-        f"the run, which shuffles it {_describe_blocks(recorded)}. Another order needs a new name, "
-        "and blocks need a synchronizer of release 0.8.0 or later"
+        f"the run, which shuffles it {_describe_blocks(recorded)}. Another order needs a new name"
     )
 
 

@@ -161,9 +161,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         """Whether each rank may transfer its own parts. A shard accepts at most ``max_parts``."""
         if not self.are_connected:
             return False
-        if not max_parts:
-            self._warn_of_relaying("the synchronizer or a shard is of an earlier release")
-        elif (most := max(x.siblings for x in parts)) > max_parts:
+        if (most := max(x.siblings for x in parts)) > max_parts:
             self._warn_of_relaying(
                 f"{most} ranks would connect to a process that takes {max_parts}; raise the "
                 "synchronizer's max_peer_streams, or add shards"
@@ -428,7 +426,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
             replies = run(values)
             if DigestKind.of(result.digest) is DigestKind.XXH3:
                 digest = self._join_digests(fragment, replies)
-            else:  # The digest of an earlier release.
+            else:  # A version from a store of release 0.1.0.
                 digest = self._compute_sha256(fragment, published)
             check_digest(fragment.index, digest, result)
         return published
@@ -468,7 +466,7 @@ def _join_parts(
             codec=wanted.codec,
             num_elements=stop - start,
             payload_bytes=len(payload),
-            digest=payload_digest(payload, wanted.protocol),
+            digest=payload_digest(payload),
         )
         return encoding, payload
 

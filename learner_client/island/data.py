@@ -6,7 +6,8 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.data.leased_data import Index, LeasedData, check_not_in_worker
+from learner_client.data.leased_data import LeasedData, check_not_in_worker
+from learner_client.data.leases.samples import Index
 from learner_client.data.mixture import Mixture
 from learner_client.island.data_parallel import BatchGroups
 from learner_client.island.dealing import BlockDealer

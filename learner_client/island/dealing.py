@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections import Counter
 from typing import Final
 
-from learner_client.data.leased_data import Index
+from learner_client.data.leases.samples import Index
 from learner_client.data.mixture import Mixture
 
 _GOLDEN_STEP: Final = (5**0.5 - 1) / 2

@@ -18,19 +18,12 @@ from typing import Any, Final, TypeVar
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
-from decoupled_diloco.rpc.tensor_lists import unpacked
-from decoupled_diloco.rpc.wire import run_request, tensors_from
+from decoupled_diloco.rpc.wire import tensors_from
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.threads import Thread, thread_pool
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.endings import TRAINED_VARIABLE
-from learner_client.compat.leaders import (
-    NO_CURVES,
-    has_refused_curve_names,
-    if_implemented,
-    is_unmarked_end,
-)
 from learner_client.core.leadership import Move
 from learner_client.core.progress import Reminder
 from learner_client.core.retry import Backoff, is_fatal
@@ -41,6 +34,7 @@ from learner_client.sync.observer import Observer, Published
 from learner_client.transport.buffers import download_buffers
 from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.leaders import LeaderSearch
+from learner_client.transport.run_info import describe_run
 from learner_client.transport.tasks import cancel
 
 T = TypeVar("T")
@@ -84,7 +78,7 @@ class Follower:
         self._security = security
         self._stop = stop
         self._scratch = scratch
-        self._has_warned = self._has_stopped = False
+        self._has_stopped = False
         self._dropped_names: set[str] = set()
         self._away_since: float | None = None
         self._buffers: BufferSet | None = None
@@ -142,8 +136,6 @@ class Follower:
     def list_frozen(self) -> list[RecordedWeight]:
         """Returns the frozen weights that the run only compares. Call it after the first copy."""
         names = self._run.unshared_parameters
-        if names and not self._run.unshared_digests:
-            _LOG.warning("the frozen weights are not compared; upgrade the synchronizer to 0.7.0")
         return [
             RecordedWeight(names[weight.index], weight.digest.hex(), weight.dtype)
             for weight in self._run.unshared_digests
@@ -157,8 +149,8 @@ class Follower:
         except DilocoError as error:
             if error.reason is not Reason.OVERSIZED or len(values) == 1:
                 raise
-        # Older leaders take less in one call, so the refusal decides. Short names go first, because
-        # the leader prefers them when it has no room for all.
+        # The leader limits the figures in one call, so its refusal decides. Short names go first,
+        # because the leader prefers them when it has no room for all.
         names = sorted(values, key=lambda name: (len(name), name))
         middle = len(names) // 2
         halves = ({name: values[name] for name in x} for x in (names[:middle], names[middle:]))
@@ -172,9 +164,7 @@ class Follower:
         )
 
         async def send(leader: GrpcTransport) -> bool:
-            response = admin_pb2.RecordEvaluationResponse()
-            with if_implemented(self._warn_of_old_leader):
-                response = await leader.record_evaluation(request)
+            response = await leader.record_evaluation(request)
             if dropped := sorted(set(response.dropped_names) - self._dropped_names):
                 self._dropped_names.update(dropped)
                 _LOG.warning("the run's curves have no room for the names %s", some_of(dropped))
@@ -183,7 +173,7 @@ class Follower:
         try:
             return self._submit(self._retried(send)).result()
         except DilocoError as error:
-            if is_fatal(error) and not has_refused_curve_names(error):
+            if is_fatal(error):
                 raise
             _LOG.warning("the curves lack %s at global step %d: %s", dict(values), step, error)
             return True
@@ -194,11 +184,6 @@ class Follower:
         except DilocoError as error:
             _LOG.warning("%s: %s", otherwise, error)
             return None
-
-    def _warn_of_old_leader(self) -> None:
-        if not self._has_warned:
-            _LOG.warning(NO_CURVES)
-        self._has_warned = True
 
     def _submit(self, work: Coroutine[object, object, T]) -> Future[T]:
         async def tracked() -> T:
@@ -228,25 +213,21 @@ class Follower:
         return status is not None
 
     async def _follow(self) -> None:
-        run = await self._retried(_describe)
+        run = await self._retried(describe_run)
         while not run.seeded:
             await asyncio.sleep(_POLL_S)
-            run = await self._retried(_describe)
+            run = await self._retried(describe_run)
         settings = settings_from_proto(run.settings)
         self._run = run
         self._layout = layout_in(settings, tensors_from(run.tensors))
         observer = Observer(self._stream, self._layout, settings, name=_NAME, scratch=self._scratch)
         async with contextlib.aclosing(observer.follow()) as copies:
             async for copy in copies:
-                is_last = is_unmarked_end(
-                    settings, global_step=copy.global_step, num_tokens=copy.num_tokens
-                )
-                self._newest = replace(copy, is_final=True) if is_last else copy
+                self._newest = copy
                 self._arrived.set()
 
     async def _fetch_buffers(self, leader: GrpcTransport) -> None:
-        with if_implemented():
-            self._buffers = await download_buffers(leader, self._run.settings.run_id)
+        self._buffers = await download_buffers(leader, self._run.settings.run_id)
 
     async def _wait_for_last_buffers(self) -> None:
         give_up = time.monotonic() + _AFTER_END_S
@@ -305,9 +286,3 @@ class Follower:
             await self._leader[1].aclose()
         await self._loop.shutdown_asyncgens()
         await self._loop.shutdown_default_executor()
-
-
-async def _describe(leader: GrpcTransport) -> admin_pb2.GetRunResponse:
-    request = run_request()
-    request.lists_unshared = True
-    return unpacked(await leader.get_run(request))

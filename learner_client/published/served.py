@@ -12,16 +12,15 @@ from pathlib import Path
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
-from decoupled_diloco.rpc.tensor_lists import unpacked
-from decoupled_diloco.rpc.wire import run_request, tensors_from
+from decoupled_diloco.rpc.wire import tensors_from
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage.buffer_sets import BufferSet
-from learner_client.compat.leaders import if_implemented
 from learner_client.core.retry import Backoff
 from learner_client.published.model import PublishedModel
 from learner_client.sync.observer import Observer
 from learner_client.transport.buffers import download_buffers
 from learner_client.transport.leaders import LeaderSearch
+from learner_client.transport.run_info import describe_run
 
 _NAME = "export"
 
@@ -84,9 +83,7 @@ class _Download:
     async def attempt(self) -> PublishedModel:
         search = self._search
         await search.find()
-        request = run_request()
-        request.lists_unshared = True
-        run = unpacked(await search.transport.get_run(request))
+        run = await describe_run(search.transport)
         settings = settings_from_proto(run.settings)
         if not run.seeded:
             why = "holds no model yet; wait until the first learner has joined"
@@ -94,11 +91,11 @@ class _Download:
         layout = layout_in(settings, tensors_from(run.tensors))
         if self._observer is None:
             # The buffers come first, since the cut is that of the download's beginning.
-            await self._fetch_buffers(settings.run_id)
+            self._buffers = await download_buffers(search.transport, settings.run_id)
             self._observer = Observer(search, layout, settings, name=_NAME, scratch=self._scratch)
         cut = await self._observer.catch_up()
         if cut.is_final:
-            await self._fetch_buffers(settings.run_id)
+            self._buffers = await download_buffers(search.transport, settings.run_id)
         return PublishedModel(
             run_id=settings.run_id,
             global_step=cut.global_step,
@@ -108,7 +105,3 @@ class _Download:
             unshared=tuple(run.unshared_parameters),
             export_names=run.export_names_json,
         )
-
-    async def _fetch_buffers(self, run_id: str) -> None:
-        with if_implemented():
-            self._buffers = await download_buffers(self._search.transport, run_id)

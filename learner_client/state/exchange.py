@@ -336,9 +336,7 @@ class Exchange:
                 loss=loss,
                 step_s=step_s,
                 overhead_s=overhead_s,
-                data_lease_id=progress.lease_id,
-                data_position=progress.position,
-                data_places=progress.named,
+                data_places=progress.places,
             )
 
     # -- discarding progress ---------------------------------------------------------------

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from decoupled_diloco.protocol import UNNEGOTIATED
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.data_sources import DataSource
 from decoupled_diloco.values.versions import Incarnation, Version
@@ -46,15 +45,13 @@ class Grant:
         seed: True if this incarnation must upload the initial parameters.
         is_recipe_default: True if it seeds a run whose operator has not named a recipe.
         snapshot: global step of the newest snapshot that began before this join, and omits it.
-        protocol: the negotiated protocol version.
         shard_addresses: where the initial parameters go, if the synchronizer has shards.
         max_parts: the most parts into which an island may split one range of those parameters.
-        accepts_warnings: whether the synchronizer reads warnings on the report stream.
         origin: the run's identity and history.
-        loaders: how far the script's loaders have read its data shard, if the leader knows.
+        loaders: how far the script's loaders have read its data shard; None without a record.
         is_branch: whether the run began at a snapshot of another.
         branch_point: the global step and the tokens at which it branched from its parent, or 0.
-        sources: the run's data sources; None if the leader does not support named ones.
+        sources: the run's data sources.
     """
 
     incarnation: Incarnation
@@ -68,12 +65,10 @@ class Grant:
     seed: bool
     is_recipe_default: bool = False
     snapshot: int = 0
-    protocol: int = UNNEGOTIATED
     shard_addresses: tuple[str, ...] = ()
     max_parts: int = 0
-    accepts_warnings: bool = False
     origin: Origin = field(default_factory=Origin)
     branch_point: tuple[int, int] = (0, 0)
     loaders: LoaderNotes | None = None
     is_branch: bool = False
-    sources: tuple[DataSource, ...] | None = None
+    sources: tuple[DataSource, ...] = ()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.protocol import answered, ours
@@ -34,7 +35,7 @@ from learner_client.core.origin import Origin
 from learner_client.model.saved_forms import add_tokenizer
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
-from learner_client.sync.lease_messages import default_leases_to, source_leases_to
+from learner_client.sync.lease_messages import add_claims
 from learner_client.sync.link import LearnerLink
 from learner_client.sync.loader_notes import notes_from
 from learner_client.transport.base import Transport
@@ -183,9 +184,9 @@ class Admission:
         leases = link.data.list_claims()
         previous, snapshot = self._find_predecessor(has_leases=bool(leases))
         fingerprints = dict(link.identity.fingerprints)
-        # This has its own field, because an older leader refuses any difference in fingerprints.
+        # This has its own field, because the leader refuses any difference in fingerprints.
         added_tokens = fingerprints.pop(DETECTED_ADDED_TOKENS, "")
-        return synchronizer_pb2.JoinRequest(
+        request = synchronizer_pb2.JoinRequest(
             protocol_version=supported.oldest,
             newest_protocol_version=supported.newest_on_wire,
             run_id=self._run_id,
@@ -200,20 +201,17 @@ class Admission:
             previous_incarnation=None if previous is None else incarnation_to(previous),
             claim=self._search.claim,
             site=link.identity.site,
-            follows_tokens=True,
             release=version(),
             labels=link.identity.labels,
             fingerprints=fingerprints,
             added_tokens=added_tokens,
-            leases=default_leases_to(leases),  # For leaders before release 0.7.0.
-            source_leases=source_leases_to(leases),
-            knows_sources=True,
-            data_length=link.data.length,
             snapshot=snapshot,
             shard=None if last_grant is None else last_grant.shard,
             records_parts=link.snapshots.records_parts,
             run_uid="" if last_grant is None else last_grant.origin.run_uid,
         )
+        add_claims(request, leases, link.data.length)
+        return with_flags(request)
 
     def _find_predecessor(self, *, has_leases: bool) -> tuple[Incarnation | None, str]:
         """Returns the incarnation that this join continues, and the snapshot that records it.
@@ -260,7 +258,7 @@ async def _fetch_if_served(transport: Transport) -> admin_pb2.GetRunResponse | N
     except DilocoError as error:
         if error.reason is not Reason.UNIMPLEMENTED:
             raise
-        return None  # A custom transport or a proxy need not carry the admin service.
+        return None  # A proxy need not carry the admin service.
 
 
 def begin_exchange(
@@ -300,8 +298,8 @@ def _check_saved(saved: ResumePoint, layout: Layout, settings: RunSettings) -> N
 
 
 def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
-    """Validates and converts the answer to a join. Earlier releases leave newer fields empty."""
-    protocol = answered(response.protocol_version, us="the learner", them="the synchronizer")
+    """Validates and converts the answer to a join."""
+    answered(response.protocol_version, us="the learner", them="the synchronizer")
     incarnation = incarnation_from(response.incarnation)
     if incarnation.number < 1:
         raise malformed("the synchronizer granted no incarnation")
@@ -324,11 +322,9 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         seed=response.seed,
         is_recipe_default=response.is_recipe_default,
         snapshot=response.clock.snapshot,
-        protocol=protocol,
         shard_addresses=tuple(response.shard_addresses),
         max_parts=response.max_parts,
-        accepts_warnings=response.accepts_warnings,
-        sources=tuple(map(source_from, response.sources)) if response.knows_sources else None,
+        sources=tuple(map(source_from, response.sources)),
         origin=_origin_from(response.origin),
         branch_point=(response.origin.branch_step, response.origin.branch_tokens),
         loaders=notes_from(response.loaders),

@@ -32,7 +32,6 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferSet, newly_non_finite
 from decoupled_diloco.v1 import buffers_pb2
-from learner_client.compat.leaders import if_implemented
 from learner_client.core.connection import State
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
 from learner_client.errors import some_of
@@ -433,14 +432,7 @@ class BufferSync:
             is_last=offer.is_last,
             num_tokens=offer.num_tokens,
         )
-        with if_implemented(self._warn_unimplemented):
-            leader_averages = await upload_buffers(link.transport, message, payload)
-            if self._merged_names and not leader_averages:  # A leader before release 0.3.0.
-                self._warn_once(
-                    "not merged",
-                    "the synchronizer does not average merged_buffers, so all learners take those "
-                    "of one; upgrade the synchronizer",
-                )
+        await upload_buffers(link.transport, message, payload)
 
     def _encode(self, tensors: Tensors, global_step: int) -> BufferSet:
         """Encodes buffers under the run's names, which may have prefixes such as ``module.``."""
@@ -461,21 +453,12 @@ class BufferSync:
     async def _receive(self, link: LearnerLink, merge_wait_s: float) -> Fetched:
         assert self._exchange.grant is not None, "joined"
         run_id = self._exchange.grant.settings.run_id
-        found = None
-        with if_implemented(self._warn_unimplemented):
-            found = await download_buffers(link.transport, run_id, self._learner_id, merge_wait_s)
+        found = await download_buffers(link.transport, run_id, self._learner_id, merge_wait_s)
         if found is None:
             return Fetched({})
         tensors, _ = await link.runtime.offload(lambda: decode_buffers(found))
         own = {self._exchange.prefixes.removed(name): x for name, x in tensors.items()}
         return Fetched(own, found.global_step)
-
-    def _warn_unimplemented(self) -> None:
-        self._warn_once(
-            "unimplemented",
-            "the synchronizer does not keep buffers, such as BatchNorm statistics: they stay "
-            "this learner's own and are missing from exports; upgrade the synchronizer",
-        )
 
 
 def _are_equal(tensor: torch.Tensor, other: torch.Tensor | None) -> bool:

@@ -62,7 +62,6 @@ class PushFormat:
 
     Attributes:
         codec: the name of the codec.
-        protocol: the protocol version.
         shards: the addresses of the shards; empty if the leader receives whole fragments.
         max_parts: the most parts in which one range may arrive.
         compress: whether to apply zstd, if the codec has it.
@@ -70,7 +69,6 @@ class PushFormat:
     """
 
     codec: str
-    protocol: int
     shards: Sequence[str] = ()
     max_parts: int = 0
     compress: bool = True
@@ -332,9 +330,7 @@ class Values(NamedTuple):
 
     def encode(self, part: slice, *, compress: bool = True) -> tuple[types_pb2.Encoding, Payload]:
         """Encodes a slice of the vector, which must be cut at multiples of 2**18 elements."""
-        codec = self.wanted.codec
-        protocol = self.wanted.protocol
-        return encode(floats_of(self.vector)[part], codec, protocol, compress=compress)
+        return encode(floats_of(self.vector)[part], self.wanted.codec, compress=compress)
 
 
 class OuterGradient:
@@ -366,7 +362,7 @@ class OuterGradient:
         decayed = None if feedback is None else Term(feedback[part], wanted.feedback_decay or 0.0)
         vector = outer_gradient(self._base[part], self._local[part], decayed)
         residual = None if self.residual is None else self.residual[part]
-        return encode(vector, wanted.codec, wanted.protocol, residual=residual, compress=compress)
+        return encode(vector, wanted.codec, residual=residual, compress=compress)
 
     def frozen_pieces(
         self, pieces: Sequence[Piece], is_trained: Mapping[str, bool], start: int = 0

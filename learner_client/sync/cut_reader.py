@@ -190,7 +190,7 @@ class CutReader:
         return self._store(apply_ranges(fragment, version, ranges, base))
 
     async def _request_cut(self, *, ends_cut: bool = False) -> pb.Cut | None:
-        """Pins a cut, renews its pin or ends it. A leader before release 0.5.0 yields None."""
+        """Pins a cut, renews its pin or ends it. Returns None if the leader has no model."""
         request = pb.WatchRequest(held=held_to(self._held_versions()), ends_cut=ends_cut)
         request.MergeFrom(self._request)
         async with contextlib.aclosing(self._search.transport.watch(request)) as responses:

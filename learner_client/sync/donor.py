@@ -134,7 +134,7 @@ class Donor:
         if self._registry is None:
             donation.copied.set_result(None)  # Declines the request.
         try:
-            call = striped_recovery.donate(self._link, grant, await donation.open())
+            call = striped_recovery.donate(self._link, grant, donation.generate_messages())
             async with contextlib.aclosing(call) as responses:
                 # A donor gets no responses, so this only waits for the call to end.
                 async for _ in responses:
@@ -189,13 +189,6 @@ class _Donation:
             state = OutgoingInLane(state, link, self._grant, self.donate)
         self.state = state
 
-    async def open(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
-        """Returns the messages, once the first one can be sent."""
-        # A leader of release 0.1.0 accepts no pending hello, so the stream waits for the copy.
-        if self.copied.done() or not self.donate.accepts_pending:
-            await self._preparing
-        return self._generate_messages()
-
     def close(self) -> None:
         """Withdraws the request, so that training does not pause in vain, and frees the copy."""
         self._preparing.cancel()
@@ -239,8 +232,9 @@ class _Donation:
         hello.MergeFrom(synchronizer_pb2.RecoverHello(trace=link.exchange.trace.to_send()))
         return hello
 
-    async def _generate_messages(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
-        if not self._preparing.done():
+    async def generate_messages(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
+        """Yields a pending hello and notices until the copy is made, then its hello and chunks."""
+        if not self.copied.done() or self.state is not None:
             yield synchronizer_pb2.RecoverRequest(hello=self._build_hello(is_pending=True))
             async for notice in self._generate_notices():
                 yield notice

@@ -8,13 +8,14 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.data_sources import source_to
 from decoupled_diloco.rpc.wire import incarnation_to, malformed
 from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client.core.retry import Backoff
 from learner_client.state.grants import Grant
-from learner_client.sync.lease_messages import lease_from, source_leases_from, source_leases_to
+from learner_client.sync.lease_messages import source_leases_from, source_leases_to
 from learner_client.sync.link import LearnerLink
 
 _RETRIED: Final = frozenset({Reason.UNAVAILABLE, Reason.STARTING, Reason.DRAINING})
@@ -67,13 +68,12 @@ class Leaser:
         wishes = {} if returned else data.list_wishes()
         if not (returned or wishes):
             return None
-        return synchronizer_pb2.LeaseDataRequest(
+        request = synchronizer_pb2.LeaseDataRequest(
             learner_id=self._link.identity.learner_id,
             incarnation=incarnation_to(grant.incarnation),
             request_id=f"{self._link.runtime.rng.getrandbits(128):032x}",
             clock=self._link.clock(),
             data_length=data.length,
-            knows_orders=True,
             returned=source_leases_to(returned),
             wishes=[
                 synchronizer_pb2.LeaseWish(
@@ -84,6 +84,7 @@ class Leaser:
                 for source, num_samples in wishes.items()
             ],
         )
+        return with_flags(request)
 
     async def _send(
         self, request: synchronizer_pb2.LeaseDataRequest
@@ -111,23 +112,15 @@ class Leaser:
         The response also has the run's record of each source. A record that corrects the length or
         the seed that the learner sent counts as new, even without a lease.
         """
-        data = self._link.data
-        if response.granted:
-            asked = [x.source for x in request.wishes]
-            recorded = [x.source for x in response.granted]
-            if [x.name for x in asked] != [x.name for x in recorded]:
-                raise malformed("received leases of other data sources than those asked for")
-            data.on_granted(source_leases_from(response.granted))
-            is_corrected = any(
-                (own.length, own.seed) != (run.length, run.seed)
-                for own, run in zip(asked, recorded, strict=True)
-            )
-            return is_corrected or any(x.leases for x in response.granted)
-        # A leader before release 0.7.0 knows no sources, and answers with a single range.
-        has_lease = response.stop > response.start
-        if has_lease:
-            data.offer(
-                lease_from(response),
-                response.data_length if response.HasField("data_length") else None,
-            )
-        return has_lease
+        if not response.granted:
+            return False
+        asked = [wish.source for wish in request.wishes]
+        recorded = [answer.source for answer in response.granted]
+        if [source.name for source in asked] != [source.name for source in recorded]:
+            raise malformed("received leases of other data sources than those asked for")
+        self._link.data.on_granted(source_leases_from(response.granted))
+        is_corrected = any(
+            (own.length, own.seed) != (run.length, run.seed)
+            for own, run in zip(asked, recorded, strict=True)
+        )
+        return is_corrected or any(answer.leases for answer in response.granted)

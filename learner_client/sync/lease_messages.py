@@ -1,4 +1,8 @@
-"""Converts a learner's data leases to and from their messages."""
+"""Converts a learner's data leases to and from their messages.
+
+The learner treats all sources alike. On the wire, the unnamed source has fields of its own, which
+only this module fills. A step report needs them, and a leader of release 0.8.0 reads the others.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +10,14 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from decoupled_diloco.rpc.data_sources import source_from, source_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.data_sources import DataSource, LeasePlaces
+from decoupled_diloco.values.data_sources import UNNAMED, DataSource, LeasePlaces
 from decoupled_diloco.values.packed_places import PackedPlaces
-from learner_client.compat.leases import select_default
 from learner_client.data.leases.values import Lease
 
 _BySource = Mapping[DataSource, Sequence[Lease]]
 
 
-def lease_from(message: pb.DataLease | pb.LeaseDataResponse) -> Lease:
-    """Reads a lease."""
+def _lease_from(message: pb.DataLease) -> Lease:
     return Lease(
         lease_id=message.lease_id, epoch=message.epoch, start=message.start, stop=message.stop
     )
@@ -23,7 +25,7 @@ def lease_from(message: pb.DataLease | pb.LeaseDataResponse) -> Lease:
 
 def source_leases_from(messages: Iterable[pb.SourceLeases]) -> _BySource:
     """Reads leases by source. Raises MALFORMED for an invalid source."""
-    return {source_from(x.source): list(map(lease_from, x.leases)) for x in messages}
+    return {source_from(x.source): list(map(_lease_from, x.leases)) for x in messages}
 
 
 def source_leases_to(leases: _BySource) -> list[pb.SourceLeases]:
@@ -34,14 +36,31 @@ def source_leases_to(leases: _BySource) -> list[pb.SourceLeases]:
     ]
 
 
-def default_leases_to(leases: _BySource) -> list[pb.DataLease]:
-    """Returns the messages of the default source's leases, for a leader without named sources."""
-    return list(map(_lease_to, select_default(leases)))
+def add_claims(request: pb.JoinRequest, claims: _BySource, unnamed_length: int) -> None:
+    """Lists the leases that a learner asks to keep."""
+    request.source_leases.extend(source_leases_to(claims))
+    request.leases.extend(_unnamed_leases_to(claims))
+    request.data_length = unnamed_length
 
 
-def places_to(places: LeasePlaces | None) -> bytes:
-    """Packs how far the lease of each named source has been read; empty without any."""
-    return PackedPlaces.pack(places).packed if places else b""
+def add_failures(request: pb.LeaveRequest, failures: _BySource) -> None:
+    """Lists the samples that the script held when it raised."""
+    request.failed_on_sources.extend(source_leases_to(failures))
+    request.failed_on.extend(_unnamed_leases_to(failures))
+
+
+def add_places(step: pb.InnerStep, places: LeasePlaces | None) -> None:
+    """States how far the lease of each source has been trained."""
+    named = dict(places or {})
+    if UNNAMED in named:
+        step.data_lease_id, step.data_position = named.pop(UNNAMED)
+    if named:
+        step.data_places = PackedPlaces.pack(named).packed
+
+
+def _unnamed_leases_to(leases: _BySource) -> list[pb.DataLease]:
+    unnamed = (own for source, own in leases.items() if source.name == UNNAMED)
+    return [_lease_to(lease) for own in unnamed for lease in own]
 
 
 def _lease_to(lease: Lease) -> pb.DataLease:

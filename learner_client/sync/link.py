@@ -11,7 +11,7 @@ from learner_client.core.reports import Signals, StepReport
 from learner_client.data.leased_data import LeasedData
 from learner_client.state.exchange import Exchange
 from learner_client.sync.carrier import AnyCarrier
-from learner_client.sync.lease_messages import places_to
+from learner_client.sync.lease_messages import add_places
 from learner_client.sync.routes import Routes
 from learner_client.transport.base import Transport
 from learner_client.transport.runtime import Runtime
@@ -76,19 +76,18 @@ class LearnerLink:
         clock.own_step = report.local_step
         del clock.known_global_steps[:]
         clock.known_global_steps.extend(report.applied)
-        return synchronizer_pb2.InnerStep(
+        step = synchronizer_pb2.InnerStep(
             clock=clock,
             num_tokens=report.num_tokens,
             num_steps=report.num_steps,
             loss=report.loss,
             step_seconds=report.step_s,
             overhead_seconds=report.overhead_s,
-            data_lease_id=report.data_lease_id,
-            data_position=report.data_position,
-            data_places=places_to(report.data_places),
             trace=self.exchange.trace.to_send(),
             signals=_signals_message(self.exchange.signals),
         )
+        add_places(step, report.data_places)
+        return step
 
 
 def _signals_message(signals: Signals) -> synchronizer_pb2.TrainingSignals:

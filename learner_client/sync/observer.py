@@ -18,6 +18,7 @@ from typing import TypeVar
 
 import torch
 
+from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.stripes import (
@@ -50,7 +51,7 @@ class Published:
         vectors: published copies, by fragment; read them with `values_of`.
         is_final: whether the leader has declared it the end of the run.
         term: the term of the leader that served it.
-        num_tokens: the tokens that the run had trained; 0 if the leader does not count them.
+        num_tokens: the tokens that the run had trained.
     """
 
     global_step: int
@@ -94,8 +95,8 @@ class Observer:
             run_id=settings.run_id,
             watcher_id=name,
             layout_fingerprint=layout.fingerprint,
-            checks_xxh3=True,
         )
+        with_flags(self._request)
         self._reader = CutReader(search, layout, self._request, self._held, self._store)
 
     @property
@@ -164,7 +165,7 @@ class Observer:
 
     async def _watch(self) -> AsyncGenerator[Published, None]:
         """Yields the model at one global step, if the leader can pin it, and then newer ones."""
-        # A leader before release 0.5.0 cannot pin a cut, and streams the whole model instead.
+        # A leader that has no model yet pins no cut, and streams the whole model once it has one.
         if (cut_clock := await self._while_leading(self._reader.read())) is not None:
             yield self._assemble_model(cut_clock)
         stager = UpdateStager(self._layout)

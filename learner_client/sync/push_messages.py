@@ -132,18 +132,17 @@ def ranges_at(fragment: Fragment, addresses: Sequence[str]) -> tuple[Range, ...]
 def encode(
     vector: Vector | Sum,
     codec: str,
-    protocol: int,
     *,
     residual: Floats | None = None,
     compress: bool = True,
 ) -> tuple[types_pb2.Encoding, Payload]:
-    """Like `Codec.encode`, but also returns the payload's description for a ``protocol``."""
+    """Like `Codec.encode`, but also returns the payload's description."""
     payload = get_codec(codec).encode(vector, residual=residual, compress=compress)
     encoding = types_pb2.Encoding(
         codec=codec,
         num_elements=len(vector),
         payload_bytes=len(payload),
-        digest=payload_digest(payload, protocol),
+        digest=payload_digest(payload),
     )
     return encoding, payload
 

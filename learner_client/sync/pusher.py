@@ -186,12 +186,7 @@ class Pusher:
         link = self._link
         layout = self._link.exchange.layout
         assert layout is not None, "joined"
-        wanted = PushFormat(
-            codec="fp32",
-            protocol=grant.protocol,
-            shards=grant.shard_addresses,
-            max_parts=grant.max_parts,
-        )
+        wanted = PushFormat(codec="fp32", shards=grant.shard_addresses, max_parts=grant.max_parts)
         encoding, payload, *_ = await link.runtime.offload(
             lambda: link.carrier.encode_seed(layout.fragments[fragment], vector, wanted)
         )
@@ -339,7 +334,6 @@ class Pusher:
         assert layout is not None, "joined"
         wanted = PushFormat(
             codec=codec_in_force(settings.codec_up, pull.codec),
-            protocol=grant.protocol,
             shards=shards,
             max_parts=pull.max_parts,
             compress=not pull.skips_zstd,

@@ -20,6 +20,7 @@ from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import Final
 
+from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.rpc.wire import incarnation_to, inner_state_limit, malformed
@@ -45,9 +46,6 @@ _CONNECTION_LOST: Final = frozenset(
      Reason.FENCED}
 )  # fmt: skip
 """Errors that end the connection or the incarnation, not just the attempt."""
-
-_NOT_RETRIED: Final = frozenset({Reason.NO_DONOR, Reason.UNIMPLEMENTED})
-"""Errors that an immediate retry would only repeat."""
 
 
 class Recoverer:
@@ -166,7 +164,9 @@ class Recoverer:
             _LOG.info("%s: keeping the checkpoint's inner state: %s", learner_id, failure)
             return
         had_peer = self._num_attempts > 1 or "donor" in failure.details
-        level = logging.WARNING if had_peer or failure.reason not in _NOT_RETRIED else logging.INFO
+        level = (
+            logging.WARNING if had_peer or failure.reason is not Reason.NO_DONOR else logging.INFO
+        )
         _LOG.log(level, "%s: starting with only the published parameters: %s", learner_id, failure)
 
     async def _recover(self, grant: Grant) -> DilocoError | None:
@@ -191,7 +191,7 @@ class Recoverer:
                 return None
             # A donor's lanes may fail while its main stream works, so retry without lanes.
             may_be_lanes_fault = self._requested_lanes > 0 and "donor" in failure.details
-            if failure.reason in _NOT_RETRIED and not may_be_lanes_fault:
+            if failure.reason is Reason.NO_DONOR and not may_be_lanes_fault:
                 break
             _LOG.info("%s: recovery failed: %s", self._link.identity.learner_id, failure)
         return failure
@@ -355,10 +355,9 @@ class Recoverer:
             learner_id=self._link.identity.learner_id,
             incarnation=incarnation_to(grant.incarnation),
             clock=clock,
-            accepts_waiting=True,
         )
         if self._num_attempts == 1:
             # An island uses a lane per rank. One process needs a lane only for its site's relay.
             hello.max_lanes = self._registry.max_lanes or (1 if self._link.identity.site else 0)
         self._requested_lanes = hello.max_lanes
-        yield synchronizer_pb2.RecoverRequest(hello=hello)
+        yield synchronizer_pb2.RecoverRequest(hello=with_flags(hello))

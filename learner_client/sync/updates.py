@@ -185,7 +185,7 @@ def _verify(fragment: int, vector: Floats, slab_digests: bytes, result: Version)
     """Returns a whole fragment as a tensor if it has the digest of ``result``, XXH3 or SHA-256."""
     kind = DigestKind.of(result.digest)
     is_xxh3 = kind is DigestKind.XXH3
-    # Older leaders send SHA-256 digests, which need another pass over the whole vector.
+    # A store of release 0.1.0 has SHA-256 digests, until each fragment has been merged again.
     digest = digest_of_slabs([slab_digests]) if is_xxh3 else copy_digest(bytes_of(vector), kind)
     check_digest(fragment, digest, result)
     return torch.from_numpy(vector)

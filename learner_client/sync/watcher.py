@@ -19,6 +19,7 @@ from functools import partial
 from typing import Final
 
 from decoupled_diloco.codecs import MAX_CHUNK_BYTES
+from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Fragment, Layout
 from decoupled_diloco.rpc.range_updates import range_request
@@ -157,12 +158,12 @@ class Watcher:
                 {index: version for index, (version, _) in self._candidates.by_fragment.items()}
             ),
             layout_fingerprint=layout.fingerprint,
-            checks_xxh3=True,
             max_chunk_bytes=MAX_CHUNK_BYTES,
             wants_one_caught_up=True,
             fetches_parts=link.carrier.fetches_parts,
             clock=link.clock(),
         )
+        with_flags(request)
         self._report_missing(layout.num_fragments)
         skipped: set[int] = set()  # fragments for which a later header is on its way
         is_caught_up = False

@@ -21,6 +21,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any, Final
 
+from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.rpc.wire import incarnation_to
@@ -40,7 +41,7 @@ from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.candidates import Candidates
 from learner_client.sync.carrier import AnyCarrier, caller_of
 from learner_client.sync.lease_client import Leaser
-from learner_client.sync.lease_messages import default_leases_to, source_leases_to
+from learner_client.sync.lease_messages import add_failures
 from learner_client.sync.link import Identity, LearnerLink
 from learner_client.sync.loader_notes import NoteSender
 from learner_client.sync.pusher import Pusher
@@ -70,7 +71,7 @@ class Worker:
         search: finds the leader.
         runtime: clock, random generator and threading.
         states: restores the training state, and donates it to peers.
-        buffers: shares the model's persistent buffers; none are shared without it.
+        buffers: shares the model's persistent buffers.
     """
 
     def __init__(
@@ -83,7 +84,7 @@ class Worker:
         search: LeaderSearch,
         runtime: Runtime | None = None,
         states: StateManager,
-        buffers: BufferSync | None = None,
+        buffers: BufferSync,
     ) -> None:
         self._exchange = exchange
         self._data = data
@@ -93,7 +94,7 @@ class Worker:
         self._search = search
         self._runtime = runtime or Runtime()
         self._states = states
-        self._buffers = buffers or BufferSync(identity.learner_id, buffers=None, exchange=exchange)
+        self._buffers = buffers
         self._backoff = Backoff()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -440,16 +441,13 @@ class Worker:
         It ends once ``stream_token`` belongs to an old stream, so that a dead call cannot consume
         the reports of its successor.
         """
-        yield synchronizer_pb2.ReportRequest(
-            hello=synchronizer_pb2.ReportHello(
-                learner_id=self._identity.learner_id,
-                incarnation=incarnation_to(grant.incarnation),
-                clock=link.clock(),
-                reports_preparing=True,
-                reads_pull_schedule=True,
-                usual_loss=self._loss_to_end_quarantine,
-            )
+        hello = synchronizer_pb2.ReportHello(
+            learner_id=self._identity.learner_id,
+            incarnation=incarnation_to(grant.incarnation),
+            clock=link.clock(),
+            usual_loss=self._loss_to_end_quarantine,
         )
+        yield synchronizer_pb2.ReportRequest(hello=with_flags(hello))
         if grant.term != self._search.leadership.term:
             # The grant is from an earlier leader and will be rejected. A report would be lost.
             await self._runtime.sleep(grant.settings.heartbeat_interval_s)
@@ -493,7 +491,7 @@ class Worker:
                 missing = synchronizer_pb2.PartMissing(global_step=name.global_step, reason=reason)
                 yield synchronizer_pb2.ReportRequest(part_missing=missing)
         # A learner that is about to leave keeps its warnings for the ``Leave`` request.
-        if grant.accepts_warnings and not self._exchange.connection.warnings.are_kept:
+        if not self._exchange.connection.warnings.are_kept:
             for warning in self._take_warnings():
                 yield synchronizer_pb2.ReportRequest(warning=warning)
 
@@ -507,17 +505,15 @@ class Worker:
         state = self._exchange.connection.state
         if grant is not None and state not in (State.FENCED, State.REFUSED):
             data = self._data
-            failed_on = data.list_failures()  # The samples that the script held when it raised.
             request = synchronizer_pb2.LeaveRequest(
                 learner_id=self._identity.learner_id,
                 incarnation=incarnation_to(grant.incarnation),
                 reason=self._stop_reason,
                 clock=link.clock(),
-                failed_on=default_leases_to(failed_on),  # For leaders before release 0.7.0.
-                failed_on_sources=source_leases_to(failed_on),
                 failed_after_steps=data.num_steps,
                 warnings=self._take_warnings(),
             )
+            add_failures(request, data.list_failures())
             with contextlib.suppress(DilocoError, TimeoutError):
                 async with self._runtime.limit(_LEAVE_S):
                     self._exchange.connection.on_left(await link.transport.leave(request))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Protocol
 
-from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2
+from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
 
 
 class Transport(Protocol):
@@ -49,6 +49,16 @@ class Transport(Protocol):
 
     async def leave(self, request: synchronizer_pb2.LeaveRequest) -> synchronizer_pb2.LeaveResponse:
         """Leaves the run."""
+
+    async def offer_buffers(
+        self, requests: AsyncIterator[buffers_pb2.OfferBuffersRequest]
+    ) -> buffers_pb2.OfferBuffersResponse:
+        """Offers a learner's buffers; the answer may come before all was sent."""
+
+    def fetch_buffers(
+        self, request: buffers_pb2.FetchBuffersRequest
+    ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse, None]:
+        """Opens the stream of the run's buffers."""
 
     async def aclose(self) -> None:
         """Closes the connections; calls in flight end with ``UNAVAILABLE``."""

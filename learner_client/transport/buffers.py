@@ -3,44 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator
-from typing import Protocol, runtime_checkable
+from collections.abc import AsyncIterator
 
 from decoupled_diloco.codecs import chunk_messages
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.storage.buffer_sets import BufferReceiver, BufferSet
 from decoupled_diloco.v1 import buffers_pb2 as pb
+from learner_client.transport.base import Transport
 
 
-@runtime_checkable
-class BufferTransport(Protocol):
-    """Optional methods of a ``Transport``. Without them, buffers are not shared."""
-
-    async def offer_buffers(
-        self, requests: AsyncIterator[pb.OfferBuffersRequest]
-    ) -> pb.OfferBuffersResponse:
-        """Offers a learner's buffers; the answer may come before all was sent."""
-
-    def fetch_buffers(
-        self, request: pb.FetchBuffersRequest
-    ) -> AsyncGenerator[pb.FetchBuffersResponse, None]:
-        """Opens the stream of the run's buffers."""
-
-
-def buffer_calls(transport: object) -> BufferTransport:
-    """Returns the transport if it carries buffers; raises ``UNIMPLEMENTED`` otherwise."""
-    if not isinstance(transport, BufferTransport):
-        raise DilocoError(Reason.UNIMPLEMENTED, "this transport does not carry buffers")
-    return transport
-
-
-async def upload_buffers(transport: object, offer: pb.BufferOffer, payload: bytes) -> bool:
-    """Makes an offer, and sends its payload only if the synchronizer needs it.
-
-    Returns:
-        Whether the synchronizer averages merged buffers.
-    """
+async def upload_buffers(transport: Transport, offer: pb.BufferOffer, payload: bytes) -> None:
+    """Makes an offer, and sends its payload only if the synchronizer needs it."""
 
     async def requests(*, has_payload: bool) -> AsyncIterator[pb.OfferBuffersRequest]:
         first = pb.OfferBuffersRequest(header=offer)
@@ -49,15 +23,13 @@ async def upload_buffers(transport: object, offer: pb.BufferOffer, payload: byte
         for chunk in chunk_messages(pb.OfferBuffersRequest, payload if has_payload else b""):
             yield chunk
 
-    calls = buffer_calls(transport)
-    response = await calls.offer_buffers(requests(has_payload=False))
+    response = await transport.offer_buffers(requests(has_payload=False))
     if response.needs_payload:
-        await calls.offer_buffers(requests(has_payload=True))
-    return response.merges
+        await transport.offer_buffers(requests(has_payload=True))
 
 
 async def download_buffers(
-    transport: object, run_id: str, learner_id: str = "", merge_wait_s: float = 0.0
+    transport: Transport, run_id: str, learner_id: str = "", merge_wait_s: float = 0.0
 ) -> BufferSet | None:
     """Returns the run's buffers, verified by digest; None if it holds none."""
     request = pb.FetchBuffersRequest(
@@ -65,7 +37,7 @@ async def download_buffers(
     )
     receiver = None
     buffers = None
-    async with contextlib.aclosing(buffer_calls(transport).fetch_buffers(request)) as responses:
+    async with contextlib.aclosing(transport.fetch_buffers(request)) as responses:
         async for response in responses:
             if response.WhichOneof("kind") == "header":
                 receiver = BufferReceiver(response.header)

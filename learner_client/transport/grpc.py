@@ -6,7 +6,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
+from decoupled_diloco.compat.wire import refuse_older_server
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import (
     ADMIN_DEADLINE_S,
     JOIN_DEADLINE_S,
@@ -20,7 +22,6 @@ from decoupled_diloco.rpc.rotating import ChannelStubs, RotatingConnection
 from decoupled_diloco.rpc.tensor_lists import packed, unpacked
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
-from learner_client.compat.leaders import check_reads_packed_tensors
 
 T = TypeVar("T")
 
@@ -64,7 +65,12 @@ class GrpcTransport:
 
     async def get_run(self, request: admin_pb2.GetRunRequest) -> admin_pb2.GetRunResponse:
         """See ``Transport``."""
-        return await self._greet(lambda link: link.admin.GetRun(request, timeout=ADMIN_DEADLINE_S))
+        run = await self._greet(lambda link: link.admin.GetRun(request, timeout=ADMIN_DEADLINE_S))
+        if (
+            request.lists_unshared
+        ):  # An observer begins with this request, as a learner with a join.
+            await self._check_release(run.protocol_version)
+        return run
 
     async def get_status(self) -> admin_pb2.GetStatusResponse:
         """Returns the synchronizer's status. It needs the viewer role."""
@@ -84,14 +90,10 @@ class GrpcTransport:
     async def join(self, request: synchronizer_pb2.JoinRequest) -> synchronizer_pb2.JoinResponse:
         """See ``Transport``."""
         sent = packed(request)
-        try:
-            response = await self._greet(
-                lambda link: link.synchronizer.Join(sent, timeout=JOIN_DEADLINE_S)
-            )
-        except DilocoError as error:
-            if sent.packed and request.tensors:
-                check_reads_packed_tensors(error, self._address)
-            raise
+        response = await self._greet(
+            lambda link: link.synchronizer.Join(sent, timeout=JOIN_DEADLINE_S)
+        )
+        await self._check_release(response.protocol_version)
         return unpacked(response)
 
     def report(
@@ -136,13 +138,13 @@ class GrpcTransport:
     async def offer_buffers(
         self, requests: AsyncIterator[buffers_pb2.OfferBuffersRequest]
     ) -> buffers_pb2.OfferBuffersResponse:
-        """See ``BufferTransport``."""
+        """See ``Transport``."""
         return await self._bulk.ask(lambda link: link.synchronizer.OfferBuffers(requests))
 
     def fetch_buffers(
         self, request: buffers_pb2.FetchBuffersRequest
     ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse, None]:
-        """See ``BufferTransport``."""
+        """See ``Transport``."""
         return self._bulk.stream(lambda link: link.synchronizer.FetchBuffers(request))
 
     async def aclose(self) -> None:
@@ -153,8 +155,15 @@ class GrpcTransport:
             await self._recovery.aclose()
         await self.extras.aclose()
 
+    async def _check_release(self, protocol: int) -> None:
+        """Raises ``PROTOCOL_MISMATCH`` if the synchronizer's release is too old to speak to."""
+        if protocol < PROTOCOL_VERSION:
+            await self._control.ask(
+                lambda link: refuse_older_server(link.channel, "the synchronizer")
+            )
+
     async def _greet(self, call: Callable[[ChannelStubs], Awaitable[T]]) -> T:
-        """Makes a call that synchronizers of every version and role implement."""
+        """Makes a call that leaders and standbys implement."""
         try:
             return await self._control.ask(call)
         except DilocoError as error:

@@ -11,6 +11,7 @@ from functools import partial
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
+from decoupled_diloco.rpc.tensor_lists import unpacked
 from decoupled_diloco.rpc.wire import run_request
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
@@ -35,6 +36,13 @@ async def fetch_settings(transport: Transport) -> RunSettings:
 async def fetch_run(transport: Transport) -> admin_pb2.GetRunResponse:
     """Like `fetch_settings`, but returns the whole description of the run."""
     return await transport.get_run(run_request())
+
+
+async def describe_run(transport: Transport) -> admin_pb2.GetRunResponse:
+    """Like `fetch_run`, with the lists of tensors that an observer needs."""
+    request = run_request()
+    request.lists_unshared = True
+    return unpacked(await transport.get_run(request))
 
 
 def wait_for_settings(

@@ -7,7 +7,6 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from decoupled_diloco.rpc.extra_connections import ExtraConnections, extra_connections
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
 from learner_client.transport.base import Transport
-from learner_client.transport.buffers import buffer_calls
 
 
 class SwitchingTransport:
@@ -95,14 +94,14 @@ class SwitchingTransport:
     async def offer_buffers(
         self, requests: AsyncIterator[buffers_pb2.OfferBuffersRequest]
     ) -> buffers_pb2.OfferBuffersResponse:
-        """See ``BufferTransport``."""
-        return await buffer_calls(self._opened()).offer_buffers(requests)
+        """See ``Transport``."""
+        return await self._opened().offer_buffers(requests)
 
     def fetch_buffers(
         self, request: buffers_pb2.FetchBuffersRequest
     ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse, None]:
-        """See ``BufferTransport``."""
-        return buffer_calls(self._opened()).fetch_buffers(request)
+        """See ``Transport``."""
+        return self._opened().fetch_buffers(request)
 
     async def aclose(self) -> None:
         """See ``Transport``."""

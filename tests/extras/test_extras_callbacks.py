@@ -16,6 +16,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 from benchmarks.harness.polling import wait_for
+from decoupled_diloco.values.data_sources import UNNAMED
 from examples.common import SAMPLES, train_step
 from learner_client import Learner, OptimizerState, UsageError, wiring
 from learner_client.integrations import huggingface, lightning
@@ -122,7 +123,9 @@ def test_lightning_counts_accumulated_batches_of_leases_and_resumes(serve, tmp_p
     row = run.left()
     assert row.tokens_processed == 4 * 3 * SAMPLES[:2].numel()
     assert row.loss == pytest.approx(sum(module.losses[-3:]) / 3, rel=1e-5)
-    assert diloco.learner.data.progress.position == 4 * 3 * 2, "not what was fetched ahead"
+    assert diloco.learner.data.progress.places[UNNAMED][1] == 4 * 3 * 2, (
+        "not what was fetched ahead"
+    )
 
     trainer.save_checkpoint(tmp_path / "last.ckpt")
     trainer = pl_trainer(diloco, received, max_steps=6)

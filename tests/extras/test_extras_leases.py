@@ -8,6 +8,7 @@ import pytest
 import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
+from decoupled_diloco.values.data_sources import UNNAMED
 from examples.common import ByteModel
 from learner_client import Learner, UsageError
 from learner_client.data.order import SampleOrder
@@ -24,7 +25,7 @@ def train(folder, *, length=48, resume=None, after_step=lambda _: None, **argume
     seen, positions = [], []
 
     def on_step(_):
-        positions.append(diloco.learner.data.progress.position)
+        positions.append(diloco.learner.data.progress.places[UNNAMED][1])
         after_step(diloco.learner)
 
     with (
@@ -79,4 +80,4 @@ def test_samples_in_the_workers_of_a_stateful_loader_are_untrained():
         loader = StatefulDataLoader(range(48), batch_sampler=sampler, num_workers=1)
         for _ in itertools.islice(learner.batches(loader), 3):
             learner.step(num_tokens=2)
-        assert learner.data.progress.position == 6
+        assert learner.data.progress.places[UNNAMED][1] == 6

@@ -11,6 +11,7 @@ import transformers
 from accelerate.data_loader import prepare_data_loader
 from torch.utils.data import ConcatDataset, DataLoader
 
+from decoupled_diloco.values.data_sources import UNNAMED
 from learner_client import RunSettings, UsageError
 from learner_client.data.order import SampleOrder
 from learner_client.integrations import huggingface, lightning
@@ -102,7 +103,7 @@ def connect(library, run, **options):
 
 def count_trained(diloco):
     """The samples that a learner has reported, if it is the first to lease any."""
-    return sum(position for _, position in diloco.learner.data.progress.named.values())
+    return sum(position for _, position in diloco.learner.data.progress.places.values())
 
 
 @pytest.fixture
@@ -166,7 +167,7 @@ def test_hugging_face_stops_with_a_checkpoint_if_the_leases_end_within_a_step(le
     loader = plain_loader_for(diloco)
     loader.collate_fn = pack_and_drain
     seen = train(huggingface, diloco, loader, tmp_path, 10**9)
-    assert len(set(seen)) == diloco.learner.data.progress.position == 10
+    assert len(set(seen)) == diloco.learner.data.progress.places[UNNAMED][1] == 10
     assert (tmp_path / "checkpoint-1").exists()
 
 
@@ -198,7 +199,7 @@ def test_lightning_skips_no_leased_batch_at_the_end_of_an_epoch(leasing, num_wor
     lightning_trainer(diloco, 6, limit_train_batches=4).fit(model := Recorder(), loader)
     order = SampleOrder(500, epoch=0, seed=0)
     assert model.seen == [order[i] for i in range(120)]
-    assert diloco.learner.data.progress.position == 120
+    assert diloco.learner.data.progress.places[UNNAMED][1] == 120
 
 
 @pytest.mark.parametrize(("recorded", "expected"), [(None, 4 * 2), (10, 4 * 10)])
@@ -208,7 +209,7 @@ def test_lightning_counts_the_rows_of_other_loaders_unless_the_script_records_it
     diloco = connect(lightning, leasing)
     model = Recorder(lambda: recorded and diloco.learner.record_samples(recorded))
     lightning_trainer(diloco, 2).fit(model, map(pack, FleetBatchSampler(diloco, 500, 10)))
-    assert diloco.learner.data.progress.position == expected
+    assert diloco.learner.data.progress.places[UNNAMED][1] == expected
 
 
 def test_lightning_refuses_to_split_leased_data_without_the_sampler(leasing):

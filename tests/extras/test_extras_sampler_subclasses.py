@@ -69,5 +69,5 @@ def test_a_subclass_of_the_trainer_blends_leased_sources(make_trainer, serve, tm
         )
         trainer.get_train_dataloader = lambda: loader
         trainer.train()
-    trained = {name: at for name, (_, at) in diloco.learner.data.progress.named.items()}
+    trained = {name: at for name, (_, at) in diloco.learner.data.progress.places.items()}
     assert trained == {"a": 18, "b": 6}

@@ -23,9 +23,8 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.data_sources import MAX_LEASE_SAMPLES, DataSource
-from decoupled_diloco.values.versions import Incarnation
 from learner_client.data.leases.samples import Run, SourceSamples
-from learner_client.data.leases.values import Lease, SavedLeases
+from learner_client.data.leases.values import Lease, SavedQueue
 
 MAX_KEPT_LEASES: Final = 1024
 """The most used-up leases kept for all sources together. A leader holds no more unmerged ones."""
@@ -247,12 +246,12 @@ class LeaseQueue:
         given = [x for x in self._held if not x.is_lost and x.trained_to < x.handed_to]
         return [replace(x.lease, start=x.trained_to, stop=x.handed_to) for x in given]
 
-    def save(self, incarnation: Incarnation) -> SavedLeases:
+    def save(self) -> SavedQueue:
         """Returns the leases to store in a snapshot."""
         held = tuple((x.lease, x.trained_to) for x in self._held if not x.is_lost)
-        return SavedLeases(incarnation=incarnation, used=tuple(self._used_up), held=held)
+        return SavedQueue(used=tuple(self._used_up), held=held)
 
-    def restore(self, saved: SavedLeases) -> None:
+    def restore(self, saved: SavedQueue) -> None:
         """Loads the leases of a snapshot. Their untrained samples are handed out again."""
         for lease in saved.used:
             self._keep_used_up(lease)

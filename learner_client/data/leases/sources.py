@@ -55,14 +55,11 @@ class LeasedSources:
     Attributes:
         default: the queue of the default source, which exists before a script asks for it.
         queues: by name, the default queue and every queue that this process has asked for.
-        leader_has_sources: whether the leader records named sources and grants leases of a
-            requested length. A leader before release 0.7.0 leases only the default source.
     """
 
     def __init__(self, warn: Warn) -> None:
         self.default = LeaseQueue(DataSource(UNNAMED, 0))
         self.queues = {self.default.name: self.default}
-        self.leader_has_sources = False
         self._warn = warn
         self._warned: set[tuple[Reason, str]] = set()
         self._listed_at_join: dict[str, DataSource] = {}
@@ -92,15 +89,14 @@ class LeasedSources:
         """Whether the default source has a length, or the run has recorded it as endless."""
         return bool(self.default.source.length) or self.default.is_recorded
 
-    def on_joined(self, recorded: Sequence[DataSource] | None, data_length: int) -> None:
+    def on_joined(self, recorded: Sequence[DataSource], data_length: int) -> None:
         """Adopts the sources that the leader has listed in its answer to a join.
 
         Args:
-            recorded: the run's sources, or None from a leader before release 0.7.0.
+            recorded: the run's sources.
             data_length: the default source's length, or 0 while a script may still replace it.
         """
-        self.leader_has_sources = recorded is not None
-        listed = self._listed_at_join = {source.name: source for source in recorded or ()}
+        listed = self._listed_at_join = {source.name: source for source in recorded}
         self._last_asked = None
         for name, queue in self.queues.items():
             if queue is self.default and data_length:
@@ -176,12 +172,6 @@ class LeasedSources:
                 )
 
     def _open_all(self, declared: Sequence[DataSource]) -> list[LeaseQueue]:
-        if not self.leader_has_sources:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "the synchronizer's release cannot lease named sources; upgrade it to 0.7.0 or "
-                "later",
-            )
         if new := {x.name for x in declared if x.name not in self.queues}:
             check_num_sources([*new, *self.queues, *self._listed_at_join])
         return [self._open_and_check(source) for source in declared]
@@ -207,11 +197,7 @@ class LeasedSources:
         default = self.default.source
         num_samples = length or default.first_length
         separate = DataSource(f"{BY_LENGTH}{num_samples}", num_samples, seed)
-        if (
-            num_samples
-            and self.leader_has_sources
-            and (num_samples < shortest or self._is_separate(separate))
-        ):
+        if num_samples and (num_samples < shortest or self._is_separate(separate)):
             return self._open_all([separate])[0]
         if self.is_default_taken and num_samples not in default.lengths:
             check_length(num_samples, default.length)

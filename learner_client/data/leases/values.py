@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any, Final
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
 
 import torch
 
-from decoupled_diloco.values.data_sources import DataSource, LeasePlaces
+from decoupled_diloco.values.data_sources import UNNAMED, DataSource, LeasePlaces
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation
 
@@ -39,61 +39,68 @@ class LeaseProgress:
     """The position in the leased data at an inner-step boundary.
 
     Attributes:
-        lease_id: lease in use of the default source; 0 without one.
-        position: the first untrained position in that lease.
+        places: by source, the id of the lease in use and its first untrained position; None if no
+            source has a lease.
         is_lost: True if the step trained on samples that have since been reassigned.
-        named: the places in the named sources; None without any.
     """
 
-    lease_id: int = 0
-    position: int = 0
+    places: LeasePlaces | None = None
     is_lost: bool = False
-    named: LeasePlaces | None = None
+
+
+class SavedQueue(NamedTuple):
+    """The leases of one source, in order.
+
+    Attributes:
+        used: fully trained leases that may still have unmerged samples.
+        held: the others, each with the position up to which it is trained.
+    """
+
+    used: tuple[Lease, ...] = ()
+    held: tuple[tuple[Lease, int], ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SavedLeases:
-    """The leases of a learner at an inner-step boundary, in order.
+    """The leases of a learner at an inner-step boundary.
+
+    A file has the unnamed source's leases as a tensor of rows, and the other sources' as JSON.
 
     Attributes:
         incarnation: the incarnation to which the leases were granted.
-        used: fully trained leases that may still have unmerged samples.
-        held: the others, each with the position up to which it is trained.
-        named: the leases of each named source. ``used`` and ``held`` are the default source's.
+        queues: the leases of each source.
     """
 
     incarnation: Incarnation
-    used: tuple[Lease, ...]
-    held: tuple[tuple[Lease, int], ...]
-    named: Mapping[DataSource, SavedLeases] = field(default_factory=dict)
+    queues: Mapping[DataSource, SavedQueue]
 
     def to_tensor(self) -> torch.Tensor:
-        """Encodes the default source's leases as int64 rows. The first holds the incarnation."""
-        return torch.tensor(self._to_rows(), dtype=torch.int64, device="cpu")
+        """Encodes the unnamed source's leases as int64 rows. The first holds the incarnation."""
+        unnamed = (queue for source, queue in self.queues.items() if source.name == UNNAMED)
+        rows = self._rows_of(next(unnamed, SavedQueue()))
+        return torch.tensor(rows, dtype=torch.int64, device="cpu")
 
     def named_to_json(self) -> list[object]:
-        """Encodes each named source as its name, length, seed, rows and perhaps order."""
+        """Encodes each named source as its name, length, seed, rows and order."""
         return [
-            [x.name, x.length, x.seed, own._to_rows(), *_list_order(x)]
-            for x, own in self.named.items()
+            [source.name, source.length, source.seed, self._rows_of(queue), *_order_of(source)]
+            for source, queue in self.queues.items()
+            if source.name != UNNAMED
         ]
 
-    def _to_rows(self) -> Sequence[Sequence[int]]:
+    def _rows_of(self, queue: SavedQueue) -> Sequence[Sequence[int]]:
+        leases = [*((lease, _USED) for lease in queue.used), *queue.held]
         rows = [(self.incarnation.term, self.incarnation.number, 0, 0, 0)]  # Padded to 5 columns.
-        rows += [(x.lease_id, x.epoch, x.start, x.stop, _USED) for x in self.used]
-        rows += [(x.lease_id, x.epoch, x.start, x.stop, to) for x, to in self.held]
+        rows += [(each.lease_id, each.epoch, each.start, each.stop, to) for each, to in leases]
         return rows
 
 
-def _list_order(source: DataSource) -> list[object]:
-    # Release 0.7.0 refuses extra items, so they are added only for an order that it cannot follow.
-    if source.has_plain_order:
-        return []
+def _order_of(source: DataSource) -> list[object]:
     return [source.block_size, source.open_blocks, source.growth]
 
 
 def _read_source(name: str, length: int, seed: str, order: Sequence[Any]) -> DataSource:
-    block_size, open_blocks, growth = order or (0, 0, ())
+    block_size, open_blocks, growth = order or (0, 0, ())  # A file may omit the plain order.
     pairs = tuple((int(position), int(shorter)) for position, shorter in growth)
     source = DataSource(str(name), int(length), str(seed), int(block_size), int(open_blocks), pairs)
     return source.check()
@@ -105,6 +112,15 @@ def saved_leases_from(rows: torch.Tensor, named: Sequence[Any] = ()) -> SavedLea
     Raises:
         ValueError: the rows are invalid.
     """
+    incarnation, unnamed = _read_rows(rows)
+    queues = {DataSource(UNNAMED, 0): unnamed}
+    for name, length, seed, source_rows, *order in named:
+        _, queue = _read_rows(torch.tensor(source_rows, device="cpu"))
+        queues[_read_source(name, length, seed, order)] = queue
+    return SavedLeases(incarnation=incarnation, queues=queues)
+
+
+def _read_rows(rows: torch.Tensor) -> tuple[Incarnation, SavedQueue]:
     if rows.dtype != torch.int64 or rows.dim() != 2 or rows.shape[1] != _NUM_COLUMNS:
         raise ValueError("the leases are not rows of five integers")
     (term, number, *_), *leases = rows.tolist()
@@ -124,12 +140,4 @@ def saved_leases_from(rows: torch.Tensor, named: Sequence[Any] = ()) -> SavedLea
             raise ValueError(f"{lease} is trained to {trained_to}")
     if min(term, number) < 1:
         raise ValueError(f"leases of incarnation {term}.{number}")
-    by_source = {
-        _read_source(name, length, seed, order): saved_leases_from(
-            torch.tensor(source_rows, device="cpu")
-        )
-        for name, length, seed, source_rows, *order in named
-    }
-    return SavedLeases(
-        incarnation=Incarnation(term, number), used=tuple(used), held=tuple(held), named=by_source
-    )
+    return Incarnation(term, number), SavedQueue(tuple(used), tuple(held))

@@ -12,11 +12,18 @@ import pytest
 import torch
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.values.data_sources import DataSource
+from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from decoupled_diloco.values.versions import Incarnation
-from learner_client.data.leased_data import LeasedData, epoch_order
-from learner_client.data.leases.values import Lease, LeaseProgress, SavedLeases, saved_leases_from
+from learner_client.data.leased_data import LeasedData
+from learner_client.data.leases.values import (
+    Lease,
+    LeaseProgress,
+    SavedLeases,
+    SavedQueue,
+    saved_leases_from,
+)
 from learner_client.data.mixture import Mixture
+from learner_client.data.order import epoch_order
 from tests.support.learner.learner_kit import make_learner, make_model, make_settings, train
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 from tests.support.tiers import for_release
@@ -36,7 +43,9 @@ class Bench:
             is_over=lambda: self.is_over, failure=lambda: self.failure, on_wait=self.said.append
         )
         self.data.on_want = self.wanted
-        self.data.begin(make_settings(**(SETTINGS | settings)))
+        run = make_settings(**(SETTINGS | settings))
+        self.data.begin(run)
+        self.source = DataSource(UNNAMED, run.data_length)
         self.next_id = 1
 
     def wanted(self) -> None:
@@ -45,8 +54,12 @@ class Bench:
     def lease(self, start: int, stop: int, epoch: int = 0) -> Lease:
         lease = Lease(lease_id=self.next_id, epoch=epoch, start=start, stop=stop)
         self.next_id += 1
-        self.data.offer(lease)
+        self.grant(lease)
         return lease
+
+    def grant(self, lease: Lease) -> None:
+        self.data.on_requested()
+        self.data.on_granted({self.source: [lease]})
 
 
 def test_samples_come_in_order_over_the_borders_of_leases_and_epochs():
@@ -62,25 +75,25 @@ def test_samples_come_in_order_over_the_borders_of_leases_and_epochs():
 def test_samples_handed_out_before_a_step_count_as_trained():
     bench = Bench()
     first, second = bench.lease(0, 4), bench.lease(8, 12)
-    assert bench.data.trained() == LeaseProgress(lease_id=first.lease_id, position=0)
+    assert bench.data.trained() == LeaseProgress({UNNAMED: (first.lease_id, 0)})
     bench.data.take(3)
-    assert bench.data.trained() == LeaseProgress(lease_id=first.lease_id, position=3)
+    assert bench.data.trained() == LeaseProgress({UNNAMED: (first.lease_id, 3)})
     bench.data.take(3)
-    assert bench.data.trained() == LeaseProgress(lease_id=second.lease_id, position=10)
+    assert bench.data.trained() == LeaseProgress({UNNAMED: (second.lease_id, 10)})
     bench.data.take(2)
-    assert bench.data.trained() == LeaseProgress(lease_id=second.lease_id, position=12)
+    assert bench.data.trained() == LeaseProgress({UNNAMED: (second.lease_id, 12)})
 
 
 def test_a_prefetching_loader_passes_the_trained_count():
     bench = Bench()
     first, second = bench.lease(0, 4), bench.lease(4, 8)
     bench.data.take(8)
-    assert bench.data.trained(3).position == 3
-    assert bench.data.trained(3) == LeaseProgress(lease_id=second.lease_id, position=6)
+    assert bench.data.trained(3).places == {UNNAMED: (1, 3)}
+    assert bench.data.trained(3) == LeaseProgress({UNNAMED: (second.lease_id, 6)})
     with pytest.raises(UsageError, match="2 samples were handed out"):
         bench.data.trained(3)
-    assert bench.data.trained(0).position == 6
-    assert [x.lease_id for x in bench.data.claims] == [first.lease_id, second.lease_id]
+    assert bench.data.trained(0).places == {UNNAMED: (2, 6)}
+    assert bench.data.list_claims() == {bench.source: [first, second]}
 
 
 def test_the_next_lease_is_wanted_before_the_present_one_is_used_up():
@@ -186,6 +199,7 @@ def test_a_wait_ends_when_the_lease_arrives_or_the_run_ends():
 
 def test_shuffling_is_one_order_per_epoch_and_seed_and_skips_nothing():
     bench = Bench()
+    bench.source = replace(bench.source, seed="5")
     for epoch in range(2):
         for start in range(0, 20, 4):
             bench.lease(start, start + 4, epoch=epoch)
@@ -204,13 +218,13 @@ def test_lost_leases_are_not_handed_out_or_claimed_and_their_progress_is_void():
     bench.data.take(3)
     bench.data.trained(1)
     bench.data.lost()
-    assert bench.data.claims == []
+    assert not bench.data.list_claims()
     assert bench.data.take(1) is None
     bench.next_id = 1
     fresh = bench.lease(12, 16)
     assert bench.data.take(2) == [(0, 12), (0, 13)]
     assert bench.data.trained(2).is_lost, "two samples that were fetched before"
-    assert bench.data.trained() == LeaseProgress(lease_id=fresh.lease_id, position=14)
+    assert bench.data.trained() == LeaseProgress({UNNAMED: (fresh.lease_id, 14)})
     assert bench.data.status.num_lost == 2
 
 
@@ -219,8 +233,6 @@ def test_fixed_shards_and_endless_data_raise_errors_with_remedies():
         Bench(data_mode="shards").data.take(1)
     with pytest.raises(UsageError, match="cannot be shuffled"):
         Bench(data_length=0).data.take(1, shuffle_seed=1)
-    with pytest.raises(UsageError, match="raise data_lease_length"):
-        Bench(data_lease_length=1).data.take(1000)
     bench = Bench()
     bench.failure = DilocoError(Reason.FENCED, "another process")
     with pytest.raises(DilocoError, match="another process"):
@@ -237,7 +249,7 @@ def test_fixed_shards_and_endless_data_raise_errors_with_remedies():
 )
 def test_a_lease_that_cannot_be_is_refused(lease):
     with pytest.raises(DilocoError) as caught:
-        Bench().data.offer(lease)
+        Bench().grant(lease)
     assert caught.value.reason is Reason.MALFORMED
 
 
@@ -262,21 +274,21 @@ def test_a_snapshot_keeps_leases_and_resumes_at_the_first_untrained_sample():
     bench.data.take(9)
     bench.data.trained(6)
     saved = bench.data.saved(Incarnation(1, 2))
-    assert saved_leases_from(saved.to_tensor()) == saved
     again = Bench()
-    again.data.restore(saved)
-    assert again.data.claims == bench.data.claims
-    assert again.data.progress == bench.data.progress == LeaseProgress(lease_id=2, position=6)
+    again.data.restore(saved_leases_from(saved.to_tensor()))
+    assert again.data.list_claims() == bench.data.list_claims()
+    assert again.data.progress == bench.data.progress == LeaseProgress({UNNAMED: (2, 6)})
     assert again.data.take(4) == [(0, 6), (0, 7), (0, 8), (0, 9)]
 
 
 def test_a_snapshot_keeps_the_order_of_a_named_source():
-    own = SavedLeases(incarnation=Incarnation(1, 2), used=(), held=())
     grown = DataSource("web", 9, "1", block_size=2, open_blocks=3, growth=((4, 7),))
-    saved = replace(own, named={grown: own, DataSource("code", 5, "1"): own})
+    sources = DataSource(UNNAMED, 0), grown, DataSource("code", 5, "1")
+    saved = SavedLeases(incarnation=Incarnation(1, 2), queues=dict.fromkeys(sources, SavedQueue()))
     stored = json.loads(json.dumps(saved.named_to_json()))
     assert saved_leases_from(saved.to_tensor(), stored) == saved
-    assert len(stored[1]) == 4, "release 0.7.0 reads this form"
+    del stored[1][4:]  # A file may omit the plain order.
+    assert saved_leases_from(saved.to_tensor(), stored) == saved
 
 
 @pytest.mark.parametrize(
@@ -341,7 +353,7 @@ def test_prefetched_samples_of_a_mixture_stay_untrained_in_their_sources():
     data.on_granted({source: [lease] for source in data.list_wishes()})
     first, _ = (data.take(8, mixture=mixture) for _ in range(2))
     num_web = sum(index < 300 for _, index in first)
-    assert data.trained(8).named == {"web": (1, num_web), "code": (1, 8 - num_web)}
+    assert data.trained(8).places == {"web": (1, num_web), "code": (1, 8 - num_web)}
     data.has_failed = lambda: True
     assert [x.start for [x] in data.list_failures().values()] == [num_web, 8 - num_web]
     data.lost()

@@ -10,6 +10,7 @@ from torch.utils.data import ConcatDataset, DataLoader
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import UsageError
+from decoupled_diloco.values.data_sources import UNNAMED
 from diloco_fleet.view.data_view import data_lines
 from learner_client.data.order import SampleOrder
 from learner_client.integrations.loading import FleetBatchSampler, Source
@@ -44,7 +45,7 @@ async def test_a_site_follows_the_seed_that_another_has_just_recorded(
     ):
         await draw(first, LENGTH, seed=-(2**70))
         batch = await draw(second, LENGTH, seed=1)
-        start = second.learner.data.progress.position
+        start = second.learner.data.progress.places[UNNAMED][1]
     order = SampleOrder(LENGTH, epoch=0, seed=-(2**70))
     assert batch == [order[start + i] for i in range(4)]
     assert "b: SEED_DIFFERS: this script's seed is 1" in caplog.text
@@ -212,7 +213,7 @@ async def test_a_restore_obeys_a_new_seed_unless_the_sites_have_always_differed(
                 assert seeds_in(hub) == {str(expected)}
                 if length == LENGTH:
                     order = SampleOrder(LENGTH, epoch=0, seed=expected)
-                    start = site.learner.data.progress.position
+                    start = site.learner.data.progress.places[UNNAMED][1]
                     assert batch[0] == order[start]
     assert ("the run takes a new order" in caplog.text) == (expected != before[0])
 
@@ -230,7 +231,7 @@ async def test_a_restore_skips_a_number_of_samples_of_any_only_source(tmp_path, 
     async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path) as site:
         [skipped] = hub.engine.core.state.data.totals_by_source().values()
         await draw(site, length)
-        [(_, position)] = site.learner.data.progress.named.values()
+        [(_, position)] = site.learner.data.progress.places.values()
     assert position == skipped.merged == skipped.issued > 5000
 
 

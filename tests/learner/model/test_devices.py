@@ -13,7 +13,7 @@ from learner_client.checkpoint.training_state import (
     load_training_state,
     save_training_state,
 )
-from learner_client.data.leased_data import epoch_order
+from learner_client.data.order import epoch_order
 from learner_client.model import safetensors_io
 from learner_client.model.module_buffers import ModuleBuffers, _is_known
 from tests.support.learner.learner_kit import (

@@ -43,6 +43,7 @@ def train(change, at, *, is_hooked=True, **options):
     if is_hooked:
         options |= {"optimizer": optimizer, "tokens_per_step": 1}
     with served() as run, Learner(model, address=run.address, learner_id="a", **options) as learner:
+        learner._root.exchange.connection.warnings.keep_for_leave()
         for step in range(max(at) + 1):
             if step in at:
                 change(model)
@@ -94,6 +95,7 @@ def test_the_argument_of_given_parameters_beats_the_setting(check_updates, autom
         served() as run,
         Learner(parameters, address=run.address, learner_id="a", automatic=automatic) as learner,
     ):
+        learner._root.exchange.connection.warnings.keep_for_leave()
         load(model)
         descend(model, optimizer)
         learner.step(num_tokens=1)

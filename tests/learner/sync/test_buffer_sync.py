@@ -21,7 +21,6 @@ from learner_client.published.sources import open_published
 from learner_client.transport.grpc import GrpcTransport
 from synchronizer_server.store import DiskStore
 from tests.support.learner.published_kit import bits, synchronizer
-from tests.support.learner.served_synchronizer import served
 
 
 def normed_model(seed: int) -> nn.Module:
@@ -173,14 +172,6 @@ def test_buffer_of_another_shape_is_left_alone_with_a_warning(caplog):
         assert second.mask.shape == (5, 5)
     (warning,) = warnings_in(caplog)
     assert "mask" in warning
-
-
-def test_synchronizer_without_the_calls_gives_one_warning(caplog):
-    model = normed_model(0)
-    with served() as running, Learner(model, address=running.address, learner_id="a") as learner:
-        learner.step(num_tokens=1)
-    (warning,) = warnings_in(caplog)
-    assert "upgrade the synchronizer" in warning
 
 
 def test_model_without_persistent_buffers_makes_no_call(monkeypatch):

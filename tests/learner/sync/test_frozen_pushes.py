@@ -20,7 +20,7 @@ def test_a_range_vouches_for_the_pieces_that_it_finds_unchanged(start, stop, exp
     is_trained = {name: name == "a" for name in "abc"}
     base, local = torch.ones(400), torch.ones(400)
     local[299] = 2
-    wanted = PushFormat(codec="fp32", protocol=2)
+    wanted = PushFormat(codec="fp32")
     gradient = OuterGradient(base[start:stop], local[start:stop], None, wanted)
     assert gradient.frozen_pieces(pieces, is_trained, start) == expected
 

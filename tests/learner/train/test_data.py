@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases.values import Lease
 from learner_client.train.corpus import Corpus, CorpusInfo, num_windows
@@ -143,7 +144,8 @@ def leased(num_tokens: int = 101, data_length: int = 10) -> LeasedBatches:
     data = LeasedData(is_over=lambda: False, failure=lambda: None, on_wait=lambda _: None)
     data.begin(RunSettings(data_mode="leases", data_length=data_length))
     for epoch in range(2):
-        data.offer(Lease(lease_id=epoch + 1, epoch=epoch, start=0, stop=data_length))
+        lease = Lease(lease_id=epoch + 1, epoch=epoch, start=0, stop=data_length)
+        data.on_granted({DataSource(UNNAMED, data_length): [lease]})
     return LeasedBatches(
         corpus_of(num_tokens), data, data_length=data_length, batch_size=5, sequence_length=10,
         seed=3,

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.asyncio
 
 
 async def sizes_of_first_chunks(fleet, learner):
-    """Watches under a learner's name as release 0.1.0 does, which offers no chunk size."""
+    """Watches under a learner's name without offering a chunk size."""
     request = pb.WatchRequest(watcher_id="a", incarnation=incarnation_to(learner.incarnation))
     call, sizes = fleet.stub.Watch(request), set()
     while not (message := await call.read()).HasField("caught_up"):

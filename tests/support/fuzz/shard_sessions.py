@@ -23,7 +23,6 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Share, TensorSpec, layout_in
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.recipes import CLASSIC, FAST
 from decoupled_diloco.rpc.channel import error_from_rpc, open_channel, parse_address
 from decoupled_diloco.rpc.range_updates import range_request
@@ -149,7 +148,7 @@ class Script:
     def _push(self, global_step: int, learner_id: str) -> Iterator[Step]:
         vector = self._vectors.standard_normal(self._size, dtype=np.float32)
         codec = self._settings.codec_up if global_step else "fp32"
-        encoding, payload = encode(vector, codec, PROTOCOL_VERSION)
+        encoding, payload = encode(vector, codec)
         order = pb.ExpectRange(learner_id=learner_id, global_step=global_step, encoding=encoding)
         yield self._command(expect=order)
         header = synchronizer_pb2.PushHeader(kind=synchronizer_pb2.PUSH_KIND_RANGE)

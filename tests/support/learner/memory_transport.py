@@ -123,7 +123,7 @@ class InMemoryTransport:
     async def offer_buffers(
         self, requests: AsyncIterator[buffers_pb2.OfferBuffersRequest]
     ) -> buffers_pb2.OfferBuffersResponse:
-        """See ``BufferTransport``."""
+        """See ``Transport``."""
         return await self._unary(
             lambda context: self._service.OfferBuffers(requests, context), requests
         )
@@ -131,7 +131,7 @@ class InMemoryTransport:
     def fetch_buffers(
         self, request: buffers_pb2.FetchBuffersRequest
     ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse, None]:
-        """See ``BufferTransport``."""
+        """See ``Transport``."""
         return self._stream(lambda context: self._service.FetchBuffers(request, context))
 
     async def aclose(self) -> None:

@@ -12,12 +12,14 @@ import torch
 from decoupled_diloco.codecs import Stager, get_codec, iter_chunks, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Role, Strategy, TensorSpec, build_layout
+from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import abort
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import (
     admin_pb2,
     admin_pb2_grpc,
+    buffers_pb2,
     synchronizer_pb2,
     synchronizer_pb2_grpc,
     types_pb2,
@@ -141,7 +143,9 @@ class ScriptedSynchronizer(
         self.asked += 1
         await self._check(context, "GetRun")
         return admin_pb2.GetRunResponse(
-            settings=settings_to_proto(self.settings), claim=self.claim()
+            settings=settings_to_proto(self.settings),
+            claim=self.claim(),
+            protocol_version=PROTOCOL_VERSION,
         )
 
     def claim(self) -> types_pb2.LeadershipClaim:
@@ -172,6 +176,7 @@ class ScriptedSynchronizer(
         )
         return synchronizer_pb2.JoinResponse(
             claim=self.claim(),
+            protocol_version=PROTOCOL_VERSION,
             addresses=self.addresses,
             incarnation=types_pb2.Incarnation(term=self.term, number=1),
             settings=settings_to_proto(self.settings),
@@ -208,7 +213,7 @@ class ScriptedSynchronizer(
                 self.heartbeats += 1
             elif kind == "part_missing":
                 self.parts_missing.append(request.part_missing)
-            else:
+            elif kind == "pull_declined":
                 self.declined.append(request.pull_declined)
 
     async def Push(self, request_iterator, context):
@@ -266,7 +271,7 @@ class ScriptedSynchronizer(
         is_learner = request.HasField("incarnation")
         await self._check(context, "Watch", request.incarnation if is_learner else None)
         if request.reader_id or request.asks_for_seed:
-            return  # as releases before 0.5.0 do
+            return  # as a leader without a model does
         if self.refuse_watch is not None:
             error, self.refuse_watch = self.refuse_watch, None
             await abort(context, error)
@@ -293,6 +298,13 @@ class ScriptedSynchronizer(
         await self._check(context, "Leave")
         self.leaves.append(request)
         return synchronizer_pb2.LeaveResponse()
+
+    async def OfferBuffers(self, request_iterator, context):
+        return buffers_pb2.OfferBuffersResponse()
+
+    async def FetchBuffers(self, request, context):
+        for response in ():  # It keeps none.
+            yield response
 
     async def Recover(self, request_iterator, context):
         raise NotImplementedError

@@ -89,9 +89,12 @@ def served_with_leases(length: int) -> Iterator[Served]:
     """Leases whole epochs of this many samples, and merges nothing."""
     epochs = itertools.count()
 
-    async def lease(*_):
+    async def lease(_service, request, _context):
         epoch = next(epochs)
-        return synchronizer_pb2.LeaseDataResponse(lease_id=epoch + 1, epoch=epoch, stop=length)
+        whole = synchronizer_pb2.DataLease(lease_id=epoch + 1, epoch=epoch, stop=length)
+        [wish] = request.wishes
+        granted = synchronizer_pb2.SourceLeases(source=wish.source, leases=[whole])
+        return synchronizer_pb2.LeaseDataResponse(granted=[granted])
 
     with (
         mock.patch.object(ScriptedSynchronizer, "LeaseData", lease),

@@ -16,7 +16,6 @@ from torch import nn
 from benchmarks.harness.polling import until
 from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.rpc.wire import tensors_to
 from decoupled_diloco.settings import RunSettings
@@ -266,7 +265,7 @@ class Scripted:
         return encode_for(
             addresses if self._in_ranges else (),
             fragment,
-            lambda part: encode(vector[part], codec, PROTOCOL_VERSION),
+            lambda part: encode(vector[part], codec),
         )
 
     async def pulled(self):

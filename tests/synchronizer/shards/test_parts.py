@@ -11,7 +11,6 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Range
 from decoupled_diloco.layout.ranges import cut_fragment
-from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import SLAB, digest_of_slabs
@@ -39,7 +38,7 @@ class PushInParts:
         self.parts = [
             part_payload(
                 x,
-                *encode(vector[x.elements.start : x.elements.stop], "int4+zstd", PROTOCOL_VERSION),
+                *encode(vector[x.elements.start : x.elements.stop], "int4+zstd"),
                 shards,
             )
             for x in parts

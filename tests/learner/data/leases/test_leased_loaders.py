@@ -12,6 +12,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
+from decoupled_diloco.values.data_sources import UNNAMED
 from learner_client import Learner, UsageError
 from learner_client.data import leased_data
 from learner_client.data.order import SampleOrder
@@ -42,7 +43,7 @@ def hooked():
 
     def step():
         optimizer.step()
-        return learner.data.progress.position
+        return learner.data.progress.places[UNNAMED][1]
 
     optimizer = torch.optim.SGD((model := make_model()).parameters())
     with (
@@ -183,10 +184,3 @@ def test_drawing_in_a_worker_is_refused(hooked):
     with pytest.raises(Exception, match="cannot be drawn in a loader's worker"):
         next(batches)
     batches._shutdown_workers()
-
-
-def test_an_earlier_leader_cannot_lease_further_sources(hooked):
-    learner, _ = hooked
-    for length, remedy in (({"web": 9}, "upgrade it"), (7, "the same data set")):
-        with pytest.raises(UsageError, match=remedy):
-            next(iter(FleetBatchSampler(learner, length, 4)))
