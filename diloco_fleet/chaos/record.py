@@ -1,4 +1,10 @@
-"""Tracks one fault injection from its start until the fleet has recovered. Pure."""
+"""Tracks one fault injection from its start until the fleet has recovered. Pure.
+
+The conductor calls `Record.begin` when it injects the fault, which stores a baseline of the fleet,
+and `Record.heal` when it undoes the fault. An instantaneous fault counts as healed at once. In
+between, `Record.watch` times the stall. Afterwards it waits for merging to resume, and then for all
+that the baseline had to be back.
+"""
 
 from __future__ import annotations
 
@@ -175,6 +181,7 @@ class Record:
         if self.began_s is not None and self.is_open:
             still_s = min(seen.sample.at_s - seen.merged_at_s, now_s - self.began_s)
             self.stalled_s = max(self.stalled_s, still_s)
+        # A sample just after the healing may hold a status from before the fault.
         if not self.is_pending or self.healed_s is None or now_s < self.healed_s + STALE_S:
             return
         base = self._baseline

@@ -1,4 +1,9 @@
-"""Keeps the actions that undo faults until they have succeeded."""
+"""Keeps the actions that undo faults until they have succeeded.
+
+An injector calls `Undo.add` before each change, so that a change which fails halfway is undone too.
+`Undo.heal` runs when a fault's time is over, and `Undo.heal_all` when the scenario ends in any way.
+An action that fails stays registered, and the next call tries it again.
+"""
 
 from __future__ import annotations
 

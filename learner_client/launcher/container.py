@@ -2,6 +2,11 @@
 
 The command gets this learner's id, certificate, journal and checkpoint folder as variables. Its
 outcome becomes one of our exit codes, by which an orchestrator decides whether a restart can help.
+
+The launcher waits until an earlier island has ended, starts the command, and forwards stop signals
+to it. If another machine of the island fails, the command gets its stop timeout and is then ended.
+`judge` turns the outcome into a verdict, and the machines agree on one. With ``min_nodes``, all but
+the first of these steps repeat after each interruption.
 """
 
 from __future__ import annotations

@@ -3,6 +3,15 @@
 A scheduler never restarts a machine that has succeeded, so a replacement for another would wait for
 it in vain. A rank inside NCCL may also never notice that its peer has died. The launcher of rank 0
 therefore has a connection to every other launcher, which ``island/launchers.py`` hands to both.
+
+A `Machines` lasts for one run of the command:
+
+1. It listens on a local socket, whose name the command inherits.
+2. The ranks greet it there, and pass it the connections to the other launchers.
+3. While the command runs, `poll` notes another machine's failure or loss in ``failed_at``, and
+   `report_failure` announces this machine's own.
+4. After the command has exited, `agree` waits for the island's outcome. Each machine reports its
+   success to the machine of rank 0, which answers only when all have succeeded.
 """
 
 from __future__ import annotations

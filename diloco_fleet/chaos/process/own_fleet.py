@@ -1,4 +1,10 @@
-"""Starts a ``diloco run`` fleet for a scenario, with proxies before its synchronizers and Redis."""
+"""Starts a ``diloco run`` fleet for a scenario, with proxies before its synchronizers and Redis.
+
+The constructor of `OwnFleet` writes and locks the run directory, opens the proxies, and starts the
+supervisor in a thread. The scenario then reads ``pids``, ``restarts`` and ``ended`` from its own
+thread. `OwnFleet.drain` shuts the fleet down in order, so that its metrics are complete.
+`OwnFleet.close` follows in any case, and kills whatever is left.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Reads the tokens of an indexed corpus through a bounded cache, which threads fill in advance."""
+"""Reads the tokens of an indexed corpus through a bounded cache, which threads fill in advance.
+
+Each block is a future. `read_ahead` queues it at the back, and `read` at the front, because the
+training step then waits for it. A fetching thread takes it from the queue, and sets its result or
+its error. The block stays until it is the least recently used, or until it is requested again after
+a failure. Threads start on demand, and end when the queue is empty.
+"""
 
 from __future__ import annotations
 
@@ -96,6 +102,7 @@ class CachedTokens:
                 known = None  # The failure may be over.
             self._blocks[key] = block = known or Future()
             if len(self._blocks) > self._capacity:
+                # A reader that waits for the evicted block holds its future, and still gets it.
                 self._blocks.popitem(last=False)
             if known is None or (is_urgent and _is_waiting(block)):
                 (self._queue.appendleft if is_urgent else self._queue.append)((key, block))
@@ -112,6 +119,7 @@ class CachedTokens:
                     self._num_threads -= 1
                     return
                 key, block = self._queue.popleft()
+                # A block that became urgent is queued twice, and another thread took it first.
                 if not _is_waiting(block):
                     continue
                 block.set_running_or_notify_cancel()

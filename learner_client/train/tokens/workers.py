@@ -1,4 +1,10 @@
-"""Runs the tasks of a corpus on all cores, except those that an earlier attempt finished."""
+"""Runs the tasks of a corpus on all cores, except those that an earlier attempt finished.
+
+`parts_folder` opens a scratch folder beside the corpus. `run_tasks` skips each task whose part is
+already there, and runs the others in this process or, if they are large, in workers. A part counts
+as finished once its JSON file exists, which is written last. The folder is removed when the corpus
+is complete, or when a small job fails.
+"""
 
 from __future__ import annotations
 
