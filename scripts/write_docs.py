@@ -15,7 +15,6 @@ import click
 
 from decoupled_diloco import health
 from decoupled_diloco.config.fields import (
-    FIRST_RELEASE,
     Setting,
     parse_text,
     settings_of,
@@ -111,7 +110,7 @@ def meaning(cls: type, setting: Setting) -> str:
     """Returns a setting's help. Raises ValueError if it has none."""
     if not setting.help:
         raise ValueError(f"{cls.__name__}.{setting.name} is not described; give it a help text")
-    return setting.help + (f"; since {setting.since}" if setting.since != FIRST_RELEASE else "")
+    return setting.help
 
 
 def _row(cls: type, setting: Setting) -> list[str]:

@@ -25,8 +25,6 @@ _DURATIONS: Final = re.compile(r"\w+_s|pace")
 _ADDRESSES: Final = re.compile(r"(\w+_)?address|advertise|peers")
 """Settings are named by these conventions, which decide the spellings that they accept."""
 
-FIRST_RELEASE: Final = "0.1.0"
-
 
 class Group(StrEnum):
     """The sections of ``--help``, in their order."""
@@ -52,7 +50,6 @@ class _Traits(TypedDict, total=False):
     """The optional parts of a declaration. See `Setting`."""
 
     bounds: tuple[float, float]
-    since: str
     alias: str
     secret: bool
 
@@ -70,8 +67,6 @@ class Setting:
         group: its section in ``--help``. ``diloco run`` has flags only for settings with one.
         bounds: the lowest and the highest value of a number.
         choices: the values of a keyword besides its default; empty if other code checks them.
-        since: the first release that knows a setting of ``[run]`` or ``[trainer]``. Processes
-            exchange those, and refuse names that they do not know; see `newer_defaults`.
         secret: True where the value must not be shown or written.
         units: factor of each unit suffix, for a number that accepts units.
         is_choice: True where the value is a keyword, whose letter case does not matter.
@@ -87,7 +82,6 @@ class Setting:
     group: Group | None = None
     bounds: tuple[float, float] = (-math.inf, math.inf)
     choices: tuple[str, ...] = ()
-    since: str = FIRST_RELEASE
     secret: bool = False
     units: Mapping[str, float] | None = None
     is_choice: bool = False
@@ -222,15 +216,6 @@ def check_limits(settings: object) -> None:
             remedy = f"in Python, give a number that is {declared.limits}"
         if remedy:
             raise UsageError(Reason.CONFIG_INVALID, f"{name} is {value!r}; {remedy}", setting=name)
-
-
-def newer_defaults(cls: type) -> dict[str, object]:
-    """Returns the defaults of the settings that were added after release 0.1.0, by name.
-
-    A process leaves these out of what it sends, and assumes them in what it receives. An older
-    process then refuses only a run that uses a newer setting.
-    """
-    return {x.name: x.default for x in settings_of(cls) if x.since != FIRST_RELEASE}
 
 
 def _kind_of(hint: object) -> tuple[type, bool]:

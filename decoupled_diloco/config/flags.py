@@ -48,4 +48,3 @@ class _Addresses(_Spelled, click.types.StringParamType):
 INTEGER: Final = _Integer()
 SECONDS: Final = _Seconds()
 ADDRESSES: Final = _Addresses()
-KEYWORD: Final = click.STRING

@@ -43,8 +43,3 @@ def parse_toml(text: str) -> dict[str, Any]:
             f'{error}; write UTF-8 with each key once, as in name = "text", wait_s = "30s" or '
             "grace = false"
         ) from error
-
-
-def without_mark(content: bytes) -> bytes:
-    """Returns text that has a byte-order mark as plain UTF-8, and anything else unchanged."""
-    return content.removeprefix(b"\xef\xbb\xbf")

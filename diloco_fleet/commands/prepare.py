@@ -10,11 +10,10 @@ import click
 from decoupled_diloco.config.loading import click_options
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import storage_errors, write_file
-from diloco_fleet.compat.settings import omit_newer_defaults
 from diloco_fleet.local.command_argument import TakesFiles
 from diloco_fleet.local.corpus_options import corpus_options
 from diloco_fleet.local.prepare import with_corpus, with_known_hash, write_run
-from diloco_fleet.local.settings import Resolved, resolve
+from diloco_fleet.local.settings import resolve
 from diloco_fleet.local.standby import write_key
 from diloco_fleet.report.completion import describe_completion, is_complete
 from diloco_fleet.run_files import RunFiles, hold_run
@@ -75,7 +74,7 @@ def command(
         resolved = known or with_corpus(files, resolved, is_only_copy=False)
         write_run(files, resolved)
         with storage_errors(files.synchronizer_config, "writing"):
-            write_file(files.synchronizer_config, _synchronizer_toml(resolved))
+            write_file(files.synchronizer_config, resolved.to_synchronizer_toml())
             if resolved.command:  # The synchronizer's command line stays the same.
                 write_file(files.trainer, "")
         if key_file is not None:
@@ -92,9 +91,3 @@ def command(
             "COMPOSE_PROJECT_NAME, or delete this run with `docker compose down --volumes`",
             err=True,
         )
-
-
-def _synchronizer_toml(resolved: Resolved) -> str:
-    """Returns section ``[run]`` without the defaults that an earlier release would refuse."""
-    text = resolved.run.to_toml(without=resolved.without_recipe().left_open)
-    return omit_newer_defaults(text)

@@ -17,7 +17,6 @@ from decoupled_diloco.text import printable
 from decoupled_diloco.values.curves import Curves
 from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.admin.status import StatusClient
-from diloco_fleet.compat.status import require_curves
 from diloco_fleet.local.prepare import existing_run
 from diloco_fleet.report.curves import (
     PLOT,
@@ -131,7 +130,6 @@ def _ask(client: StatusClient) -> tuple[Curves, bool]:
     status = client.status(lists_curves=True)
     if status.role not in {"", "leading"}:
         raise DilocoError(Reason.UNAVAILABLE, "no synchronizer leads; give all their addresses")
-    require_curves(status)
     curves = curves_from(status.curves)
     steps = {curve[-1].global_step for curve in curves.evaluations.values()}
     return curves, status.state == "complete" and steps <= {status.global_step}

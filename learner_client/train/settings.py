@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from decoupled_diloco.config.fields import Group, check_limits, choice, newer_defaults, setting
+from decoupled_diloco.config.fields import Group, check_limits, choice, setting
 from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.presets import PRESETS, preset_named
@@ -20,8 +20,14 @@ from learner_client.train.tokenizer import BYTES
 MAX_BAD_FRACTION: Final = 0.01
 """The share of a source's records that may be unreadable, by default."""
 
-_SINCE_PROTOCOL_2: Final = ("inner_optimizer", "load_balancing_weight")
-"""Trainers of protocol 1 reject these names, so they are served only if not at their defaults."""
+_OMITTED_AT_DEFAULT: Final = (
+    "model",
+    "init_from",
+    "inner_optimizer",
+    "muon_momentum",
+    "load_balancing_weight",
+)
+"""A standby compares the JSON text with its leader's, so it must stay as 0.8.0 writes it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,13 +44,11 @@ class TrainSettings:
         "Hugging Face architecture to train instead of a preset: a name on the Hugging Face hub, "
         "a folder or a config.json",
         Group.TRAINER,
-        since="0.2.0",
     )
     init_from: str = setting(
         "",
         "Hugging Face model whose weights the run starts from; the default of model",
         Group.TRAINER,
-        since="0.2.0",
     )
     sequence_length: int = setting(
         128, "tokens per sequence; ignored for images", Group.TRAINER, bounds=(2, 1 << 20)
@@ -71,7 +75,7 @@ class TrainSettings:
     weight_decay: float = setting(0.1, "decoupled, for matrices", bounds=(0.0, 10.0))
     beta1: float = setting(0.9, "AdamW's first beta", bounds=(0.0, 0.9999))
     beta2: float = setting(0.95, "AdamW's second beta", bounds=(0.0, 0.999999))
-    muon_momentum: float = setting(0.95, "Muon's momentum", bounds=(0.0, 0.9999), since="0.2.0")
+    muon_momentum: float = setting(0.95, "Muon's momentum", bounds=(0.0, 0.9999))
     gradient_clip: float = setting(
         1.0, "largest norm of an inner gradient; 0 for no clipping", bounds=(0.0, 1e6)
     )
@@ -142,10 +146,10 @@ class TrainSettings:
         return {"tokenizer": self.own_tokenizer, "learning_rate": 1e-4 if self.init_from else 6e-4}
 
     def to_json(self) -> str:
-        """Returns the settings as a JSON object. Newer settings are omitted at their defaults."""
+        """Returns the settings as a JSON object. Equal settings give the same text."""
         values = dataclasses.asdict(self)
         usual = TrainSettings()
-        for name in (*_SINCE_PROTOCOL_2, *newer_defaults(TrainSettings)):
+        for name in _OMITTED_AT_DEFAULT:
             if values[name] == getattr(usual, name):
                 del values[name]
         return json.dumps(values)

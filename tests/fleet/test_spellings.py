@@ -205,6 +205,11 @@ def test_a_scenario_accepts_the_usual_forms(file, encoding):
     assert load_scenario(str(file(typed, encoding))) == load_scenario(str(file(plain)))
 
 
+def test_a_list_in_utf16_is_refused_with_the_remedy(file):
+    with pytest.raises(UsageError, match="save it as UTF-8"):
+        DenyList(file("learner/a\n", "utf-16"))
+
+
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_tokens_and_lists_may_have_a_byte_order_mark(file, encoding):
     token = new_token()

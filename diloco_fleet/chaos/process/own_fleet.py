@@ -37,7 +37,7 @@ from diloco_fleet.run_files import FLEET, RunFiles, hold_run
 
 _OWN: Final = {
     "run": frozenset({"num_learners", "total_global_steps", "run_id"}),
-    "fleet": frozenset({"standby", "shards", "sites", "owners", "command", "directory"}),
+    "fleet": frozenset({"standby", "shards", "sites", "command", "directory"}),
 }
 """Settings that a scenario may not set, by section."""
 

@@ -17,7 +17,6 @@ from hypothesis import strategies as st
 from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.protocol import ours
 from learner_client.core.schedule import ScheduleClock
 from learner_client.train.device import compute_precision, resolve_device
 from learner_client.train.model import ModelConfig, build_model, token_loss
@@ -42,15 +41,11 @@ def test_settings_survive_json_exactly(settings: TrainSettings) -> None:
     assert TrainSettings.from_json(settings.to_json()) == settings
 
 
-def test_a_trainer_of_the_version_before_knows_every_setting_that_is_served_to_it() -> None:
-    """It rejects unknown keys (CONFIG_UNKNOWN_KEY), so new settings are omitted unless set.
-
-    And what that version served is taken by this one, as it was meant.
-    """
-    name = f"trainer-protocol-{ours().oldest}.json"
-    text = (Path(__file__).parents[1] / "released" / name).read_text()
-    assert json.loads(TrainSettings().to_json()).keys() <= json.loads(text).keys()
-    assert json.loads(TrainSettings.from_json(text).to_json()) == json.loads(text)
+def test_the_json_text_is_that_of_the_previous_release() -> None:
+    """In a rolling upgrade, a standby refuses a leader whose text differs from its own."""
+    text = (Path(__file__).parents[1] / "released" / "trainer-protocol-2.json").read_text().strip()
+    assert TrainSettings().to_json() == text
+    assert TrainSettings.from_json(text).to_json() == text
 
 
 def test_json_holds_every_setting_by_its_name() -> None:
