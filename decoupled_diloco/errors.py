@@ -196,7 +196,7 @@ class Reason(StrEnum):
     FRESH_STATE = "FRESH_STATE"
     """A learner began in mid-run without its whole optimizer state, or its schedule began again.
 
-    Remedy: Turn checkpoints on, name the scheduler in `stateful`, and upgrade older peers.
+    Remedy: Turn checkpoints on, and name the scheduler in `stateful`.
     """
     CHECKPOINT_FAILED = "CHECKPOINT_FAILED"
     """A learner's checkpoint failed, is damaged, or takes longer than the stop timeout.

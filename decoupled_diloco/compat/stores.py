@@ -1,14 +1,8 @@
-"""Reads the stores and snapshots of earlier releases.
-
-Their readers refuse unknown keys and formats, which explains two choices in today's files. A
-branch's inherited tokens are stored next to the key ``parent``, because release 0.4.0 would refuse
-them inside it. A snapshot that shards wrote has a format of its own, because release 0.2.0 cannot
-restore it.
-"""
+"""Turns the parts of stores and snapshots that earlier releases wrote into today's form."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +11,11 @@ def upgrade_fragment_log(item: dict[str, Any]) -> None:
     """Turns a fragment's file in a record of release 0.1.0 into a checkpoint with an empty log."""
     if set(item) == {"term", "global_step", "num_bytes", "sha256"}:
         item.update(checksum=item.pop("sha256"), log=[])
+
+
+def upgrade_entry_header(facts: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Names the rule in a log entry. Up to release 0.8.0, CGAD's numbers had a key of their own."""
+    return {**facts, "rule": "cgad", "numbers": facts["adam"]} if "adam" in facts else facts
 
 
 def stores_near(snapshot: Path, names: Iterable[str]) -> list[Path]:

@@ -126,8 +126,7 @@ def choose_workers(
 
     Args:
         matrices: the start, rows and columns of each matrix of a fragment.
-        side: see `cut_into_bands`. Without it, each matrix stays at its home, where the shards of
-            releases before 0.7.0 expect it.
+        side: see `cut_into_bands`. Without it, each matrix stays at its home.
         ranges: the fragment's ranges.
     """
     bands = (band for matrix in matrices for band in cut_into_bands(*matrix, side))

@@ -123,11 +123,8 @@ class OuterOptimizer:
     """For the planner: the fp32 copies of a fragment that its hooks make in a round."""
     cpu_ns: ClassVar[float] = 0.0
     """For the planner: its CPU time per parameter beyond Nesterov, as in `make bench-outer`."""
-    released_log_key: ClassVar[str | None] = None
-    """The key under which releases before 0.4.0 log its `numbers`. A new optimizer has none."""
 
     def __init_subclass__(cls) -> None:
-        cls.released_log_key = cls.__dict__.get("released_log_key")  # a variant is logged by name
         if not are_extra_names(cls.extra_state):
             raise ValueError(f"extra_state must be up to {MAX_EXTRA} new identifiers, in a tuple")
 

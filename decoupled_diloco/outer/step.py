@@ -16,7 +16,6 @@ from decoupled_diloco.kernels import Coded, Floats, Format, Kind, Sum, backend, 
 from decoupled_diloco.kernels.formats import Digests
 from decoupled_diloco.outer.optimizer import OuterOptimizer, OuterSettings
 from decoupled_diloco.outer.state import FragmentState
-from decoupled_diloco.outer_registry import BUILT_IN
 
 _STAGGER: Final = 160
 """Elements between the starts of a state's vectors, relative to their pages.
@@ -46,21 +45,15 @@ class Rule:
 
     def facts(self) -> dict[str, object]:
         """Returns its keys in the header of a log entry."""
-        key = OuterOptimizer.named(self.optimizer).released_log_key
-        numbers = dict(self.numbers)
-        return {key: numbers} if key else {"rule": self.optimizer, "numbers": numbers}
+        return {"rule": self.optimizer, "numbers": dict(self.numbers)}
 
     @classmethod
     def parse(cls, facts: Mapping[str, Any]) -> Rule | None:
         """Undoes `facts`, without loading a package. Raises KeyError, TypeError or ValueError."""
-        keys = {OuterOptimizer.named(name).released_log_key: name for name in BUILT_IN}
-        if "rule" in facts:
-            keys = {"numbers": facts["rule"]}
-        for key, name in keys.items():
-            if key is not None and key in facts:
-                numbers = {k: float(x) for k, x in dict(facts[key]).items()}
-                return cls(optimizer=str(name), numbers=numbers)
-        return None
+        if "rule" not in facts:
+            return None
+        numbers = {name: float(number) for name, number in dict(facts["numbers"]).items()}
+        return cls(optimizer=str(facts["rule"]), numbers=numbers)
 
 
 class Stepped(NamedTuple):

@@ -1,8 +1,8 @@
 """Marks the snapshots of rounds that a restore has discarded.
 
-A mark is an empty file in the snapshot's own folder, so it outlives the store, and releases before
-0.7.0 ignore it. Its name gives the line of the run that went back (see `snapshots.line_of`),
-because the rollback of a copy must not discard anything for an original that is still training.
+A mark is an empty file in the snapshot's own folder, so it outlives the store. Its name gives the
+line of the run that went back (see `snapshots.line_of`), because the rollback of a copy must not
+discard anything for an original that is still training.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ import xxhash
 
 from decoupled_diloco import memory
 from decoupled_diloco.codecs import Payload, get_codec
+from decoupled_diloco.compat.stores import upgrade_entry_header
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.kernels import bytes_of
 from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
@@ -169,7 +170,7 @@ class LogEntry:
                 gradient_codec=get_codec(facts["gradient_codec"]),
                 optimizer=OuterSettings(**facts["optimizer"]),
                 update_codec=get_codec(facts["update_codec"]),
-                rule=Rule.parse(facts),
+                rule=Rule.parse(upgrade_entry_header(facts)),
             )
             base = _version_from(facts["base"])
             result = _version_from(facts["result"])

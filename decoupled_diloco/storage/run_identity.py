@@ -1,7 +1,6 @@
 """The uid of a run, which tells it from other runs with the same ``run_id``.
 
-The uid is part of the run's description. Every release copies that unchanged to standbys and keeps
-it across a restore, so the uid survives even a term that a release before 0.3.0 leads.
+The uid is part of the run's description, which standbys copy unchanged and a restore keeps.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ UID_KEY: Final = "run_uid"
 """The key of the uid in a run's description."""
 
 INHERITED_TOKENS_KEY: Final = "inherited_tokens"
-"""The key of a branch's `inherited_tokens`. `compat.stores` says why it is not in `Parent`."""
+"""The key of a branch's `inherited_tokens`. It is outside `Parent`, on which the uid depends."""
 
 _PARENT_KEY: Final = "parent"
 _UID_BYTES: Final = 16
@@ -77,8 +76,8 @@ def new_uid() -> str:
 def uid_of(run_id: str, description: Mapping[str, object]) -> str:
     """Returns the uid of a described run.
 
-    A run that began before release 0.3.0 has none, and its standbys would refuse a changed
-    description. It gets a digest instead, on which all its stores and snapshots agree.
+    An early run's description has none, and a description is never rewritten. Such a run
+    gets a digest instead, on which all its stores and snapshots agree.
     """
     if UID_KEY in description:
         return str(description[UID_KEY])

@@ -22,10 +22,7 @@ SHARDED_FORMAT: Final = 3
 """Format of record files whose fragments are held by shards, and of the shards' checkpoints."""
 
 SHARDED_SNAPSHOT_FORMAT: Final = 4
-"""Format of the record file of a snapshot that shards wrote. It has the keys of format 3.
-
-Release 0.2.0 cannot restore such a snapshot, so the new number makes it refuse the file.
-"""
+"""Format of the record file of a snapshot that shards wrote. It has the keys of format 3."""
 
 EXPORT_NAMES_KEY: Final = "export_names"
 """Optional key in a run's description: the ``export_names_json`` of its first join."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final, Self, TypeVar
 
 from decoupled_diloco.telemetry.records import Evaluation, Round, RoundData, SiteTotals, Step
@@ -113,7 +113,7 @@ class RoundBlock:
     by_contributors: Counter[int]
     bytes_up: int
     bytes_down: int
-    sites: Mapping[str, SiteTotals]
+    sites: Mapping[str, SiteTotals] = field(default_factory=dict)
     data: RoundData | None
 
     @classmethod

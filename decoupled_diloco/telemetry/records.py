@@ -8,12 +8,22 @@ from __future__ import annotations
 
 import json
 import math
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
+
+import msgspec
 
 MAX_PROBLEMS: Final = 5
 """Unreadable lines that are named for each journal. The others are only counted."""
+
+_UNREADABLE: Final = (
+    msgspec.ValidationError, ValueError, TypeError, KeyError, RecursionError, OverflowError,
+)  # fmt: skip
+
+Finite = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
+"""A number whose line counts as unreadable if it is NaN or infinite."""
 
 
 class Line(NamedTuple):
@@ -24,9 +34,8 @@ class Line(NamedTuple):
     text: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Applied:
-    """A version that a learner wrote into its model.
+class Applied(NamedTuple):
+    """A version that a learner wrote into its model. A step's line has it as a list.
 
     Attributes:
         fragment: the fragment.
@@ -57,12 +66,12 @@ class Step:
         learning_rate: of the inner optimizer; None if it is unknown.
     """
 
-    time: float
+    time: Finite
     global_step: int
     loss: float
     num_tokens: int
-    step_s: float
-    overhead_s: float
+    step_s: Finite
+    overhead_s: Finite
     process_run: int
     applied: tuple[Applied, ...] = ()
     learning_rate: float | None = None
@@ -132,13 +141,13 @@ class Round:
         sites: the totals of each site, by its name.
     """
 
-    time: float
+    time: Finite
     global_step: int
     fragment: int
     contributors: tuple[str, ...]
     live: tuple[str, ...]
     tokens: int
-    measured_h: float | None
+    measured_h: Finite | None = None
     bytes_up: int
     bytes_down: int
     run_tokens: int = 0
@@ -160,10 +169,10 @@ class Evaluation:
         accuracy: share of the images classified correctly; None for text.
     """
 
-    time: float
+    time: Finite
     global_step: int
     loss: float
-    accuracy: float | None = None
+    accuracy: Finite | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -177,7 +186,7 @@ class Mark:
     """
 
     kind: str
-    time: float
+    time: Finite
     values: Mapping[str, Any]
 
 
@@ -219,16 +228,14 @@ def parse_lines(lines: Iterable[Line], process: str, process_run: int = 0) -> Re
             if kind == "step":
                 records.steps.append(_step(values, process_run))
             elif kind == "round":
-                records.rounds.append(_round(values, process))
+                records.rounds.append(msgspec.convert(values | {"synchronizer": process}, Round))
             elif kind == "evaluation":
-                records.evaluations.append(_evaluation(values))
+                records.evaluations.append(msgspec.convert(values, Evaluation))
             else:
                 rest = {key: value for key, value in values.items() if key not in {"kind", "time"}}
-                records.marks.append(
-                    Mark(kind=str(kind), time=_finite(values["time"]), values=rest)
-                )
+                records.marks.append(msgspec.convert(values | {"values": rest}, Mark))
                 process_run += kind == "start"
-        except (ValueError, TypeError, KeyError, RecursionError, OverflowError):
+        except _UNREADABLE:
             if line.text.endswith("\n"):
                 records.num_unreadable += 1
                 if len(records.problems) < MAX_PROBLEMS:
@@ -236,84 +243,9 @@ def parse_lines(lines: Iterable[Line], process: str, process_run: int = 0) -> Re
     return records
 
 
-def read_round_data(values: Mapping[str, Any]) -> RoundData:
-    """Reads the part of a round's line that is about leased data.
-
-    Raises:
-        KeyError, TypeError, ValueError: if the values are malformed.
-    """
-    return RoundData(
-        **{
-            name: int(values[name])
-            for name in ("length", "issued", "merged", "leased", "free", "returned")
-        },
-        unaccounted_before=int(values.get("unaccounted_before", 0)),
-        ranges=_read_ranges(values["ranges"]),
-        set_aside=_read_ranges(values.get("set_aside", ())),
-    )
-
-
-def read_sites(values: Mapping[str, Any]) -> dict[str, SiteTotals]:
-    """Reads the sites of a round's line, if any. Raises TypeError or ValueError."""
-    sites = dict(values.get("sites", {}))
-    return {str(name): SiteTotals(*map(int, totals)) for name, totals in sites.items()}
-
-
-def _read_ranges(rows: Iterable[Any]) -> tuple[tuple[int, int, int], ...]:
-    return tuple((int(epoch), int(start), int(stop)) for epoch, start, stop in rows)
-
-
-def _evaluation(values: dict[str, Any]) -> Evaluation:
-    return Evaluation(
-        time=_finite(values["time"]),
-        global_step=int(values["global_step"]),
-        loss=float(values["loss"]),
-        accuracy=_finite(values["accuracy"]) if "accuracy" in values else None,
-    )
-
-
 def _step(values: dict[str, Any], process_run: int) -> Step:
-    loss = values.get("loss")
-    rate = values.get("learning_rate")
-    return Step(
-        time=_finite(values["time"]),
-        global_step=int(values["global_step"]),
-        loss=math.nan if loss is None else float(loss),
-        num_tokens=int(values["num_tokens"]),
-        step_s=_finite(values["step_s"]),
-        overhead_s=_finite(values["overhead_s"]),
-        process_run=process_run,
-        applied=tuple(
-            Applied(fragment=int(p), term=int(term), global_step=int(t), digest=str(digest))
-            for p, term, t, digest in values.get("applied", ())
-        ),
-        learning_rate=float(rate) if rate is not None and math.isfinite(rate) else None,
-    )
-
-
-def _round(values: dict[str, Any], process: str) -> Round:
-    measured_h = values.get("measured_h")
-    return Round(
-        time=_finite(values["time"]),
-        global_step=int(values["global_step"]),
-        fragment=int(values["fragment"]),
-        contributors=tuple(str(name) for name in values["contributors"]),
-        live=tuple(str(name) for name in values["live"]),
-        tokens=int(values["tokens"]),
-        run_tokens=int(values.get("run_tokens", 0)),
-        measured_h=None if measured_h is None else _finite(measured_h),
-        bytes_up=int(values["bytes_up"]),
-        bytes_down=int(values["bytes_down"]),
-        term=int(values.get("term", 0)),
-        digest=str(values.get("digest", "")),
-        synchronizer=process,
-        data=read_round_data(values["data"]) if "data" in values else None,
-        sites=read_sites(values),
-    )
-
-
-def _finite(value: float | str) -> float:
-    number = float(value)
-    if not math.isfinite(number):
-        raise ValueError(value)
-    return number
+    if values.get("loss") is None:
+        values["loss"] = math.nan
+    if not math.isfinite(values.get("learning_rate") or 0.0):
+        del values["learning_rate"]
+    return msgspec.convert(values | {"process_run": process_run}, Step)

@@ -15,19 +15,18 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Final, Self, TextIO
+from typing import Any, Final, Self, TextIO, get_args
+
+import msgspec
 
 from decoupled_diloco.telemetry.blocks import EvaluationBlock, RoundBlock, StepBlock, condensed
 from decoupled_diloco.telemetry.records import (
     MAX_PROBLEMS,
-    Evaluation,
     Line,
     Mark,
     Step,
     numbered,
     parse_lines,
-    read_round_data,
-    read_sites,
 )
 from decoupled_diloco.telemetry.segments import segments_of
 from decoupled_diloco.telemetry.stepping import (
@@ -145,13 +144,7 @@ class Summary:
 
     def to_json(self) -> str:
         """Returns the content of the summary's file."""
-
-        def fields_of(value: Any) -> dict[str, object]:  # noqa: ANN401 - any of the dataclasses
-            fields = {x.name: getattr(value, x.name) for x in dataclasses.fields(value)}
-            # Releases before 0.4.0 refuse the key "sites".
-            return {name: x for name, x in fields.items() if x or name != "sites"}
-
-        return json.dumps({"format": FORMAT, **fields_of(self)}, default=fields_of)
+        return json.dumps({"format": FORMAT, **_fields_of(self)}, default=_fields_of)
 
     @classmethod
     def from_json(cls, text: str) -> Self:
@@ -159,20 +152,17 @@ class Summary:
         values = json.loads(text)
         if values.pop("format") != FORMAT:
             raise ValueError("it has an unknown format")
-        decoded = {
-            "steps": [StepBlock(**x) for x in values["steps"]],
-            "last_step": values["last_step"] and Step(**values["last_step"] | {"applied": ()}),
-            "overheads": Counter({float(k): n for k, n in values["overheads"].items()}),
-            "stepping": [(begin, end) for begin, end in values["stepping"]],
-            "applied": {int(k): (low, high) for k, (low, high) in values["applied"].items()},
-            "rounds": [_round_block(x) for x in values["rounds"]],
-            "evaluations": [_evaluation_block(x) for x in values["evaluations"]],
-            "marks": [Mark(**x) for x in values["marks"]],
-            "num_omitted": Counter(values["num_omitted"]),
-            "waits": {reason: WaitTime(**x) for reason, x in values["waits"].items()},
-            "open_waits": [Mark(**x) for x in values["open_waits"]],
-        }
-        return cls(**values | decoded)
+        return msgspec.convert(values, cls, str_keys=True, dec_hook=_read_counter)
+
+
+def _fields_of(value: Any) -> dict[str, object]:  # noqa: ANN401 - any of the dataclasses
+    return {part.name: getattr(value, part.name) for part in dataclasses.fields(value)}
+
+
+def _read_counter(kind: type, value: object) -> Counter[Any]:
+    """Reads a `Counter`, the only type in a summary that msgspec does not know."""
+    [key] = get_args(kind)
+    return Counter(msgspec.convert(value, dict[key, int], str_keys=True))  # type: ignore[valid-type]
 
 
 def summary_path(journal: Path) -> Path:
@@ -242,22 +232,13 @@ def _load(journal: Path) -> Summary:
         return Summary.from_json(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
         return Summary()
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+    except (
+        msgspec.ValidationError,
+        ValueError,
+        TypeError,
+        KeyError,
+        AttributeError,
+        RecursionError,
+    ):
         problem = f"{path.name} cannot be read, so the figures omit the beginning of the run"
         return Summary(problems=[problem], num_unreadable=1)
-
-
-def _round_block(values: dict[str, Any]) -> RoundBlock:
-    decoded = {
-        "contributions": Counter(values["contributions"]),
-        "by_contributors": Counter({int(k): n for k, n in values["by_contributors"].items()}),
-        "data": values["data"] and read_round_data(values["data"]),
-        "sites": read_sites(values),
-    }
-    return RoundBlock(**values | decoded)
-
-
-def _evaluation_block(values: dict[str, Any]) -> EvaluationBlock:
-    first = Evaluation(**values["first"])
-    last = Evaluation(**values["last"])
-    return EvaluationBlock(count=values["count"], first=first, last=last)

@@ -465,7 +465,7 @@ def resolve(
         implied["outer_optimizer"] = "isoloco"
         run = _load("run", sources, implied, replaced)
         notes = (*notes, 'run.outer_optimizer = "isoloco"  (for the shipped trainer)')
-    # A file from before release 0.6.0 has no recipe, and gives all the settings that decide it.
+    # A stored file that gives the settings which decide the recipe need not name the recipe.
     is_stored = "outer_optimizer" in read_values(stored, "run") and "recipe" not in sources.given(
         "run"
     )

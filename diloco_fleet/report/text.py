@@ -110,7 +110,7 @@ def _plain(value: object) -> object:
 def markdown(report: Report) -> str:
     """Returns the content of ``report.md``."""
     verdict, *reasons = judge_run(report)
-    figures = [*_figures(report), *_former_figures(report)]
+    figures = [*_figures(report), *_figures_for_programs(report)]
     parts = [
         f"# Run {escaped(report.run_id)}\n\n**{verdict}**\n",
         "".join(f"- {escaped(reason)}\n" for reason in reasons),
@@ -182,8 +182,8 @@ def _figures(report: Report) -> list[tuple[str, str]]:
     ]
 
 
-def _former_figures(report: Report) -> list[tuple[str, str]]:
-    """Returns the rows that programs read from the reports of releases up to 0.7.0."""
+def _figures_for_programs(report: Report) -> list[tuple[str, str]]:
+    """Returns the rows that ``report.md`` has for programs, and the terminal leaves out."""
     rows = [("tokens", f"{report.tokens:,}"), ("window", _number(report.window_s, "s"))]
     if (work := report.work) is None:
         return rows
@@ -209,7 +209,7 @@ def _losses(report: Report) -> list[tuple[str, str]]:
 
 def _data(report: Report) -> list[tuple[str, str]]:
     merged = sum(x.merged for x in report.sources)
-    # Fixed shards have no ledger, and before release 0.7.0 a ledger lacked the named sources.
+    # Fixed shards have no ledger, and the ledger of an old journal may lack the named sources.
     if report.sources and (report.data is None or report.data.leased < merged):
         counted = "trained" if _has_fixed_shards(report) else "merged"
         return [("data", f"{merged:,} samples {counted}; sources: {len(report.sources):,}")]

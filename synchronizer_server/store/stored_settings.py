@@ -61,9 +61,8 @@ def stored_settings(store: Path, tape_dir: Path | None = None) -> dict[str, Any]
     """Returns the known `STORED` settings of the run in a store, by name.
 
     Only reads, and needs no lock. The result is empty until the run has its first record. A store
-    from release 0.1.0 has no settings file. Its settings are read from the tape, or else
-    partly inferred from the newest record and the description. The same applies to a store that was
-    restored from a snapshot.
+    without a settings file, such as one that was restored from a snapshot, takes its settings from
+    the tape, or else partly infers them from the newest record and the description.
 
     Args:
         store: directory of the store; it may be missing.

@@ -32,7 +32,6 @@ class Cgad(OuterOptimizer):
     defaults: ClassVar = {"outer_learning_rate": 0.001, "outer_momentum": 0.9}
     extra_state = ("second_moment",)
     cpu_ns = 11.0
-    released_log_key = "adam"
 
     @classmethod
     def check(cls, run: RunSettings) -> None:

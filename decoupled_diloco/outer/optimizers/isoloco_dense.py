@@ -16,5 +16,5 @@ class IsolocoDense(IsolocoWide):
 
     defaults: ClassVar = {}
     spares_lookup_tables = True
-    # `IsolocoWide` flattens the same bands, but exchanges whole matrices, as 0.6.0 did.
+    # `IsolocoWide` flattens the same bands, but exchanges whole matrices.
     band_side = MAX_SIDE

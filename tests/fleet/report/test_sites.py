@@ -57,7 +57,6 @@ def test_summary_of_a_long_journal_keeps_the_sites():
 def test_run_without_sites_mentions_none():
     lines = [round_line(1, 1)]
     assert "site" not in markdown(report_from(synchronizer=lines)).lower()
-    assert "site" not in summary_of(lines).to_json(), "earlier releases refuse the key"
     assert "site" not in drawn(scene()) + "".join(note_lines(scene()))
 
 

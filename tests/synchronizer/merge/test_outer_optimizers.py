@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 import torch
 from hypothesis import assume, example, given
@@ -20,10 +18,8 @@ from decoupled_diloco.outer.optimizers.heloco import correcting
 from decoupled_diloco.settings import OUTER_OPTIMIZERS, RunSettings
 from decoupled_diloco.values.versions import SLAB, Version
 from synchronizer_server.fragments.merger import Merger, difference
-from synchronizer_server.replication.messages import run_message
 from tests.support.messages import raises
 from tests.support.properties import examples
-from tests.support.synchronizer.replication_kit import DESCRIPTION, claim_of
 
 SCALES = st.sampled_from([0.0, 1e-12, 1e-4, 0.3, 1.0, 50.0, 1e25])
 MOMENTA = st.floats(0, 0.95)
@@ -109,19 +105,6 @@ def test_rounds_of_fresh_and_stale_pushes_follow_the_formulas(optimizer, rate, m
 def test_an_unknown_optimizer_is_refused_with_those_that_there_are():
     with raises(Reason.CONFIG_INVALID, "nesterov, sgd", kind=UsageError):
         RunSettings(outer_optimizer="adam")
-
-
-def test_protocol_1_standby_detects_an_optimizer_that_it_would_drop():
-    run = RunSettings(outer_optimizer="sgd")
-    told = run_message(claim_of(1), DESCRIPTION, run, proof=b"", protocol=1).run
-    assert json.loads(told.settings_json)["outer_optimizer"] == "sgd"
-
-
-@pytest.mark.parametrize("changes", [{}, {"outer_tile": 8}])
-def test_released_standby_is_sent_the_tile_only_where_it_is_set(changes):
-    run = RunSettings(**changes)
-    told = run_message(claim_of(1), DESCRIPTION, run, proof=b"", protocol=2).run
-    assert ("outer_tile" in json.loads(told.settings_json)) == bool(changes)
 
 
 def test_defaults_of_an_optimizer_yield_to_given_and_stored_values():

@@ -7,6 +7,7 @@ from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of, encode_checkpoint
+from decoupled_diloco.storage.store_format import LOG_FORMAT, seal, unseal
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.merger import Merger, ValidatedGradient
 
@@ -21,6 +22,15 @@ RELEASED = {
 
 def vector(seed):
     return ((np.arange(1200) * (seed + 3) * 7919 % 1009 - 504) / 4096).astype(np.float32)
+
+
+def as_released(header):
+    """Returns the header in the form up to release 0.8.0, which had a key of its own for CGAD."""
+    facts = unseal(header, (LOG_FORMAT,))
+    if facts.pop("rule", None) == "cgad":
+        facts["adam"] = facts.pop("numbers")
+        return seal(facts)
+    return header
 
 
 def checksum_of_files(name):
@@ -41,7 +51,7 @@ def checksum_of_files(name):
             merger.add(step, 1, push, 1.5 + age, momentum=state.momentum, age=age)
         base, gradient = Version(1, step - 1, state.digest()), merger.take_sum(step, 0.75)
         entry = merger.merge(step, 1, base, state, gradient=gradient).entry
-        files += [entry.header(), entry.step.gradient]
+        files += [as_released(entry.header()), entry.step.gradient]
         state = LogEntry.parse(*files[-2:]).apply(state)
     return checksum_of([*files, *encode_checkpoint(state, "run", 1, entry.result)])
 
