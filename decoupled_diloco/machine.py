@@ -11,6 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import psutil
+
 _ROOT: Final = Path("/")
 
 
@@ -108,13 +110,9 @@ def memory_groups(root: Path = _ROOT) -> list[MemoryGroup]:
     return found
 
 
-def resident_memory(root: Path = _ROOT) -> int | None:
-    """Returns the bytes that this process has in memory, or None if unknown."""
-    with suppress(OSError):
-        for line in (root / "proc/self/status").read_text(errors="replace").splitlines():
-            if line.startswith("VmRSS:"):
-                return int(line.split()[1]) * 1024
-    return None
+def resident_memory() -> int:
+    """Returns the bytes that this process has in memory."""
+    return int(psutil.Process().memory_info().rss)
 
 
 def free_disk(folder: Path) -> int | None:

@@ -41,7 +41,7 @@ from synchronizer_server.election.leadership import Candidate
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import INSECURE_HTTP_HINT, StatusPage
-from synchronizer_server.http.metrics import Metrics, Source, source_of
+from synchronizer_server.http.metrics import Metrics, ProcessView, view_of
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.membership import (
     LeaseStore,
@@ -340,8 +340,8 @@ class Server:
         node = self.node = Node(self._run, self._settings, resources, board, election)
         ports = self._ports(board)
         delay = LoopDelay()
-        source = source_of(node, board, election, self._run.run_id, delay)
-        page = self._page(source, election, ports.port)
+        view = view_of(node, board, election, self._run.run_id, delay)
+        page = self._page(view, election, ports.port)
 
         async def serve() -> None:
             await ports.start()
@@ -417,14 +417,14 @@ class Server:
         logger.info("serving run %s on port %d", self._run.run_id, ports.port)
         return ports
 
-    def _page(self, source: Source, election: Election | None, port: int) -> StatusPage | None:
+    def _page(self, view: ProcessView, election: Election | None, port: int) -> StatusPage | None:
         settings = self._settings
         if settings.http_address is None:
             return None
         host = parse_address(settings.address).host
         sources = Sources(
-            source=source,
-            metrics=Metrics(source).collect,
+            view=view,
+            metrics=Metrics(view).collect,
             history=self._history,
             address=settings.advertise or str(Address(host, port)),
             peers=settings.peer_addresses,

@@ -27,7 +27,10 @@ from diloco_fleet.doctor.client import Client
 from diloco_fleet.doctor.findings import Check, Finding, failed
 
 _NOT_LEADING: Final = frozenset({Reason.NOT_LEADING, Reason.STARTING, Reason.DRAINING})
-_ISSUE: Final = "get a certificate or token that the fleet accepts: see `diloco certs --help`"
+_MATCH_SECURITY: Final = (
+    "connect as the fleet does: with a certificate or token that it accepts (see `diloco certs "
+    "--help`), or with --insecure if it uses plaintext"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +89,7 @@ def explain(client: Client, error: DilocoError, *, expected: str) -> Finding:
     if error.reason is Reason.PROTOCOL_MISMATCH:
         return failed(Check.VERSIONS, error, "install the fleet's release")
     if error.reason in {*REFUSALS, Reason.CONFIG_CONFLICT}:
-        return failed(Check.TLS, error, _ISSUE)
+        return failed(Check.TLS, error, _MATCH_SECURITY)
     if error.details.get("cause") == NO_TUNNEL:  # A direct connection would say nothing of that.
         return failed(Check.ADDRESS, error, "ask the proxy's administrator")
     # gRPC reports all of the following as UNAVAILABLE.

@@ -81,12 +81,8 @@ def skipped(check: Check | IslandCheck, why: str, remedy: str = "") -> Finding:
 
 
 def failed(check: Check | IslandCheck, error: DilocoError, remedy: str) -> Finding:
-    """Turns an error into a failure. ``remedy`` applies if the message has none after ``;``."""
-    what, _, advice = error.message.partition("; ")
-    if "status" in error.details:  # a raw gRPC message has no remedy
-        what = error.message
-        advice = ""
-    return Finding(check, what).fail(error.reason, advice or remedy)
+    """Turns an error into a failure. It shows the whole message, and then the check's remedy."""
+    return Finding(check, error.message).fail(error.reason, remedy)
 
 
 def exit_code_of(findings: Iterable[Finding]) -> int:

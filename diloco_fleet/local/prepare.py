@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import dataclasses
 import shutil
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Final
+
+from rich import progress
+from rich.console import Console
+from rich.filesize import decimal
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.files import storage_errors, write_file
 from decoupled_diloco.text import printable
 from diloco_fleet.local.corpus_options import READING, as_prepared
-from diloco_fleet.local.progress import reading_progress
 from diloco_fleet.local.settings import Resolved, begun_in
 from diloco_fleet.run_files import RunFiles
+
+_LINE_EVERY_S: Final = 10.0
 
 
 @contextmanager
@@ -176,3 +183,29 @@ def write_settled(files: RunFiles, resolved: Resolved) -> None:
     whole = dataclasses.replace(resolved, run=run, left_open=resolved.left_open.difference(settled))
     with storage_errors(files.config, "writing"):
         write_file(files.config, whole.to_toml())
+
+
+@contextmanager
+def reading_progress() -> Iterator[Callable[[int, int], None]]:
+    """Yields a function of the bytes read and their total. A terminal gets a bar, a log lines."""
+    console = Console(stderr=True)
+    if not console.is_terminal:
+        yield _lines(console)
+        return
+    columns = (*progress.Progress.get_default_columns(), progress.DownloadColumn())
+    with progress.Progress(*columns, console=console, transient=True) as bar:
+        task = bar.add_task("preparing the data", total=None)
+        yield lambda done, total: bar.update(task, completed=done, total=total or None)
+
+
+def _lines(console: Console) -> Callable[[int, int], None]:
+    due = time.monotonic() + _LINE_EVERY_S
+
+    def show(done: int, total: int) -> None:
+        nonlocal due
+        if time.monotonic() >= due:
+            due = time.monotonic() + _LINE_EVERY_S
+            amount = f": {decimal(done)} of {decimal(total)}" if total else ""
+            console.print(f"preparing the data{amount}", highlight=False)
+
+    return show

@@ -47,7 +47,7 @@ async def run_relay(
 
     def measure() -> shard_pb2.ShardInfo:
         return shard_pb2.ShardInfo(
-            memory_bytes=machine.resident_memory() or 0,
+            memory_bytes=machine.resident_memory(),
             cpu_seconds=time.process_time(),
             max_parts=settings.max_parts,
         )

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Any
 
 from decoupled_diloco.telemetry.blocks import RoundBlock, StepBlock
@@ -27,9 +28,102 @@ from diloco_fleet.report.lineage import (
 from diloco_fleet.report.records import Evaluation, RunMetrics
 from diloco_fleet.report.run_warnings import RunWarning, run_warnings
 from diloco_fleet.report.sites import SiteFigures, site_figures
-from diloco_fleet.report.sources import SourceFigures, compute_source_figures
-from diloco_fleet.report.work import WorkShares, token_counts, work_shares
 from diloco_fleet.run_files import EVALUATOR, FLEET, is_synchronizer
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkShares:
+    """Trained tokens, and the shares of their fates, which add up to 1; see `Work`."""
+
+    tokens: int
+    merged: float
+    overwritten: float
+    discarded: float
+
+
+def work_shares(metrics: RunMetrics) -> tuple[WorkShares | None, dict[str, WorkShares]]:
+    """Returns the fleet's shares and each learner's, or none if the journal has no account."""
+    account = {name: x for name, x in sorted(_newest_account(metrics).items()) if x.settled}
+    if not account:
+        return None, {}
+    total = Work(*map(sum, zip(*account.values(), strict=True)))
+    return _shares(total), {name: _shares(x) for name, x in account.items()}
+
+
+def token_counts(metrics: RunMetrics, num_fragments: int) -> Work | None:
+    """Returns the fleet's tokens, each fate as a mean over the fragments; None if unrecorded."""
+    if not (account := _newest_account(metrics).values()):
+        return None
+    trained, *fates = map(sum, zip(*account, strict=True))
+    # Rounding the running sums keeps the fates from adding up to more than was trained.
+    bounds = [round(x / num_fragments) for x in accumulate(fates, initial=0)]
+    return Work(trained, *(stop - start for start, stop in pairwise(bounds)))
+
+
+def _newest_account(metrics: RunMetrics) -> dict[str, Work]:
+    """Returns the last readable account of the highest term. It covers the whole run."""
+    by_term: dict[int, dict[str, Work]] = {}
+    for process in filter(is_synchronizer, metrics.marks):
+        for mark in metrics.marks_of(process, "account"):
+            try:
+                rows = dict(mark.values["learners"]).items()
+                by_term[int(mark.values["term"])] = {k: Work(*map(int, row)) for k, row in rows}
+            except (KeyError, TypeError, ValueError, OverflowError):
+                continue
+    return by_term[max(by_term)] if by_term else {}
+
+
+def _shares(work: Work) -> WorkShares:
+    return WorkShares(
+        tokens=work.trained,
+        merged=work.merged / work.settled,
+        overwritten=work.overwritten / work.settled,
+        discarded=work.discarded / work.settled,
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SourceFigures:
+    """The account of one source.
+
+    Attributes:
+        name: empty for the default source.
+        merged: samples that are merged, skipped by a restore or set aside; with fixed shards,
+            all that were trained.
+        share: their share of those of all sources.
+        epochs: their number in epochs; None for endless data.
+        returned: samples that were given back.
+    """
+
+    name: str
+    merged: int
+    share: float
+    epochs: float | None
+    returned: int
+
+
+def compute_source_figures(metrics: RunMetrics) -> tuple[SourceFigures, ...]:
+    """Returns the last readable figures of the highest term; empty without named sources."""
+    by_term: dict[int, tuple[SourceFigures, ...]] = {}
+    for process in filter(is_synchronizer, metrics.marks):
+        for mark in metrics.marks_of(process, "account"):
+            with contextlib.suppress(KeyError, TypeError, ValueError, OverflowError):
+                by_term[int(mark.values["term"])] = _read(dict(mark.values["sources"]))
+    return by_term[max(by_term)] if by_term else ()
+
+
+def _read(rows: Mapping[str, Sequence[int]]) -> tuple[SourceFigures, ...]:
+    total = sum(merged for _, merged, _ in rows.values())
+    return tuple(
+        SourceFigures(
+            name=str(name),
+            merged=int(merged),
+            share=merged / max(total, 1),
+            epochs=merged / length if length else None,
+            returned=int(returned),
+        )
+        for name, (length, merged, returned) in rows.items()
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

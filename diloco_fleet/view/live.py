@@ -19,10 +19,7 @@ from diloco_fleet.admin.formatting import duration, wait_text
 from diloco_fleet.admin.status import LEADING, Seen, find_leader
 from diloco_fleet.report.records import Evaluation
 from diloco_fleet.view.curve_lines import split_curves
-from diloco_fleet.view.data_view import data_lines
-from diloco_fleet.view.health_line import render_health
 from diloco_fleet.view.learner_table import LearnerTable, literal, natural, size
-from diloco_fleet.view.site_lines import site_line
 from diloco_fleet.view.warning_lines import warning_lines
 
 _ETA_WINDOW_S: Final = 60.0
@@ -30,6 +27,14 @@ _ASKING: Final = ("collecting", "suspended", "grace")
 """Round states in which more learners may be pulled, so the target is at least the quorum."""
 _RUNNING: Final = ("", "running")
 _MAX_LISTED_SHARDS: Final = 8
+
+_LOOKS: Final = {
+    "healthy": ("healthy", "green"),
+    "degraded": ("needs attention", "yellow"),
+    "stalled": ("needs attention", "red"),
+}
+
+_MAX_SHOWN: Final = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -361,3 +366,57 @@ def evaluation_text(evaluation: Evaluation) -> str:
         f"held-out loss {evaluation.loss:.4f} nats per token at global step "
         f"{evaluation.global_step}{accuracy}"
     )
+
+
+def render_health(health: admin_pb2.RunHealth) -> Text:
+    """Returns the verdict's state and sentence, in the state's color."""
+    title, style = _LOOKS.get(health.state, (health.state, ""))
+    return literal(f"{title}: {health.message}", style)
+
+
+def site_line(site: admin_pb2.SiteStatus) -> str:
+    """Describes a site's relays, and what its link has carried in this term."""
+    count = len(site.learners)
+    learners = f"{count} learner{'s' if count > 1 else ''}" if count else "no learner names it"
+    parts = [learners, "relayed" if site.relayed else "not relayed"]
+    parts += [f"relay {x.address} {x.state}" for x in site.relays]
+    parts += [f"{site.num_sums:,} sums"] if site.num_sums or site.relays else []
+    parts += [f"up {size(site.bytes_up)}", f"down {size(site.bytes_down)}"]
+    return f"site {site.name}: {', '.join(parts)}"
+
+
+def data_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
+    """Returns the state of leased data and each learner's token counts, if there are any."""
+    lines = []
+    data = status.data
+    settled = f"{data.num_merged:,} merged or skipped, {data.num_returned:,} given back"
+    if data.mode == "leases" and data.sources:  # Each source has its own epochs.
+        lines.append(f"data: {data.num_leased:,} samples on lease, {settled}")
+    elif data.mode == "leases":
+        lines.append(
+            f"data: epoch {data.epoch}, {data.num_free:,} samples free, {data.num_leased:,} on "
+            f"lease, {settled}"
+        )
+    if data.sources:
+        largest = sorted(data.sources, key=lambda x: -x.share)
+        texts = [f"{x.name or '(unnamed)'} {x.share:.1%} ({x.epochs:.2f} epochs)" for x in largest]
+        lines.append(f"sources: {_join_first(texts)}")
+    num_fragments = max(len(status.versions), 1)
+    known = [x for x in status.learners if x.tokens_processed]
+    if known:
+        texts = [_learner_text(x, num_fragments) for x in known]
+        lines.append(f"tokens trained / merged: {_join_first(texts)}")
+    return lines
+
+
+def _join_first(texts: list[str]) -> str:
+    rest = [f"and {len(texts) - _MAX_SHOWN} more"] if len(texts) > _MAX_SHOWN else []
+    return ", ".join([*texts[:_MAX_SHOWN], *rest])
+
+
+def _learner_text(learner: admin_pb2.LearnerStatus, num_fragments: int) -> str:
+    merged = learner.tokens_merged // num_fragments
+    text = f"{learner.learner_id} {learner.tokens_processed:,} / {merged:,}"
+    if learner.data_stop:
+        text += f" (sample {learner.data_position:,}, lease to {learner.data_stop:,})"
+    return text

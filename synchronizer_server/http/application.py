@@ -77,8 +77,8 @@ class Pages:
         address: the listening address. On loopback, requests for other host names are refused,
             which prevents DNS rebinding.
         is_serving: returns False once the process is stopping.
-        why_not_ready: see `Source`.
-        store_hang: see `Source`.
+        why_not_ready: see `ProcessView`.
+        store_hang: see `ProcessView`.
         on_stream: called with a request that becomes an event stream.
         limits: limits on clients.
     """

@@ -17,7 +17,7 @@ from decoupled_diloco.values.curves import Curves, rank_name
 from synchronizer_server.core.health.verdict import STORE_HANGS
 from synchronizer_server.election.leadership import Leadership
 from synchronizer_server.http.history import History
-from synchronizer_server.http.metrics import Exposition, Source
+from synchronizer_server.http.metrics import Exposition, ProcessView
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership import RedisClient
 
@@ -30,7 +30,7 @@ class Sources:
     """The sources of the page's data.
 
     Attributes:
-        source: the current state of this process, shared with the metrics; read in the event loop.
+        view: the current state of this process, shared with the metrics; read in the event loop.
         metrics: collects metric values in the event loop, and returns a function that renders them
             in a thread.
         history: recent events and weights.
@@ -43,7 +43,7 @@ class Sources:
         leadership: this process's side of the election; None without peers.
     """
 
-    source: Source
+    view: ProcessView
     metrics: Callable[[], Callable[[], Exposition]]
     history: History
     address: str
@@ -61,14 +61,14 @@ def sample(sources: Sources) -> Callable[[], bytes]:
     Returns:
         A function that encodes the sample as one line of JSON. Call it in a thread.
     """
-    source = sources.source
+    view = sources.view
     now = wall()
     remembered = sources.history.view()
-    status = source.status()
-    engine = source.engine()
+    status = view.status()
+    engine = view.engine()
     curves = Curves() if engine is None else engine.curves.current
     leader = _leader(sources, status)
-    redis = None if sources.redis is None else _redis(sources.redis, source, engine)
+    redis = None if sources.redis is None else _redis(sources.redis, view, engine)
     store = _store(sources, status, engine)
     published_s = None
     if engine is not None and engine.timings.published_at is not None:
@@ -109,10 +109,10 @@ def _leader(sources: Sources, status: admin_pb2.GetStatusResponse) -> dict[str, 
     return {"leader_id": claim.leader_id, "term": claim.term, "address": address}
 
 
-def _redis(redis: RedisClient, source: Source, engine: Engine | None) -> dict[str, str]:
+def _redis(redis: RedisClient, view: ProcessView, engine: Engine | None) -> dict[str, str]:
     """Returns the state of Redis, which is failing if either of its metrics reports a failure."""
     failure = None if engine is None else engine.timings.membership_failure
-    fails = failure is not None or source.lease_store_answers() is False
+    fails = failure is not None or view.lease_store_answers() is False
     detail = redis.trouble or str(failure or "it holds invalid data") if fails else ""
     state = "failing" if fails else "unknown" if redis.trouble is None else "working"
     return {"address": redis.where, "state": state, "detail": detail}

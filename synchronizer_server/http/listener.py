@@ -65,8 +65,8 @@ class StatusPage:
             Throttled(sources.metrics, limits.pause_s),
             parse_address(address),
             is_serving=is_serving,
-            why_not_ready=sources.source.why_not_ready,
-            store_hang=sources.source.store_hang,
+            why_not_ready=sources.view.why_not_ready,
+            store_hang=sources.view.store_hang,
             on_stream=self._on_stream,
             limits=limits,
         )

@@ -59,8 +59,8 @@ Exposition = tuple[bytes, str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Source:
-    """The sources of the metric values, which the status page shares.
+class ProcessView:
+    """What the metrics and the status page read from their process, in any of its roles.
 
     Attributes:
         run_id: the run; empty before it is known.
@@ -85,14 +85,14 @@ class Source:
     security: Security = PLAINTEXT
 
 
-def source_of(
+def view_of(
     node: Node,
     board: Switchboard,
     election: Election | None,
     run_id: str,
     loop_delay: LoopDelay | None = None,
-) -> Source:
-    """Returns the metric sources of a process, valid across role changes.
+) -> ProcessView:
+    """Returns the view of a process, valid across role changes.
 
     Args:
         node: its role loop.
@@ -112,7 +112,7 @@ def source_of(
             served = None
         return served
 
-    return Source(
+    return ProcessView(
         run_id=run_id,
         status=board.status,
         engine=engine,
@@ -131,11 +131,11 @@ class Metrics:
     """The metrics of one synchronizer, plus standard process metrics (memory, CPU, files).
 
     Args:
-        source: the sources of the values.
+        view: supplies the values.
     """
 
-    def __init__(self, source: Source) -> None:
-        self._source = source
+    def __init__(self, view: ProcessView) -> None:
+        self._view = view
         self._process = ProcessCollector(registry=None)
         self._shown: frozenset[str] = frozenset()
 
@@ -145,22 +145,22 @@ class Metrics:
         Returns:
             A function that renders the response. It may run in a thread, but only one at a time.
         """
-        source = self._source
+        view = self._view
         sheet = Sheet(TABLE)
         sheet.build_info("synchronizer")
-        if source.run_id:
-            sheet.put("diloco_run_info", 1, run_id=source.run_id)
-        answers = source.lease_store_answers()
+        if view.run_id:
+            sheet.put("diloco_run_info", 1, run_id=view.run_id)
+        answers = view.lease_store_answers()
         if answers is not None:
             sheet.put("diloco_lease_keeper_up", answers)
-        for (method, reason), number in {**_NEVER_REFUSED, **source.refusals.calls}.items():
+        for (method, reason), number in {**_NEVER_REFUSED, **view.refusals.calls}.items():
             sheet.put("diloco_refused_calls_total", number, method=method, reason=reason)
-        sheet.put("diloco_delayed_messages_total", source.refusals.num_delayed)
-        if source.loop_delay is not None:
-            sheet.histogram(LOOP_DELAY.name, source.loop_delay.histogram)
-        CERTIFICATES.put(sheet, source.security.look())
-        status = source.status()
-        engine = source.engine()
+        sheet.put("diloco_delayed_messages_total", view.refusals.num_delayed)
+        if view.loop_delay is not None:
+            sheet.histogram(LOOP_DELAY.name, view.loop_delay.histogram)
+        CERTIFICATES.put(sheet, view.security.look())
+        status = view.status()
+        engine = view.engine()
         before = Baseline()
         if engine is not None:
             before = engine.timings.before

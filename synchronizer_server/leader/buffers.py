@@ -145,11 +145,12 @@ class PublishedBuffers:
 
     async def _give_up_on(self, merge: _Merge) -> None:
         async with self._lock:
-            if merge is self._merge:
+            if merge is self._merge:  # The last offer may have closed it just after the timeout.
                 await self._close_merge()
 
     async def _accept(self, offer: Offer, offered: BufferSet | None) -> None:
         async with self._lock:
+            # Another offer may have won while this one's payload arrived, so ask again.
             is_awaited = self.awaits(offer)
             if not is_awaited and not self.wants(offer):
                 return

@@ -1,7 +1,13 @@
 """Keeps the run's curves, and hands them to the store and the standbys.
 
 No decision depends on them. They are not written on the store's runner, so no round waits for them.
-An evaluation is stored before it is confirmed. Training losses are stored once per full sync.
+
+1. `RunCurves.load` reads them when the term begins, and drops the points of discarded rounds.
+2. `on_round` adds a training loss, and asks for a write once per full sync. `record` adds an
+   evaluation, asks for a write, and confirms the evaluation once that has ended.
+3. One task serves these requests. It writes the newest curves, and then rests for a time that grows
+   with their size. All requests that arrive meanwhile share its next write.
+4. `flush` cuts that rest short when the term ends.
 """
 
 from __future__ import annotations
@@ -55,13 +61,15 @@ class RunCurves:
         self._spawn = spawn
         self._writer = CurveWriter(deps.committer.store)
         self._first_step = deps.core.state.committed
-        self._due: asyncio.Event | None = None
-        self._saving: asyncio.Task[object] | None = None
-        self._saved_at = deps.clock()
+        # Exists while a write is requested and has not begun, and is set when that write ends.
+        self._next_write: asyncio.Event | None = None
+        self._write_task: asyncio.Task[object] | None = None
+        self._written_at = deps.clock()
+        self._is_term_ending = asyncio.Event()
         self._has_dropped_names = False
-        self._is_hurried = asyncio.Event()
         self._sketch: tuple[Curves | None, pb.Curves] = None, pb.Curves()
-        self.current = self._saved = Curves(term=deps.core.state.term)
+        self.current = Curves(term=deps.core.state.term)
+        self._written = self.current  # what the store holds, or is being given
 
     def load(self, went_back: WentBack | None) -> None:
         """Reads the stored curves, and drops the points of discarded rounds; blocks."""
@@ -72,19 +80,19 @@ class RunCurves:
             logger.error("the run's curves begin anew: %s", error.message)
             stored = Curves()
         kept = stored.until(self._first_step)
-        # A release before 0.6.0 may have restored the snapshot, and trained past its step again.
+        # Curves that are older than the last restore still have the points that it discarded.
         if went_back is not None and stored.term < restored_term:
             kept = kept.until(SnapshotName.parse(went_back.snapshot).global_step)
         self.current = replace(kept, term=self.current.term, restored_term=restored_term)
         if not stored:
-            self._saved = self.current
+            self._written = self.current
 
     def on_round(self, global_step: int, fragment: int, loss: float | None) -> None:
         """Records the median loss of a published round's contributors."""
         state = self._deps.core.state
         if loss is not None:
             self.current = self.current.with_loss(Point(global_step, state.length.num_tokens, loss))
-        is_due = fragment == 0 and self._deps.clock() >= self._saved_at + _LOSSES_EVERY_S
+        is_due = fragment == 0 and self._deps.clock() >= self._written_at + _LOSSES_EVERY_S
         if is_due or state.finished:
             self.save_soon()
 
@@ -105,7 +113,7 @@ class RunCurves:
         num_tokens = min(request.num_tokens, state.num_tokens)
         self.current = self.current.with_evaluation(step, num_tokens, request.values)
         dropped = sorted(set(request.values) - self.current.evaluations.keys())
-        if dropped and not self._has_dropped_names:  # An earlier evaluator would not say so.
+        if dropped and not self._has_dropped_names:
             self._has_dropped_names = True
             logger.warning("the curves have %d names, and leave out any further one", MAX_NAMES)
         await self._saved_within(_CONFIRM_S)
@@ -122,35 +130,36 @@ class RunCurves:
 
     def save_soon(self) -> None:
         """Stores and replicates the curves in the background, if they have changed."""
-        if self.current is not self._saved and self._due is None:
-            self._due = asyncio.Event()
-            if self._saving is None or self._saving.done():
-                self._saving = self._spawn(self._save())
+        if self.current is not self._written and self._next_write is None:
+            self._next_write = asyncio.Event()
+            if self._write_task is None or self._write_task.done():
+                self._write_task = self._spawn(self._save())
 
     async def flush(self, timeout_s: float) -> None:
         """Stores the curves without a pause, at the end of the term."""
-        self._is_hurried.set()
+        self._is_term_ending.set()
         self.save_soon()
-        if self._saving is not None:
-            await asyncio.wait([self._saving], timeout=timeout_s)
+        if self._write_task is not None:
+            await asyncio.wait([self._write_task], timeout=timeout_s)
 
     async def _saved_within(self, timeout_s: float) -> None:
         self.save_soon()
-        if self._due is not None:
-            await _wait(self._due, timeout_s)
+        if self._next_write is not None:
+            await _wait(self._next_write, timeout_s)
 
     async def _save(self) -> None:
-        while (due := self._due) is not None:
-            curves = self._saved = self.current
-            self._due = None
-            self._saved_at = self._deps.clock()
+        while (this_write := self._next_write) is not None:
+            curves = self._written = self.current
+            # A point that arrives from here on is not in `curves`, so it needs another write.
+            self._next_write = None
+            self._written_at = self._deps.clock()
             if self._deps.replicas is not None:
                 self._deps.replicas.leader.send_curves(curves)
             if not await self._writer.write(curves):
-                self._saved = Curves()
-            due.set()
+                self._written = Curves()  # The next request then tries again.
+            this_write.set()
             num_points = len(curves.losses) + sum(map(len, curves.evaluations.values()))
-            await _wait(self._is_hurried, num_points / _POINTS_PER_S)
+            await _wait(self._is_term_ending, num_points / _POINTS_PER_S)
 
 
 async def _wait(event: asyncio.Event, timeout_s: float) -> None:

@@ -2,6 +2,15 @@
 
 All state here belongs to one event loop. Tensor work and storage each run in order on their own
 runner, so reports and heartbeats never wait for a merge.
+
+An `Engine` lives for one term:
+
+1. It is built around a core that holds the stored state. `run_timer` then ticks that core.
+2. The services turn each call into events for `handle`, which carries out the core's effects at
+   once. Slow work, such as a merge, runs in a task from `spawn`, and ends with a further event.
+3. An exception in `handle` or in such a task sets ``fatal``, because the core may be inconsistent.
+4. `close` ends every stream with ``close_error``, and cancels the tasks. Calls that are still
+   running see ``closed``, and must leave the store alone, because a follower may own it by then.
 """
 
 from __future__ import annotations
@@ -181,6 +190,7 @@ class Engine:
         except Exception as error:
             self._fail(error)
             raise
+        # The timer sleeps until the deadline that it last saw, so only an earlier one must wake it.
         if self.core.next_deadline < self._timer_at:
             self._timer.set()
         return effects
@@ -368,6 +378,7 @@ class Engine:
         """Notifies the core that a report stream ended, unless it was replaced or ended before."""
         if not self.closed:
             self.positions.save_soon()
+        # A learner that reconnects may open its new stream before the old one's end is noticed.
         if self.streams.get(stream.learner_id) is stream:
             del self.streams[stream.learner_id]
             if self.closed:

@@ -109,8 +109,8 @@ class FrozenWeights:
             elif weight.shared and name not in trained:
                 raise _mismatch(
                     name,
-                    f"is part of this run, but {learner_id} does not share it; upgrade that "
-                    "learner, and give all learners the same model and frozen_weights",
+                    f"is part of this run, but {learner_id} does not share it; give all "
+                    "learners the same model and frozen_weights",
                 )
             elif not weight.shared and digests:
                 raise _mismatch(name, f"is missing at {learner_id}; train the same model")

@@ -1,4 +1,13 @@
-"""Admits learners one at a time: checks the layout, and assigns a shard and an incarnation."""
+"""Admits learners one at a time: checks the layout, and assigns a shard and an incarnation.
+
+1. Checks that need only the request come first: its ids, its protocol version and its run.
+2. The rest holds a lock, because it awaits the store and Redis. The run's first join fixes the
+   layout and stores the description. Every later join is compared with those.
+3. The learner gets a data shard and a new incarnation, which fences its earlier process. Until the
+   core's `LearnerJoined`, a refusal changes nothing about the learner.
+4. The answer may be lost, so a request that is repeated gets the same incarnation again.
+5. `leave` removes the learner from the core, and then from the membership.
+"""
 
 from __future__ import annotations
 
@@ -417,7 +426,8 @@ class JoinHandler:
         incarnation = await self._grant_incarnation(learner_id)
         if protocol < PROTOCOL_VERSION:
             logger.info("%s runs an earlier release; using protocol %d", learner_id, protocol)
-        self._check_leases(request, previous, sources)  # they may be reassigned by now
+        # The core kept running while Redis answered, and may have given the leases to another.
+        self._check_leases(request, previous, sources)
         engine.handle(
             ev.LearnerJoined(
                 learner_id=learner_id,
@@ -552,6 +562,7 @@ class JoinHandler:
                 return proposed
             if known == proposed:
                 return proposed
+            # An earlier leader granted this number, but failed before a round recorded it.
             self._engine.handle(ev.IncarnationTaken(learner_id=learner_id, number=known.number))
 
 

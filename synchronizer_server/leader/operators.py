@@ -1,4 +1,9 @@
-"""Operators' commands: set the quorum, drain a learner, roll a fragment back."""
+"""Operators' commands: set the quorum, drain a learner, roll a fragment back.
+
+A new quorum goes to the membership first, so that the next leader finds it. A drain asks a
+connected learner to leave, and retires an absent one at once. A rollback reads its target version,
+and then waits for the fragment's next round, which publishes it.
+"""
 
 from __future__ import annotations
 
@@ -124,6 +129,7 @@ class OperatorHandler:
             target = engine.core.state.lineage.before(fragment)
             assert target is not None, "there is something to roll back"
             await engine.fragments.prepare_roll_back(fragment, target)
+        # Rounds went on while the files were read, so the answer may have changed.
         refusal = engine.core.roll_back_refusal(fragment)
         if refusal is not None:
             raise DilocoError(*refusal)

@@ -1,6 +1,13 @@
 """Passes on inner state from a donor to a recovering learner, without storing it.
 
 Each recovery buffers at most a few chunks. A slow recipient slows only its donor's stream.
+
+1. The recipient's call opens a `RecoveryBuffer`, and reads its `messages` from then on.
+2. The core's `AskDonor` begins a `Donation`. The donor calls in, and `offer`s a header and chunks.
+3. If it fails or falls silent, `DropDonor` ends that donation. The core may ask another donor,
+   whose header makes the recipient begin again.
+4. The recovery is closed when the recipient has read everything or has gone, at the core's
+   `EndRecovery`, or with the term.
 """
 
 from __future__ import annotations
@@ -139,6 +146,7 @@ class RecoveryBuffer:
         while self.is_full and not donation.over.done():
             self._room.clear()
             await first_of(self._room.wait(), donation.over)
+        # The donor may have been replaced during the wait, and must not mix with its successor.
         if donation.over.done():
             raise donation.over.result()
         self._waiting.append(message)

@@ -1,4 +1,15 @@
-"""Carries out the core's snapshot effects: pins files, writes manifests, notifies learners."""
+"""Carries out the core's snapshot effects: pins files, writes manifests, notifies learners.
+
+The core runs one snapshot at a time:
+
+1. `take` asks for one, unless the core's own schedule does.
+2. `BeginSnapshot` comes when a round is published. That round's files are *pinned*, which puts them
+   into the snapshot while training goes on. The learners get a notice, and `take` returns.
+3. `on_clock` tells the core which learners have written their checkpoints.
+4. `KeepSnapshot` comes when no learner is awaited. Once the pin is done, the positions and the
+   curves are written, and last the manifest, which makes the snapshot complete.
+5. `EndSnapshot` reports the outcome. The files of a failed snapshot are removed.
+"""
 
 from __future__ import annotations
 
@@ -99,6 +110,7 @@ class SnapshotCoordinator:
             return
         line = line_of(deps.claim.term)
         valid = [manifest.name for manifest in complete if not manifest.is_discarded(line)]
+        # A snapshot of this term may have completed during the search, and is then the newest.
         if valid and self.complete is None:
             self.complete = valid[-1]
 

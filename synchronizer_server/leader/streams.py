@@ -1,4 +1,9 @@
-"""The outgoing side of each learner's report stream."""
+"""The outgoing side of each learner's report stream.
+
+A stream is opened by the learner's hello. The engine queues messages without waiting, and the call
+sends them at the learner's pace. It is closed when the learner reconnects, is fenced or lets the
+queue overflow, or when the term ends.
+"""
 
 from __future__ import annotations
 

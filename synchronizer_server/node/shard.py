@@ -1,4 +1,9 @@
-"""The process of a shard: its volume, its threads and its ports."""
+"""The process of a shard: its volume, its threads and its ports.
+
+The constructor locks the store and binds the port. The shard then knows no run until a synchronizer
+opens a control stream, and outlives any number of those. `run` ends when it is cancelled or the
+store is removed. It closes the session before the port, and releases the store last.
+"""
 
 from __future__ import annotations
 
@@ -133,7 +138,7 @@ class _Meter:
         return shard_pb2.ShardInfo(
             advertise=self._settings.advertise,
             memory_limit_bytes=self._memory_limit,
-            memory_bytes=machine.resident_memory() or 0,
+            memory_bytes=machine.resident_memory(),
             disk_free_bytes=machine.free_disk(self._settings.store),
             cpu_seconds=time.process_time(),
             max_parts=self._settings.max_parts,

@@ -1,4 +1,12 @@
-"""The interceptor that enforces roles, identities, message sizes and per-peer limits."""
+"""The interceptor that enforces roles, identities, message sizes and per-peer limits.
+
+1. `_admit` identifies the caller, counts the call, and checks its role before any message is read.
+2. `_requests` checks each message's size before decoding it, and then the learner that it names. A
+   caller that sends too fast is read more slowly.
+3. `_send` writes the responses, and ends a stream whose peer stops reading. A stream can outlive
+   its certificate or be denied later, so both are checked again at every message.
+4. The call stops counting only when gRPC ends it.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from functools import cached_property
 from typing import Final
@@ -18,11 +19,52 @@ from decoupled_diloco.v1 import probe_pb2_grpc as rpc
 from synchronizer_server.rpc.answers import Context, refuse
 from synchronizer_server.rpc.guard import Identify
 from synchronizer_server.rpc.limits import StreamLimits
-from synchronizer_server.rpc.probe_budget import ProbeBudget
 from synchronizer_server.rpc.refusals import Refusals
 
 PEER_STREAMS: Final = 8
 TOTAL_STREAMS: Final = 64
+
+WINDOW_S: Final = 60.0
+PEER_BYTES: Final = 512 << 20
+TOTAL_BYTES: Final = 2048 << 20
+"""Padding per window, both directions together.
+
+Excess is refused rather than delayed, because a delay would look like a slow link.
+"""
+
+
+class ProbeBudget:
+    """Counts the bytes of probes, per peer and in total.
+
+    Args:
+        refusals: records refused calls.
+        clock: monotonic seconds.
+    """
+
+    def __init__(self, refusals: Refusals, clock: Callable[[], float]) -> None:
+        self._refusals = refusals
+        self._clock = clock
+        self._spent: Counter[str] = Counter()
+        self._window_ends = clock()
+
+    def spend(self, peer: str, num_bytes: int) -> None:
+        """Charges bytes to a peer.
+
+        Raises:
+            DilocoError: OUT_OF_MEMORY_BUDGET if the peer's budget or the total one is used up.
+        """
+        now = self._clock()
+        if now >= self._window_ends:
+            self._spent.clear()
+            self._window_ends = now + WINDOW_S
+        if num_bytes > min(PEER_BYTES - self._spent[peer], TOTAL_BYTES - self._spent.total()):
+            error = DilocoError(
+                Reason.OUT_OF_MEMORY_BUDGET,
+                f"probes have used their share of the link; try again in {WINDOW_S:g} s",
+            )
+            self._refusals.refused("Probe", error, peer)
+            raise error
+        self._spent[peer] += num_bytes
 
 
 class ProbeService(rpc.ProbeServiceServicer):

@@ -1,4 +1,9 @@
-"""Routes calls to the leader's services, or refuses them while this process does not lead."""
+"""Routes calls to the leader's services, or refuses them while this process does not lead.
+
+A gRPC server cannot change its services once it runs, so the process registers the two switched
+services once. They refuse calls until `Switchboard.lead` installs a term's services, and again
+after `follow`. A call that has begun keeps its term's service, whose engine ends it.
+"""
 
 from __future__ import annotations
 

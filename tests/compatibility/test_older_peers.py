@@ -22,7 +22,7 @@ ERROR = "is older than release 0.8.0"
 def failure_of(source, run, *command) -> str:
     """Returns the output of a command that must end with an error."""
     with source.start(*command, log=run / "refused.log") as process:
-        assert process.wait() != 0
+        assert process.wait(45) != 0
     return process.output()
 
 

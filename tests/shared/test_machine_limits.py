@@ -34,7 +34,6 @@ def write_tree(root, place, files, swap_kb=0):
 def test_free_memory_is_the_least_of_machine_and_cgroups(tmp_path, place, files, free):
     write_tree(tmp_path, place, files)
     assert machine.free_memory(tmp_path) == free
-    assert machine.resident_memory(tmp_path) == 3072
 
 
 @pytest.mark.parametrize(
@@ -93,9 +92,7 @@ def test_each_limiting_cgroup_is_listed_with_what_it_holds(tmp_path, place, file
     assert machine.memory_groups(tmp_path) == expected
 
 
-@pytest.mark.parametrize(
-    "read", [machine.free_memory, machine.memory_limit, machine.resident_memory]
-)
+@pytest.mark.parametrize("read", [machine.free_memory, machine.memory_limit])
 def test_memory_is_unknown_without_proc(tmp_path, read):
     assert read(tmp_path) is None
 

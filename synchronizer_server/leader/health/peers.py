@@ -1,4 +1,10 @@
-"""Names the learners that differ from their peers, and quarantines harmful learners."""
+"""Names the learners that differ from their peers, and quarantines harmful learners.
+
+A learner's case begins in `on_published`, when the judge finds its pushes harmful. Its next step
+begins the quarantine, unless the quorum needs it. A later step begins its trial, once its loss has
+recovered or its time is up. The case is kept for the rest of the term, so that a repeated verdict
+doubles the time. After a failover, `inherit` opens it again from the learner's own hello.
+"""
 
 from __future__ import annotations
 

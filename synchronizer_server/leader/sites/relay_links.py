@@ -1,4 +1,9 @@
-"""The leader's end of the control stream to one relay."""
+"""The leader's end of the control stream to one relay.
+
+A link is made when the relay's hello arrives, and `read` then takes its results and heartbeats.
+`assign` gives it ranges. It is ready once it has acknowledged the newest assignment, and is
+discarded when the stream ends or falls silent.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +46,7 @@ class RelayLink(Commands):
         """Tells the relay its ranges, unless it knows them."""
 
         def acknowledged(result: asyncio.Future[shard_pb2.ControlResponse]) -> None:
+            # The answer to an assignment that has been replaced meanwhile proves nothing.
             self.is_ready = self.assignment is assignment and not result.result().reason
 
         if assignment != self.assignment:

@@ -26,7 +26,6 @@ from diloco_fleet.doctor.findings import Check
 from learner_client.train.corpus import TRAIN_FILE, write_corpus
 from learner_client.train.settings import TrainSettings
 from learner_client.train.tokenizer import build_tokenizer
-from synchronizer_server.rpc import probe_budget
 from synchronizer_server.service import probe
 from synchronizer_server.service.admin import AdminService
 from tests.support.messages import lines_mention, mentions
@@ -199,7 +198,7 @@ async def test_script_that_runs_on_import_gets_a_remedy(tmp_path, monkeypatch, s
     async with serving() as fleet:
         found = await doctor(fleet.address, "--model", "unguarded:Model", code=64)
     assert found["layout"]["detail"].startswith("importing unguarded:Model raises")
-    assert found["layout"]["remedy"].startswith("give --model")
+    assert "give --model" in found["layout"]["detail"]
 
 
 async def test_without_a_fleet_of_diloco_run_the_address_is_asked_for():
@@ -254,7 +253,7 @@ async def test_a_server_without_probes_is_checked_as_far_as_it_goes(monkeypatch)
 
 
 async def test_a_budget_that_is_spent_is_not_taken_for_a_bad_link(monkeypatch):
-    monkeypatch.setattr(probe_budget, "PEER_BYTES", 0)
+    monkeypatch.setattr(probe, "PEER_BYTES", 0)
     async with serving() as fleet:
         found = await doctor(fleet.address, "--role", "synchronizer")
     assert having("skip", found) == {"upload", "download", "data", "layout"}
@@ -271,7 +270,7 @@ async def test_incompatible_protocols_fail_and_name_the_side_to_upgrade(monkeypa
     monkeypatch.setattr("decoupled_diloco.rpc.wire.ours", lambda: ProtocolRange(8, 9))
     async with serving() as fleet:
         found = await doctor(fleet.address, code=65)
-    assert "upgrade the synchronizer first" in found["versions"]["remedy"]
+    assert "upgrade the synchronizer first" in found["versions"]["detail"]
 
 
 async def test_an_address_that_is_dead_fails_alone_and_warns_beside_a_leader():

@@ -2,9 +2,9 @@
 
 import json
 
+from diloco_fleet.report.figures import WorkShares
 from diloco_fleet.report.records import last_round
 from diloco_fleet.report.text import markdown
-from diloco_fleet.report.work import WorkShares
 from tests.support.fleet.journals import account, report_from
 
 

@@ -11,7 +11,7 @@ from torch.utils.data import ConcatDataset, DataLoader
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.values.data_sources import UNNAMED
-from diloco_fleet.view.data_view import data_lines
+from diloco_fleet.view.live import data_lines
 from learner_client.data.order import SampleOrder
 from learner_client.integrations.loading import FleetBatchSampler, Source
 from synchronizer_server.leader.data_leases import sources_for_learners

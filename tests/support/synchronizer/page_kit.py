@@ -17,7 +17,7 @@ from synchronizer_server.http.application import Limits
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import StatusPage
-from synchronizer_server.http.metrics import Exposition, Metrics, Source, source_of
+from synchronizer_server.http.metrics import Exposition, Metrics, ProcessView, view_of
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.service.synchronizer import SynchronizerService
@@ -104,14 +104,16 @@ def no_metrics() -> Callable[[], Exposition]:
     return lambda: (b"up 1\n", METRICS_TYPE)
 
 
-def sources_of(source: Switchboard | Source, history: History, store: Path, **more: Any) -> Sources:
+def sources_of(
+    source: Switchboard | ProcessView, history: History, store: Path, **more: Any
+) -> Sources:
     values: dict[str, Any] = {
         "address": "127.0.0.1:50051", "peers": (), "durability": "disk", "redis": None,
         "leadership": None, "metrics": no_metrics, "free_bytes": lambda: free_disk(store),
     }  # fmt: skip
     if isinstance(source, Switchboard):
-        source = Source(status=source.status)
-    return Sources(source=source, history=history, store=store, **(values | more))
+        source = ProcessView(status=source.status)
+    return Sources(view=source, history=history, store=store, **(values | more))
 
 
 @contextlib.asynccontextmanager
@@ -130,7 +132,7 @@ async def shown(
             AdminService(fleet.engine, fleet.joins),
             None,
         )
-        source = Source(status=board.status, engine=lambda: fleet.engine)
+        source = ProcessView(status=board.status, engine=lambda: fleet.engine)
         sources = sources_of(
             source, history, store, metrics=Metrics(source).collect, **(more or {})
         )
@@ -142,7 +144,7 @@ async def shown(
 @contextlib.asynccontextmanager
 async def shown_process(process: Process, store: Path) -> AsyncIterator[Viewer]:
     """The page of a process that may lead or follow."""
-    source = source_of(process.node, process.board, process.election, "run")
+    source = view_of(process.node, process.board, process.election, "run")
     sources = sources_of(
         source, process.history, store, leadership=process.leadership,
         peers=("127.0.0.1:50052",), metrics=Metrics(source).collect,

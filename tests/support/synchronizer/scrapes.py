@@ -5,7 +5,7 @@ from __future__ import annotations
 from prometheus_client.parser import text_string_to_metric_families
 
 from decoupled_diloco.v1 import admin_pb2
-from synchronizer_server.http.metrics import Metrics, Source
+from synchronizer_server.http.metrics import Metrics, ProcessView
 from synchronizer_server.leader.status import status_message
 from tests.support.synchronizer.fake_learner import LoopbackLeader, make_settings
 
@@ -27,7 +27,7 @@ def scraped(shown: Metrics) -> Values:
 
 def metrics_of(fleet: LoopbackLeader) -> Metrics:
     return Metrics(
-        Source(
+        ProcessView(
             run_id="run",
             status=lambda: status_message(fleet.engine, {}),
             engine=lambda: fleet.engine,
@@ -43,7 +43,7 @@ class Scrape:
     ) -> None:
         shown = metrics_of(fleet)
         if status is not None:
-            shown = Metrics(Source(status=lambda: status, engine=lambda: fleet.engine))
+            shown = Metrics(ProcessView(status=lambda: status, engine=lambda: fleet.engine))
         self.values = scraped(shown)
 
     def __call__(self, name: str, **labels: str) -> float | None:

@@ -15,7 +15,7 @@ from decoupled_diloco.telemetry.metrics import Kind, Sheet, counter, gauge
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import LearnerState
-from synchronizer_server.http.metrics import Metrics, Source
+from synchronizer_server.http.metrics import Metrics, ProcessView
 from synchronizer_server.leader.heartbeats import run_heartbeats
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.rpc.refusals import Refusals
@@ -55,7 +55,7 @@ def test_a_sheet_takes_nothing_that_its_table_does_not_name():
 
 
 def test_a_starting_process_exports_only_its_state():
-    values = scraped(Metrics(Source()))
+    values = scraped(Metrics(ProcessView()))
     assert values["diloco_leader", frozenset()] == 0
     assert values["diloco_run_state", frozenset({("state", "starting")})] == 1
     assert ("diloco_global_step", frozenset()) not in values
@@ -72,7 +72,7 @@ def test_a_standby_exports_term_step_and_wait_reason():
         record_term=7,
         waits=[admin_pb2.Wait(subject="leadership", reason="following", detail="x leads")],
     )
-    values = scraped(Metrics(Source(status=lambda: status, lease_store_answers=lambda: False)))
+    values = scraped(Metrics(ProcessView(status=lambda: status, lease_store_answers=lambda: False)))
     wait = frozenset({("subject", "leadership"), ("reason", "following")})
     assert values["diloco_leader", frozenset()] == 0
     assert values["diloco_term", frozenset()] == 7
@@ -83,7 +83,7 @@ def test_a_standby_exports_term_step_and_wait_reason():
 
 
 def test_run_and_process_metrics_are_exported_in_every_role():
-    body, _ = Metrics(Source(run_id="mine")).collect()()
+    body, _ = Metrics(ProcessView(run_id="mine")).collect()()
     assert b'diloco_run_info{run_id="mine"} 1.0' in body
     assert b"process_resident_memory_bytes" in body
 
@@ -168,7 +168,7 @@ async def test_every_push_that_is_not_merged_is_counted_under_its_reason():
 
 def test_refused_calls_are_counted_and_the_first_one_can_be_seen_to_rise():
     refusals = Refusals()
-    shown = Metrics(Source(refusals=refusals))
+    shown = Metrics(ProcessView(refusals=refusals))
 
     def value(name: str, **labels: str) -> float:
         return scraped(shown)[name, frozenset(labels.items())]

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.v1 import admin_pb2 as pb
-from synchronizer_server.http.metrics import Metrics, source_of
+from synchronizer_server.http.metrics import Metrics, view_of
 from tests.support.synchronizer.fake_learner import serving
 from tests.support.synchronizer.node_kit import (
     LeaseStoreFixture,
@@ -28,7 +28,7 @@ ALONE: frozenset[tuple[str, str]] = frozenset()
 
 
 def shown(process) -> Values:
-    return scraped(Metrics(source_of(process.node, process.board, process.election, "run")))
+    return scraped(Metrics(view_of(process.node, process.board, process.election, "run")))
 
 
 @with_virtual_leases

@@ -18,7 +18,7 @@ from synchronizer_server.http.facts import FORMAT, Sources
 from synchronizer_server.http.feed import GZIP_HEADER
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import StatusPage
-from synchronizer_server.http.metrics import Exposition, Source
+from synchronizer_server.http.metrics import Exposition, ProcessView
 from synchronizer_server.service.switchboard import Switchboard
 from tests.support.messages import log_lines, mentions
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings
@@ -265,7 +265,7 @@ async def test_health_follows_the_process(tmp_path: Path) -> None:
 
 async def test_only_a_process_that_can_lead_is_ready(tmp_path: Path) -> None:
     said, serving = ["its store is not in sync"], True
-    source = Source(why_not_ready=lambda: said[0])
+    source = ProcessView(why_not_ready=lambda: said[0])
     sources = sources_of(source, History(), tmp_path)
     async with viewing(sources, is_serving=lambda: serving) as viewer:
         assert await viewer.get("readyz") == (503, "its store is not in sync\n")

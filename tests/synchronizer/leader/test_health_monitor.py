@@ -14,7 +14,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core import events as ev
-from synchronizer_server.http.metrics import Metrics, Source
+from synchronizer_server.http.metrics import Metrics, ProcessView
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.stats.run_warnings import MAX_MESSAGE_CHARS, MAX_WARNINGS
 from tests.support.messages import mentions
@@ -77,7 +77,9 @@ async def rejoin(fleet, learner):
 
 
 def metrics_of(fleet):
-    source = Source(status=lambda: status_message(fleet.engine, {}), engine=lambda: fleet.engine)
+    source = ProcessView(
+        status=lambda: status_message(fleet.engine, {}), engine=lambda: fleet.engine
+    )
     return Metrics(source).collect()()[0].decode()
 
 

@@ -20,8 +20,8 @@ from decoupled_diloco.rpc.wire import run_request, tensors_to
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.probe_pb2 import ProbeRequest
-from synchronizer_server.rpc import probe_budget
 from synchronizer_server.rpc.access import RULES
+from synchronizer_server.service import probe
 from tests.support.synchronizer import fake_donor
 from tests.support.synchronizer.calls import (
     ask,
@@ -264,8 +264,8 @@ async def test_a_stream_may_be_silent_for_10_seconds():
 
 @pytest.mark.release
 async def test_probes_may_move_512_mib_for_each_peer_and_2_gib_in_all(monkeypatch):
-    assert probe_budget.WINDOW_S == 60
-    monkeypatch.setattr(probe_budget, "WINDOW_S", 3600.0)  # A busy machine needs over a minute.
+    assert probe.WINDOW_S == 60
+    monkeypatch.setattr(probe, "WINDOW_S", 3600.0)  # A busy machine needs over a minute.
     wanted = MIB - ProbeRequest(wanted_bytes=MIB).ByteSize()  # Both directions count.
     async with probe_streams() as stream_of:
         for peer in "abcde":

@@ -9,7 +9,7 @@ import pytest
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1.probe_pb2 import ProbeRequest
-from synchronizer_server.rpc import limits, probe_budget
+from synchronizer_server.rpc import limits
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service import probe
 from tests.support.synchronizer.access_kit import by_agent
@@ -21,8 +21,8 @@ UP, DOWN = ProbeRequest(chunk={"data": bytes(1000)}), ProbeRequest(wanted_bytes=
 
 @pytest.mark.asyncio
 async def test_bytes_of_both_ways_are_bounded_for_a_peer_and_for_all(monkeypatch):
-    monkeypatch.setattr(probe_budget, "PEER_BYTES", 2500)
-    monkeypatch.setattr(probe_budget, "TOTAL_BYTES", 3500)
+    monkeypatch.setattr(probe, "PEER_BYTES", 2500)
+    monkeypatch.setattr(probe, "TOTAL_BYTES", 3500)
     async with probe_streams() as of:
         assert len((await ask(of("a"), DOWN)).padding) == 1000
         await ask(of("a"), UP)
@@ -35,12 +35,12 @@ async def test_bytes_of_both_ways_are_bounded_for_a_peer_and_for_all(monkeypatch
 
 
 def test_the_next_window_has_a_new_budget():
-    clock = itertools.count(step=0.6 * probe_budget.WINDOW_S)
+    clock = itertools.count(step=0.6 * probe.WINDOW_S)
     service = probe.ProbeService(by_agent, Refusals(), lambda: next(clock))
-    service._budget.spend("a", probe_budget.PEER_BYTES)
+    service._budget.spend("a", probe.PEER_BYTES)
     with pytest.raises(DilocoError, match="try again in 60 s"):
         service._budget.spend("a", 1)
-    service._budget.spend("a", probe_budget.PEER_BYTES)
+    service._budget.spend("a", probe.PEER_BYTES)
 
 
 @pytest.mark.asyncio

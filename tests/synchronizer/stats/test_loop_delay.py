@@ -8,7 +8,7 @@ import time
 import pytest
 
 from benchmarks.harness.polling import until
-from synchronizer_server.http.metrics import Metrics, Source
+from synchronizer_server.http.metrics import Metrics, ProcessView
 from synchronizer_server.stats.loop_delay import INTERVAL_S, LoopDelay
 
 pytestmark = pytest.mark.asyncio
@@ -33,5 +33,5 @@ async def test_blocking_the_loop_is_measured_as_delay() -> None:
     after = counted(delay)
     assert after["sum"] - before["sum"] >= 0.35
     assert after["0.3"] - before["0.3"] < after["+Inf"] - before["+Inf"]
-    body, _ = Metrics(Source(loop_delay=delay)).collect()()
+    body, _ = Metrics(ProcessView(loop_delay=delay)).collect()()
     assert f"diloco_event_loop_delay_seconds_count {after['count']}".encode() in body
