@@ -31,8 +31,6 @@ A hub that cannot serve that operation yet treats the call as the fetch of an un
 sends nothing. It would otherwise send the whole model.
 """
 
-MAX_PLAIN_TENSORS: Final = 20_000
-
 TOO_OLD_REMEDY: Final = (
     "upgrade the whole run to 0.8.0 first, or stop it and upgrade all its processes at once"
 )

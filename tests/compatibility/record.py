@@ -100,6 +100,7 @@ def record_surface(source: Source, target: Path) -> None:
     manual = "\n".join([(source.root / "README.md").read_text(), *pages.values(), *examples])
     code = [*re.findall(r"(?s)```.*?```|`[^`\n]+`", manual), *examples]
     shown = set(re.findall(r"[\w-]+", "\n".join(code)))
+    shown.update(f".{member}" for member in re.findall(r"(?:\w\.|`|def )(\w+)", manual))
     sections = re.findall(r"(?ms)^## (\[\w+\])$(.*?)(?=^## |\Z)", pages["configuration"])
     status = pages["reference"].partition("## HTTP routes")[2]
     metrics = re.findall(r"(?m)^\| `(diloco_\w+)` \| (\w+) \|([^|]*)\|", pages["reference"])
@@ -132,7 +133,7 @@ def _names(module: str, names: list[str], shown: set[str]) -> dict[str, str | No
         found[name] = _parameters(value, shown) if is_built else None
         for base in value.__mro__ if is_class else ():
             members = vars(base) if base.__module__.startswith(_PACKAGES) else ()
-            for member in (x for x in members if x in shown and not x.startswith("_")):
+            for member in (x for x in members if f".{x}" in shown and not x.startswith("_")):
                 found[f"{name}.{member}"] = _parameters(getattr(value, member), shown)
     return found
 

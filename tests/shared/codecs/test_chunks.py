@@ -18,6 +18,7 @@ from decoupled_diloco.codecs import (
     payload_digest,
 )
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.values.versions import digest_of
 
 
 def stager_for(payload: bytes) -> Stager:
@@ -34,9 +35,9 @@ def test_the_digest_is_xxh3_128():
     assert payload_digest(b"").hex() == "99aa06d3014798d86001c324468d497f"
 
 
-@pytest.mark.parametrize("protocol", [1, 2])
-def test_either_digest_is_checked_over_all_chunks(protocol):
-    digest = payload_digest(b"abcd", protocol)
+@pytest.mark.parametrize("hash_of", [digest_of, payload_digest])
+def test_either_digest_is_checked_over_all_chunks(hash_of):
+    digest = hash_of(b"abcd")
 
     def staged(claimed: bytes, first: bytes) -> memoryview:
         stager = Stager(4, claimed, 4)
