@@ -100,7 +100,7 @@ def record_surface(source: Source, target: Path) -> None:
     manual = "\n".join([(source.root / "README.md").read_text(), *pages.values(), *examples])
     code = [*re.findall(r"(?s)```.*?```|`[^`\n]+`", manual), *examples]
     shown = set(re.findall(r"[\w-]+", "\n".join(code)))
-    shown.update(f".{member}" for member in re.findall(r"(?:\w\.|`|def )(\w+)", manual))
+    shown.update(f".{member}" for member in re.findall(r"(?:(?<=[\w)])\.|`|def )(\w+)", manual))
     sections = re.findall(r"(?ms)^## (\[\w+\])$(.*?)(?=^## |\Z)", pages["configuration"])
     status = pages["reference"].partition("## HTTP routes")[2]
     metrics = re.findall(r"(?m)^\| `(diloco_\w+)` \| (\w+) \|([^|]*)\|", pages["reference"])

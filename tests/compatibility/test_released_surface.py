@@ -28,6 +28,8 @@ RETIRED = {
     "[fleet] owners",
     "diloco_owners",
     "RunSettings.unknown",
+    "LeasedData.claims",  # The manual shows only a wait reason of that name.
+    "transport=",  # Likewise, a check of the doctor.
     *(line for line in SURFACE["commands"] if line.startswith("diloco-synchronizer own")),
 }
 LIBRARIES = {
@@ -65,7 +67,8 @@ def test_public_names_exist_and_take_the_same_arguments(path):
         try:
             value = functools.reduce(getattr, name.split("."), module)
             if parameters is not None:
-                check_call(value, parameters)
+                kept = (part for part in parameters.split() if part not in RETIRED)
+                check_call(value, " ".join(kept))
         except (AttributeError, AssertionError, TypeError) as error:
             broken[name] = str(error)
     assert not broken
