@@ -1,4 +1,4 @@
-"""The time of a full sync, today and at release 0.5.0."""
+"""The time of a full sync, today and in the previous release."""
 
 from __future__ import annotations
 
@@ -13,11 +13,10 @@ import click
 
 from benchmarks.cost.fleet import running
 from benchmarks.cost.measurements import LEARNERS
-from benchmarks.harness.released import ROOT, built
+from benchmarks.harness.released import LATEST, ROOT, built
 from benchmarks.speed.measuring import summary
 from diloco_fleet.report.text import markdown_table
 
-COMMIT: Final = "e8aff2eb"
 CODECS: Final = ("bf16", "int4")
 _SYNCS_PER_TURN: Final = 4
 
@@ -54,7 +53,7 @@ def sync_seconds(
 @click.option(
     "--released",
     type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
-    help=f"A checkout of {COMMIT} with its kernels compiled [default: one is built].",
+    help=f"A checkout of {LATEST} with its kernels compiled [default: one is built].",
 )
 def main(codecs: Sequence[str], millions: float, turns: int, released: Path | None) -> None:
     """Measures and prints."""
@@ -65,13 +64,13 @@ def main(codecs: Sequence[str], millions: float, turns: int, released: Path | No
         # SIGTERM must unwind the stacks too, because they remove gigabytes of stores.
         previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
         stack.callback(signal.signal, signal.SIGTERM, previous)
-        sources = ROOT, released or stack.enter_context(built(COMMIT))
+        sources = ROOT, released or stack.enter_context(built(LATEST))
         for codec in codecs:
             case = f"{millions:g}M x {LEARNERS}, {codec}"
             today, before = sync_seconds(sources, millions, codec, turns)
             ratio = statistics.median(today) / statistics.median(before)
             rows.append([case, summary(today), summary(before), f"{ratio:.2f}"])
-    print(markdown_table(["full sync, s", "today", COMMIT, "ratio"], rows))
+    print(markdown_table(["full sync, s", "today", LATEST, "ratio"], rows))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The fixed CPU time of ``learner.step`` on a tiny model with leases, compared with 0.7.0."""
+"""The fixed CPU time of ``learner.step`` on a tiny model with leases, compared with 0.8.0."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def main(steps: int) -> None:
         for case, pause_s in PAUSES_S.items():
             turns = [[measure(x, steps, pause_s) for x in learners] for _ in range(1 + REPEATS)]
             before, today = zip(*turns[1:], strict=True)  # The first turn warms up.
-            times |= {f"{case}, 0.7.0, µs": before, f"{case}, today, µs": today}
+            times |= {f"{case}, 0.8.0, µs": before, f"{case}, today, µs": today}
             figures |= times | {f"{case}, ratio": ratios(today, before)}
     markdown = (
         f"CPU time of the training thread in `learner.step`, with leased batches of {BATCH}. Each "
