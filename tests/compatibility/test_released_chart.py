@@ -9,7 +9,6 @@ import pytest
 
 from tests.compatibility.charts import lasting_fields, schema_entries
 from tests.compatibility.versions import NEWEST, recorded, releases_from
-from tests.support.deploy.adoption import extract_manifests
 from tests.support.deploy.chart import CHART, IMAGE, helm_template, render_text
 from tests.support.deploy.manifests import of_kind, walk
 
@@ -21,14 +20,13 @@ READINGS = {
 
 @pytest.fixture(scope="module")
 def reusing(tmp_path_factory):
-    """Today's chart with the defaults of 0.8.0, as under `helm upgrade --reuse-values`."""
-    released = extract_manifests(tmp_path_factory.mktemp("released"))
-    return with_defaults(released / "chart/values.yaml", tmp_path_factory.mktemp("today"))
+    """Today's chart with the last release's defaults, as under `helm upgrade --reuse-values`."""
+    return with_defaults(NEWEST, tmp_path_factory.mktemp("today"))
 
 
-def with_defaults(values, folder):
+def with_defaults(release, folder):
     chart = shutil.copytree(CHART, folder / "chart")
-    shutil.copy(values, chart)
+    shutil.copy(recorded(release) / "chart/values.yaml", chart)
     return chart
 
 
@@ -57,7 +55,7 @@ def test_values_render_the_same_names_and_immutable_fields(release, case, reuses
 @pytest.mark.integration
 def test_the_defaults_of_an_older_chart_are_refused_by_name(tmp_path):
     """Helm carries them through every upgrade with `--reuse-values`."""
-    chart = with_defaults(recorded("0.2.0") / "chart/values.yaml", tmp_path)
+    chart = with_defaults("0.2.0", tmp_path)
     done = helm_template(json.dumps({"image": IMAGE}), chart)
     assert "missing properties 'checkpoints'" in done.stderr
 
