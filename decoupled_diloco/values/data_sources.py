@@ -28,12 +28,6 @@ MAX_GROWTHS: Final = 256
 MAX_BAD_RANGES: Final = 256
 _MAX_FINGERPRINT_CHARACTERS: Final = 64
 
-WITHHELD_LENGTH: Final = MAX_COUNT
-"""The length under which release 0.7.0 finds a stored source whose order it does not know.
-
-Its learners then refuse the source, instead of reading the same positions in another order.
-"""
-
 SOURCE_NAME: Final = re.compile(r"[A-Za-z0-9_./:+-]{1,64}")
 _SEED: Final = re.compile(r"(-?[0-9]{1,200})?")
 _LABEL: Final = re.compile(
