@@ -1,22 +1,32 @@
 """Leader election as a pure state machine, including forced promotion.
 
-Every synchronizer process with a lease store runs one `LeaseCore`. It polls the lease store,
-acquires the leader lease when it may, renews the lease while it leads, and steps down when another
-process leads. The driver does all I/O and passes in only claims with a verified signature.
+Every synchronizer with peers runs one `LeaseCore`. Its driver calls `tick` when `wake_at` is due,
+carries out the effects, and feeds their answers back. It passes in only claims with a verified
+signature.
 
     FOLLOWING --lease granted--> LEADING --another holder, or a higher term--> FOLLOWING
     FOLLOWING --forced promotion persisted--> LEADING, without the lease until it is granted
 
-An operator can force a promotion when the leader and the lease store are both down. The promoted
-process then leads without the lease, and deposes any leader of a lower term once the lease store
-answers. The promotion ends when the lease store grants the lease. A claim of a higher term voids
-it.
+A follower polls the lease store. Once the lease is free, it may lead only if its store has every
+published round. There are three ways to establish that:
+
+1. The lease store lists it as in sync, and the process `trusts` that list: it has seen a live
+   term there, and the lease store has not restarted since. This is the ordinary failover, which
+   needs no peer.
+2. Otherwise it surveys its peers. Every one of them must answer, and none may lead or have more
+   rounds. It then replaces the list by its own store. This is how a hub starts.
+3. An operator forces a promotion, and so accepts the loss of whatever its store lacks. The process
+   leads without the lease, and deposes any leader of a lower term once the lease store answers. The
+   promotion ends when the lease is granted, and a claim of a higher term voids it.
+
+A leader renews its lease at every poll. It steps down when it learns of a higher term, but not when
+the lease store is silent; `core.replication` decides whether it may publish meanwhile.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final, TypedDict, Unpack
@@ -38,12 +48,15 @@ Two promotions forced in separate partitions get the same term once in this many
 then step down when they meet.
 """
 
-UNKNOWN_STORE: Final = (
+PROMOTE_COMMAND: Final = "diloco promote --lost-hub"
+
+NO_RECORD: Final = (0, 0)
+"""The position of an empty store."""
+
+_UNKNOWN_STORE: Final = (
     "this store is empty, and Redis lists only other stores for this run_id; if this is a new run, "
     "choose another run_id"
 )
-"""Why a synchronizer waits if Redis has never seen its store. Peers match this exact text."""
-
 _FOREIGN_LEASE: Final = (
     "a synchronizer with another key holds the leader lease of this run_id in Redis; if that is "
     "another run, choose another run_id, and otherwise give all synchronizers the same key file"
@@ -68,6 +81,19 @@ class Role(StrEnum):
 
     FOLLOWING = "following"
     LEADING = "leading"
+
+
+class Standing(StrEnum):
+    """What a follower reports of its store, besides its position."""
+
+    LOADING = "loading"
+    """The position is not known yet, and may turn out to be any."""
+    FOLLOWING = "following"
+    """It holds rounds."""
+    EMPTY = "empty"
+    """It holds none."""
+    UNKNOWN = "unknown_store"
+    """It holds none, and the lease store lists only others. It may replace one that was lost."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,6 +136,7 @@ class LeaseReading:
             has no state for this run.
         asked_at: when the request was sent, seconds. The lease is timed from this instant.
         remaining_s: time left on the holder's lease. A standby polls again when it expires.
+        uptime_s: the least time for which the server that answered has been running.
     """
 
     holder: Holder | None
@@ -117,6 +144,7 @@ class LeaseReading:
     in_sync: frozenset[str] | None
     asked_at: float
     remaining_s: float = math.inf
+    uptime_s: float = math.inf
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,14 +152,16 @@ class Peer:
     """The state that another synchronizer of the run reports.
 
     Attributes:
-        position: (term, global step) of the newest record in its store; (0, 0) for none.
+        address: where it was asked.
+        position: (term, global step) of the newest record in its store.
+        standing: how to read that position.
         leads: its claim, if it leads.
-        is_unknown: whether it waits because of `UNKNOWN_STORE`.
     """
 
+    address: str
     position: tuple[int, int]
+    standing: Standing = Standing.FOLLOWING
     leads: Holder | None = None
-    is_unknown: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,12 +169,11 @@ class ReplicaState:
     """The state of our store that the election depends on; see `LeaseCore.on_replica_changed`.
 
     Attributes:
-        position: (term, global step) of the newest complete record in our store; (0, 0) for none.
+        position: (term, global step) of the newest complete record in our store.
+        is_loaded: False until the store has been read, at the start and after each term of ours.
         begun_term: highest term that our store has begun, even without a record; 0 for none.
-        in_sync: whether our store had all published rounds at our last contact with the leader.
-            True for a leader's store and for one that never followed.
-        may_have_lost_rounds: whether our store may have lost rounds in a power cut. The in-sync set
-            would not show that loss.
+        is_intact: whether our store certainly has every round that it has acknowledged. One that
+            defers its syncs may have lost some in a power cut, until it catches up with a leader.
         leader_seen_at: time of the last message on the replication stream, seconds; None if no
             stream is open.
         may_lead: False while the store cannot serve or an operator forbids leading.
@@ -152,10 +181,10 @@ class ReplicaState:
         offers_to_lead: whether our leader is stalled and we would do better; see `core.handover`.
     """
 
-    position: tuple[int, int] = (0, 0)
+    position: tuple[int, int] = NO_RECORD
+    is_loaded: bool = False
     begun_term: int = 0
-    in_sync: bool = True
-    may_have_lost_rounds: bool = False
+    is_intact: bool = False
     leader_seen_at: float | None = None
     may_lead: bool = True
     shards_problem: str = ""
@@ -169,9 +198,9 @@ class ReplicaState:
 
 class _ReplicaChanges(TypedDict, total=False):
     position: tuple[int, int]
+    is_loaded: bool
     begun_term: int
-    in_sync: bool
-    may_have_lost_rounds: bool
+    is_intact: bool
     leader_seen_at: float | None
     may_lead: bool
     shards_problem: str
@@ -193,9 +222,15 @@ class RenewLease:
 
 @dataclass(frozen=True, slots=True)
 class AcquireLease:
-    """Try to acquire the lease for this term. Answer as for `ReadLease`."""
+    """Try to acquire the lease for this term. Answer as for `ReadLease`.
+
+    Attributes:
+        term: the new term.
+        surveyed_term: the lease store's term at a survey that we have won; None without a survey.
+    """
 
     term: int
+    surveyed_term: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,13 +253,6 @@ class StepDown:
 
 
 @dataclass(frozen=True, slots=True)
-class Forget:
-    """Retry clearing the in-sync set. Answer with `LeaseCore.on_in_sync_cleared`."""
-
-    term: int
-
-
-@dataclass(frozen=True, slots=True)
 class PersistPromotion:
     """Persist a forced promotion beside the store.
 
@@ -238,9 +266,7 @@ class PersistPromotion:
     term: int
 
 
-Effect = (
-    ReadLease | RenewLease | AcquireLease | AskPeers | Lead | StepDown | Forget | PersistPromotion
-)
+Effect = ReadLease | RenewLease | AcquireLease | AskPeers | Lead | StepDown | PersistPromotion
 
 
 # -- state -----------------------------------------------------------------------------------------
@@ -307,7 +333,8 @@ class LeaseCore:
         store_id: stable id of our store, as listed in the in-sync set.
         leader_id: random id of this process.
         timeout_s: lease timeout, seconds.
-        num_peers: number of other configured synchronizers.
+        address: the address that this process advertises.
+        peers: addresses of the other configured synchronizers.
         now: seconds of a monotonic clock.
         forced_term: term of a forced promotion persisted beside our store; 0 for none.
         lease_store_name: how `why_waiting` names a lease store that does not answer.
@@ -320,7 +347,6 @@ class LeaseCore:
         held_until: the lease is certainly ours until this time, seconds.
         yields: set by the driver of a stalled leader, which then lets its lease expire.
         why_waiting: human-readable reason why we do not lead or do not serve our term yet.
-        is_alone: whether only our store was in sync when our term was granted.
         promotion: the state of a forced promotion.
         refusal: why this process must end, because another run has used its ``run_id``.
         store_id, leader_id, timeout_s: as above.
@@ -332,31 +358,32 @@ class LeaseCore:
         store_id: str,
         leader_id: str,
         timeout_s: float,
-        num_peers: int,
+        address: str,
+        peers: Sequence[str],
         now: float,
         forced_term: int = 0,
         lease_store_name: str = "Redis",
     ) -> None:
-        self._lease_store_name = lease_store_name
-        self.replica = ReplicaState()
-        self.role = Role.FOLLOWING
-        self.term = self._stored_term = self._requested_term = self._led_term = (
-            self._forget_term
-        ) = 0
-        self.highest = Holder(term=0, leader_id="")
-        self.held_until = self._next_at = now
-        self.why_waiting = "waiting for the first answer from Redis"
         self.store_id = store_id
         self.leader_id = leader_id
         self.timeout_s = timeout_s
-        self._num_peers = num_peers
-        self._empty_since: float | None = None
-        self._peers: tuple[Peer, ...] | None = None
-        self._defer_until = now
+        self._address = address
+        self._peers = peers
+        self._lease_store_name = lease_store_name
+        self.replica = ReplicaState()
+        self.role = Role.FOLLOWING
+        self.term = self._stored_term = self._requested_term = self._led_term = 0
+        self.highest = Holder(term=0, leader_id="")
+        self.held_until = self._next_at = self._defer_until = now
+        self.why_waiting = "waiting for the first answer from Redis"
         self._defer_reason = ""
-        self._has_polled = self.is_alone = self._is_asking_peers = False
         self._asking_since: float | None = None
+        self._is_asking_peers = False
         self._reading: LeaseReading | None = None
+        self._up_since = now  # The server of that reading started at this time or earlier.
+        self._renewed_at = -math.inf  # Some leader renewed its lease at this time or later.
+        self._surveyed: LeaseReading | None = None  # the reading that began the survey in flight
+        self._won_survey_in: int | None = None  # the lease store's term; valid for one poll
         self.yields = False
         self.promotion = ForcedPromotion(forced_term)
         self.refusal: DilocoError | None = None
@@ -400,9 +427,38 @@ class LeaseCore:
         reading = self._reading
         if reading is None or now >= reading.asked_at + self.timeout_s:
             return False
-        is_listed = self.store_id in (reading.in_sync or ())
-        is_held_back = self.is_outdated(reading) or self.needs_peers(reading)
-        return is_listed and self.replica.can_serve and not is_held_back
+        return self.replica.can_serve and self.is_vouched_for(reading)
+
+    def is_vouched_for(self, reading: LeaseReading) -> bool:
+        """Whether the lease store lists our store as in sync, and can be believed."""
+        return self._is_listed(reading) and self.trusts(reading)
+
+    def trusts(self, reading: LeaseReading) -> bool:
+        """Whether every store in the in-sync set certainly has every published round."""
+        # A restarted server may hold data of any age, even a lease that has not expired. Only a
+        # renewal after its start shows that a leader has corrected the set. A replica that Sentinel
+        # promotes passes, because it was running all along and every write has waited for it.
+        is_current = self._up_since < self._renewed_at
+        # A forced leader publishes without writing to the lease store.
+        has_missed_promotion = self._used_term() >= reading.term + TERM_GAP
+        return self.replica.is_intact and is_current and not has_missed_promotion
+
+    @property
+    def standing(self) -> Standing:
+        """What this process reports to its peers while it follows."""
+        if not self.replica.is_loaded:
+            return Standing.LOADING
+        if self.replica.position != NO_RECORD:
+            return Standing.FOLLOWING
+        if self._reading is None:
+            return Standing.LOADING  # Only the lease store can tell the other two apart.
+        return Standing.UNKNOWN if self._is_excluded(self._reading) else Standing.EMPTY
+
+    def _is_listed(self, reading: LeaseReading) -> bool:
+        return self.store_id in (reading.in_sync or ())
+
+    def _is_excluded(self, reading: LeaseReading) -> bool:
+        return reading.in_sync is not None and self.store_id not in reading.in_sync
 
     def wake_at(self) -> float:
         """When `tick` is due."""
@@ -422,6 +478,7 @@ class LeaseCore:
     def on_no_answer(self, now: float) -> list[Effect]:
         """Handles a request that the lease store did not answer but may have executed."""
         self._schedule_poll(now)
+        self._surveyed = self._won_survey_in = None
         if self.role is Role.LEADING:
             return self._ask_peers() if self.is_forced else []
         if (resumed := self._resume(0, now)) is not None:
@@ -452,15 +509,38 @@ class LeaseCore:
     def on_lease_read(self, reading: LeaseReading, now: float) -> list[Effect]:
         """Handles an answer from the lease store."""
         self._schedule_poll(now)
-        self._reading = reading
-        self._stored_term = reading.term
-        if reading.holder is not None or reading.in_sync is None:
-            self._excluded_since.clear()
+        previous = self._reading
+        self._note_reading(reading, now)
+        has_won_survey = self._won_survey_in == reading.term
+        self._won_survey_in = None
         if self.role is Role.LEADING:
             return self._on_renewed(reading)
         if (resumed := self._resume(reading.term, now)) is not None:
             return resumed
-        return [*self._retry_clear_in_sync(reading), *self._follow(reading, now)]
+        if previous is None and reading.in_sync != {self.store_id}:
+            # Our previous process may have led, and this one may fail the same way.
+            self.defer_to_peers("this process has just started", now)
+        elif previous is not None and previous.in_sync is not None and reading.in_sync is None:
+            self.defer_to_peers("Redis has lost this run, and a leader may restore it", now)
+        if reading.holder is None:
+            return self._may_acquire(reading, now, has_won_survey=has_won_survey)
+        if reading.holder.leader_id == self.leader_id:
+            return self._on_granted(reading)
+        effects = self.on_claim(reading.holder)
+        self.why_waiting = reading.holder.text
+        self._next_at = min(self._next_at, now + reading.remaining_s + _JUST_AFTER_S)
+        return effects
+
+    def _note_reading(self, reading: LeaseReading, now: float) -> None:
+        self._reading = reading
+        self._stored_term = reading.term
+        self._up_since = now - reading.uptime_s
+        if reading.holder is not None:
+            age_s = max(self.timeout_s - reading.remaining_s, 0.0)
+            self._renewed_at = max(self._renewed_at, reading.asked_at - age_s)
+            self._surveyed = None
+        if reading.holder is not None or reading.in_sync is None:
+            self._excluded_since.clear()
 
     def on_peers(self, peers: Collection[Peer], now: float) -> list[Effect]:
         """Handles the states reported by the peers that answered."""
@@ -468,10 +548,19 @@ class LeaseCore:
         for peer in peers:
             if peer.leads is not None:
                 effects += self.on_claim(peer.leads)
-        self._peers = tuple(peers)
         self._is_asking_peers = False
-        if self._empty_since is not None:
-            # Decide on the lease store's next answer, which may have state by then.
+        reading = self._surveyed
+        self._surveyed = None
+        if reading is None or self.role is Role.LEADING:
+            return effects
+        if self.standing is Standing.UNKNOWN:
+            self._wait_as_unknown(peers, now)
+        elif objection := self._objection(reading, peers):
+            self.why_waiting = objection
+        else:
+            # A peer may begin to lead right after its answer. That raises the lease store's term,
+            # so the verdict holds only for the term that we read before we asked.
+            self._won_survey_in = reading.term
             self._next_at = min(self._next_at, now)
         return effects
 
@@ -493,21 +582,13 @@ class LeaseCore:
         return self.promotion.on_claim(holder.term)
 
     def defer_to_peers(self, reason: str, now: float) -> None:
-        """Lets other in-sync stores acquire the lease first, for one lease timeout."""
-        if self._num_peers:
-            self._defer_until = now + self.timeout_s
-            self._defer_reason = reason
+        """Lets other synchronizers acquire the lease first, for one lease timeout."""
+        self._defer_until = now + self.timeout_s
+        self._defer_reason = reason
 
-    def step_down(self, reason: str, *, forget: bool = False) -> list[Effect]:
-        """Stops leading. With ``forget``, retries clearing the in-sync set until confirmed."""
-        if self.role is not Role.LEADING:
-            return []
-        self._forget_term = self.term if forget else 0
-        return self._step_down(reason)
-
-    def on_in_sync_cleared(self) -> None:
-        """Records that the lease store has cleared the in-sync set."""
-        self._forget_term = 0
+    def step_down(self, reason: str) -> list[Effect]:
+        """Stops leading. It does nothing for a follower."""
+        return self._step_down(reason) if self.role is Role.LEADING else []
 
     # -- forced promotion --------------------------------------------------------------------------
 
@@ -527,8 +608,6 @@ class LeaseCore:
             return []
         self.role = Role.LEADING
         self.term = term
-        self.is_alone = False
-        self._empty_since = self._peers = None
         self.why_waiting = f"starting term {term} by forced promotion"
         return [Lead(term)]
 
@@ -545,6 +624,7 @@ class LeaseCore:
         return []
 
     def _request_promotion(self, term: int) -> list[Effect]:
+        self._surveyed = None
         self.why_waiting = f"saving the forced promotion to term {term}"
         return self.promotion.request(term)
 
@@ -559,7 +639,7 @@ class LeaseCore:
                 f"the forced promotion needs all shards: {self.replica.shards_problem}"
             )
             return []
-        if not self.replica.may_lead or self.replica.position == (0, 0):
+        if not self.replica.may_lead or self.replica.position == NO_RECORD:
             self.why_waiting = "the forced promotion needs a store with a complete copy of the run"
             return []
         if now < self._defer_until:
@@ -568,50 +648,11 @@ class LeaseCore:
             return []
         return self._request_promotion(1 + max(stored_term, self._used_term()))
 
-    def is_outdated(self, reading: LeaseReading) -> bool:
-        """Whether the lease store has missed a forced term.
-
-        Its in-sync set is then stale: electing one of those stores would discard every round since
-        the promotion.
-        """
-        return reading.in_sync is not None and self._used_term() >= reading.term + TERM_GAP
-
-    def needs_peers(self, reading: LeaseReading) -> bool:
-        """Whether another in-sync store may hold rounds that our store lost in a power cut."""
-        return self.replica.may_have_lost_rounds and reading.in_sync != frozenset({self.store_id})
-
     # -- following -------------------------------------------------------------------------------
 
-    def _follow(self, reading: LeaseReading, now: float) -> list[Effect]:
-        if reading.holder is not None and reading.holder.leader_id == self.leader_id:
-            return self._on_granted(reading)
-        self._empty_since = self._empty_since if reading.in_sync is None else None
-        if not self._has_polled:
-            # Our previous process may have led, and this one may fail the same way. Let the
-            # standbys go first.
-            self._has_polled = True
-            self.defer_to_peers("this process has just started", now)
-        if reading.holder is not None:
-            effects = self.on_claim(reading.holder)
-            self.why_waiting = reading.holder.text
-            self._next_at = min(self._next_at, now + reading.remaining_s + _JUST_AFTER_S)
-            return effects
-        return self._may_acquire(reading, now)
-
-    def _retry_clear_in_sync(self, reading: LeaseReading) -> list[Effect]:
-        """Repeats the request to clear the in-sync set.
-
-        If the lease store missed it, the set lists only our store and no other synchronizer can be
-        elected.
-        """
-        if reading.term != self._forget_term:
-            self._forget_term = 0
-        is_free = reading.holder is None or reading.holder.leader_id == self.leader_id
-        if not self._forget_term or not is_free or reading.in_sync != frozenset({self.store_id}):
-            return []
-        return [Forget(self._forget_term)]
-
-    def _may_acquire(self, reading: LeaseReading, now: float) -> list[Effect]:
+    def _may_acquire(
+        self, reading: LeaseReading, now: float, *, has_won_survey: bool
+    ) -> list[Effect]:
         """Decides whether to acquire the free lease."""
         if not self.replica.can_serve:
             self.why_waiting = self.replica.shards_problem or "this synchronizer may not lead now"
@@ -623,87 +664,71 @@ class LeaseCore:
             self.why_waiting = "the leader lost its lease, but is still replicating"
             self._next_at = min(self._next_at, last_seen_at + self.timeout_s)
             return []
-        if reading.in_sync is None:
-            return self._acquire_on_empty(now)
-        if self.is_outdated(reading):
-            why = f"term {self._used_term()} began by a forced promotion unknown to Redis"
-            self.why_waiting = f"{why}; waiting for its leader or another forced promotion"
-            return self._ask_peers()
-        if self.store_id not in reading.in_sync and self.replica.position == (0, 0):
-            return self._wait_as_unknown(now)
-        if self.store_id not in reading.in_sync:
-            names = ", ".join(sorted(reading.in_sync)) or "none"
-            self.why_waiting = f"this store is missing published rounds; in sync: {names}"
-            return []
-        if now < self._defer_until and reading.in_sync != frozenset({self.store_id}):
-            self.why_waiting = f"letting another in-sync store lead first: {self._defer_reason}"
+        if now < self._defer_until:
+            self.why_waiting = f"letting another synchronizer lead first: {self._defer_reason}"
             self._next_at = min(self._next_at, self._defer_until)
             return []
+        if not self.replica.is_loaded:
+            self.why_waiting = "loading its store"
+            return []
+        if self.is_vouched_for(reading):
+            return self._acquire(now)
+        if has_won_survey:
+            return self._acquire(now, surveyed_term=reading.term)
+        # Answers to an earlier request may predate this reading, and so make no survey.
+        if not self._is_asking_peers:
+            self._surveyed = reading
+        return self._ask_peers()
+
+    def _objection(self, reading: LeaseReading, peers: Collection[Peer]) -> str:
+        """Judges a survey. Returns why this process must not lead; empty if it may."""
+        position = self.replica.position
+        is_excluded = self._is_excluded(reading)
+        for peer in peers:
+            if peer.leads is not None:
+                return f"{peer.leads.text} at {peer.address}"
+            # Without the lease store's word against us, a higher term beats a higher step: a
+            # restore or a forced promotion has discarded those steps on purpose.
+            if peer.position > position or (is_excluded and peer.position[1] > position[1]):
+                step = peer.position[1]
+                return self._waits_for(f"{peer.address}, which is at global step {step}, to lead")
+            if peer.standing is Standing.LOADING:
+                return self._waits_for(f"{peer.address} to load its store")
+            if is_excluded and peer.standing is Standing.UNKNOWN:
+                return self._waits_for(f"{peer.address}, which is empty, to get its store back")
+        # A new run must be able to begin before its standby exists. This discards nothing: a store
+        # with rounds follows no leader of another seed.
+        if position == NO_RECORD and reading.in_sync in (None, {self.store_id}):
+            return ""
+        answered = {peer.address for peer in peers}
+        silent = ", ".join(address for address in self._peers if address not in answered)
+        return silent and self._waits_for(f"an answer from {silent}, which may have more rounds")
+
+    def _waits_for(self, what: str) -> str:
+        """Describes a wait that only a peer or an operator can end."""
+        if self.replica.position == NO_RECORD:
+            return f"this store is empty; waiting for {what}"
+        is_excluded = self._reading is not None and self._is_excluded(self._reading)
+        doubt = "Redis says that this store is missing published rounds; " if is_excluded else ""
         return (
-            self._acquire_after_power_cut(now) if self.needs_peers(reading) else self._acquire(now)
+            f"{doubt}waiting for {what}. If that will not happen, lead from global step "
+            f"{self.replica.position[1]} with `{PROMOTE_COMMAND} --address {self._address}`"
         )
 
-    def _wait_as_unknown(self, now: float) -> list[Effect]:
+    def _wait_as_unknown(self, peers: Collection[Peer], now: float) -> None:
         """Waits for a leader to fill our empty store. Gives up if no peer can lead either."""
-        self.why_waiting = UNKNOWN_STORE
-        num_unknown = sum(peer.is_unknown for peer in self._peers or ())
-        self._peers = None
+        self.why_waiting = _UNKNOWN_STORE
+        num_unknown = sum(peer.standing is Standing.UNKNOWN for peer in peers)
         # Keep the verdict even if the peers stop answering, because they exit for the same reason.
-        if Reason.STORE_LOST in self._excluded_since or num_unknown >= max(self._num_peers, 1):
+        if Reason.STORE_LOST in self._excluded_since or num_unknown == len(self._peers):
             self._refuse_in_time(Reason.STORE_LOST, _NO_KNOWN_STORE, now)
-        return self._ask_peers()
 
-    def _acquire_after_power_cut(self, now: float) -> list[Effect]:
-        """Acquires the lease only once every peer has shown that it has no more rounds."""
-        # A peer reports no position until it has loaded its store.
-        positions = [peer.position for peer in self._peers or () if peer.position != (0, 0)]
-        self._peers = None
-        if any(position > self.replica.position for position in positions):
-            self.why_waiting = "another synchronizer has more rounds"
-        elif len(positions) < self._num_peers:
-            self.why_waiting = (
-                "this store may have lost rounds in a power cut; waiting for every peer to report "
-                "its rounds, or for a forced promotion"
-            )
-        else:
-            return self._acquire(now)
-        return self._ask_peers()
-
-    def _acquire_on_empty(self, now: float) -> list[Effect]:
-        """Handles a lease store without state for this run: it is new, or it lost its data."""
-        if self._empty_since is None:
-            self._empty_since = now
-            self._peers = None
-        if now < self._empty_since + self.timeout_s:
-            self.why_waiting = (
-                "Redis has no state for this run; waiting one lease timeout for a running "
-                "leader to restore it"
-            )
-            return [AskPeers()] if self._peers is None else []
-        peers = self._peers or ()
-        replica = self.replica
-        own_term = max(replica.position[0], replica.begun_term)
-        may_miss = not replica.in_sync or self.highest.term >= own_term + TERM_GAP
-        if any(peer.position > replica.position for peer in peers):
-            self.why_waiting = "another synchronizer has more rounds"
-        elif may_miss and len(peers) < self._num_peers:
-            self.why_waiting = "this store may be missing rounds, and not every peer answers"
-        elif may_miss and any(peer.leads for peer in peers):
-            # That peer may have been partitioned from us since it answered, and have merged more.
-            self.why_waiting = "this store may be missing rounds, and a peer leads"
-        elif replica.may_have_lost_rounds:
-            return self._acquire_after_power_cut(now)
-        else:
-            return self._acquire(now)
-        self._peers = None
-        return [AskPeers()]
-
-    def _acquire(self, now: float) -> list[Effect]:
+    def _acquire(self, now: float, surveyed_term: int | None = None) -> list[Effect]:
         self._requested_term = max(
             1 + max(self._stored_term, self._used_term()), self._requested_term
         )
         self.why_waiting = f"requesting the lease for term {self._requested_term}"
-        return [self._ask(AcquireLease(self._requested_term), now)]
+        return [self._ask(AcquireLease(self._requested_term, surveyed_term), now)]
 
     def _on_granted(self, reading: LeaseReading) -> list[Effect]:
         assert reading.holder is not None, "granted to us"
@@ -715,12 +740,10 @@ class LeaseCore:
             return []
         self.role = Role.LEADING
         self.term = reading.holder.term
-        self.is_alone = reading.in_sync == frozenset({self.store_id})
         self.why_waiting = f"starting term {self.term}"
         self._led_term = self.term
         self.highest = reading.holder
         self.held_until = reading.asked_at + self.timeout_s
-        self._empty_since = self._peers = None
         return [Lead(self.term)]
 
     def _used_term(self) -> int:
@@ -805,9 +828,7 @@ def promotion_refusal(
             f"{alive}: the hub is not lost. To lead here, stop that leader first; an in-sync "
             "standby then takes over without losing rounds"
         )
-    is_free = reading is not None and reading.holder is None and not core.is_outdated(reading)
-    is_listed = reading is not None and core.store_id in (reading.in_sync or ())
-    if is_free and is_listed and reading is not None and not core.needs_peers(reading):
+    if reading is not None and reading.holder is None and core.is_vouched_for(reading):
         return Reason.HUB_ANSWERS, (
             "Redis answers and this store is in sync, so this standby will take over shortly "
             "without losing rounds"

@@ -148,7 +148,7 @@ class StallDetector:
     def _is_reached(self, learner: Learner) -> bool:
         """Whether a live learner receives our messages. Heartbeats prove only the reverse path."""
         rounds = self._state.rounds
-        return not (rounds and learner.reports_preparing and _ignores(learner, rounds[0]))
+        return not (rounds and _ignores(learner, rounds[0]))
 
 
 def _ignores(learner: Learner, round_: Round) -> bool:

@@ -1,4 +1,10 @@
-"""Runs the election core: calls the lease store, verifies claims, and tracks the role."""
+"""Drives the election core: calls the lease store and the peers, and verifies claims.
+
+`Leadership.run` ticks the core for the life of the process. Each effect becomes a task, whose
+answer goes back into the core and wakes whoever waits for a change. The role loop in `node.node`
+waits in `until` for the role to change. Once elected, it calls `on_term_begun` when it serves the
+term, and `give_up` when it cannot or must stop. Claims arrive at any time through `on_claim`.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +12,7 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import Awaitable, Callable, Collection, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -15,6 +21,7 @@ from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from synchronizer_server.core import election as lease
 from synchronizer_server.core.election import (
+    PROMOTE_COMMAND,
     SPREAD,
     Holder,
     LeaseCore,
@@ -45,7 +52,6 @@ class Candidate:
         address: the address that it advertises.
         key: signs its claims and verifies those of others.
         timeout_s: duration of the leader lease.
-        num_peers: number of other synchronizers that are configured.
         lease_store_name: how messages name the lease store. It must not contain credentials.
     """
 
@@ -55,7 +61,7 @@ class Candidate:
     address: str
     key: bytes
     timeout_s: float
-    num_peers: int
+    num_peers: int = 0
     lease_store_name: str = "Redis"
 
     def claim(self, term: int, *, anonymous: bool = False) -> Claim:
@@ -70,7 +76,8 @@ class Leadership:
     Args:
         candidate: this process's identity.
         lease_store: holds the leader lease.
-        ask_peers: queries the other synchronizers for their role and position.
+        peers: addresses of the other synchronizers.
+        ask_peers: queries them for their role and position.
         clock: monotonic seconds.
         forced_term: the persisted term of a forced promotion; 0 for none.
         persist_promotion: persists such a term, so that a restart on this store resumes it.
@@ -91,6 +98,7 @@ class Leadership:
         candidate: Candidate,
         *,
         lease_store: LeaseStore,
+        peers: Sequence[str],
         ask_peers: AskPeers,
         clock: Callable[[], float],
         forced_term: int = 0,
@@ -106,7 +114,8 @@ class Leadership:
             store_id=candidate.store_id,
             leader_id=candidate.leader_id,
             timeout_s=candidate.timeout_s,
-            num_peers=candidate.num_peers,
+            address=candidate.address,
+            peers=peers,
             now=clock(),
             forced_term=forced_term,
             lease_store_name=candidate.lease_store_name,
@@ -264,24 +273,18 @@ class Leadership:
             return self._candidate.claim(term, anonymous=True)
         return highest
 
-    async def give_up(self, reason: str, *, forget: bool = False) -> None:
+    async def give_up(self, reason: str) -> None:
         """Steps down and releases the lease, so that a standby need not wait for it to expire."""
         if self.core.role is not Role.LEADING:
             return
         claim = self.claim()
-        self._do(self.core.step_down(reason, forget=forget))
-        await self._release(claim, forget=forget)
-
-    async def _release(self, claim: Claim, *, forget: bool = False) -> None:
+        self._do(self.core.step_down(reason))
         try:
-            await self._lease_store.release(claim, forget=forget)
+            await self._lease_store.release(claim)
         except DilocoError as error:
             logger.warning(
                 "cannot release the leader lease, which will expire instead: %s", error.message
             )
-            return
-        if forget:
-            self.core.on_in_sync_cleared()
 
     def on_claim(self, claim: Claim, address: str = "") -> bool:
         """Handles a received claim, and returns whether it is signed and belongs to this run.
@@ -322,11 +325,9 @@ class Leadership:
                 case lease.RenewLease():
                     self._spawn(self._ask(self._renew()))
                 case lease.AcquireLease():
-                    self._spawn(self._ask(self._acquire(effect.term)))
+                    self._spawn(self._ask(self._acquire(effect)))
                 case lease.AskPeers():
                     self._spawn(self._peers())
-                case lease.Forget():
-                    self._spawn(self._release(self._candidate.claim(effect.term), forget=True))
                 case lease.PersistPromotion():
                     self._spawn(self._persist_forced_term(effect.term))
                 case lease.Lead():
@@ -342,7 +343,9 @@ class Leadership:
                     self._set_live_term(0)
                     self._wake()
         if self.core.role is Role.FOLLOWING:
-            self._changes.log("leadership", self.core.why_waiting)
+            why = self.core.why_waiting
+            level = logging.WARNING if PROMOTE_COMMAND in why else logging.INFO
+            self._changes.log("leadership", why, level=level)
 
     def _forget_standbys(self) -> None:
         """Resets the replication hooks, so that one term's in-sync set never enters the next."""
@@ -399,13 +402,14 @@ class Leadership:
             deposes=self.core.is_forced,
         )
 
-    async def _acquire(self, term: int) -> LeaseView:
+    async def _acquire(self, request: lease.AcquireLease) -> LeaseView:
         await self.before_acquire()
         return await self._lease_store.acquire(
-            self._candidate.claim(term),
+            self._candidate.claim(request.term),
             address=self._candidate.address,
             timeout_s=self._candidate.timeout_s,
             standby_id=self._candidate.store_id,
+            surveyed_term=request.surveyed_term,
         )
 
     async def _ask(self, question: Awaitable[LeaseView]) -> None:
@@ -447,6 +451,7 @@ class Leadership:
             in_sync=view.in_sync,
             asked_at=asked_at,
             remaining_s=view.remaining_s,
+            uptime_s=view.uptime_s,
         )
 
     async def _peers(self) -> None:

@@ -16,7 +16,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
-from synchronizer_server.core.election import UNKNOWN_STORE, Holder, Peer
+from synchronizer_server.core.election import NO_RECORD, Holder, Peer, Standing
 from synchronizer_server.election.authentication import new_nonce, proves_status
 
 logger = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ class PeerClient:
         self._on_claim = on_claim
         self._security = security
         self._known = known
-        self._examiners = {x: Examiner(parse_address(x), security) for x in addresses}
+        self._examiners = {peer: Examiner(parse_address(peer), security) for peer in addresses}
         self._changes = ChangeLogger(logger)
         self.num_unproven = 0
 
@@ -77,8 +77,8 @@ class PeerClient:
             if self._on_claim(claim, address if is_leading else "") and is_leading:
                 leads = Holder(term=claim.term, leader_id=claim.leader_id, address=address)
             position = status.record_term, status.global_step
-            is_unknown = any(wait.detail == UNKNOWN_STORE for wait in status.waits)
-            peers.append(Peer(position=position, leads=leads, is_unknown=is_unknown))
+            standing = _standing_of(status)
+            peers.append(Peer(address=address, position=position, standing=standing, leads=leads))
         return peers
 
     async def _status(self, address: str) -> admin_pb2.GetStatusResponse | None:
@@ -109,3 +109,12 @@ class PeerClient:
             level=logging.WARNING,
         )  # fmt: skip
         return None
+
+
+def _standing_of(status: admin_pb2.GetStatusResponse) -> Standing:
+    """Reads the reason of a follower's wait. A peer that is beginning a term counts as loading."""
+    reasons = {wait.reason for wait in status.waits}
+    if (status.record_term, status.global_step) == NO_RECORD:
+        # Release 0.8.0 reports this position while it loads, too, so silence must not mean empty.
+        reasons.discard(Standing.FOLLOWING)
+    return next((standing for standing in Standing if standing in reasons), Standing.LOADING)

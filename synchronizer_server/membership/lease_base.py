@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -44,8 +44,8 @@ class LeaseView:
         remaining_s: seconds until the lease expires, by the store's clock; 0 without a holder.
         term: highest term that the lease store knows; 0 for none.
         in_sync: IDs of the stores that can take over without losing a round. None if the lease
-            store has no state for this run: the run is new, the lease store was emptied, or a
-            leader cleared it with ``forget``.
+            store has no state for this run: the run is new, or the lease store was emptied.
+        uptime_s: the least time for which the server that answered has been running, seconds.
     """
 
     holder: Claim | None
@@ -53,6 +53,7 @@ class LeaseView:
     remaining_s: float
     term: int
     in_sync: frozenset[str] | None
+    uptime_s: float = field(default=0.0, compare=False)
 
 
 class LeaseStore(Protocol):
@@ -70,18 +71,21 @@ class LeaseStore(Protocol):
         """Returns the current state."""
 
     async def acquire(
-        self, claim: Claim, *, address: str, timeout_s: float, standby_id: str
-    ) -> LeaseView:
+        self, claim: Claim, *, address: str, timeout_s: float, standby_id: str,
+        surveyed_term: int | None = None,
+    ) -> LeaseView:  # fmt: skip
         """Acquires the lease if the candidate is eligible.
 
-        The lease must be free and ``claim.term`` must exceed the stored term. ``standby_id`` must
-        be in ``in_sync``, unless there is no state for this run. Repeating the call with the claim
-        that holds the lease renews it.
+        The lease must be free and ``claim.term`` must exceed the stored term, which it replaces.
+        Repeating the call with the claim that holds the lease renews it.
 
-        Success stores the claim's term and keeps ``in_sync`` as revision 0 of that term, so another
-        listed store can lead if the new holder fails to begin. Without earlier state, the set
-        becomes ``standby_id`` alone. The holder may have rounds that the others lack, so it must
-        call ``set_in_sync`` before it serves them.
+        Without ``surveyed_term``, ``standby_id`` must be in ``in_sync``. The set stays, as revision
+        0 of the new term, so another listed store can lead if the new holder fails to begin. The
+        holder may have rounds that the others lack, so it must call ``set_in_sync`` before it
+        serves them.
+
+        With ``surveyed_term``, the candidate has compared its store with every peer's instead. The
+        stored term must still be that one (0 for none), and the set becomes ``standby_id`` alone.
 
         Returns:
             The state afterwards. The lease was acquired if ``holder == claim``.
@@ -93,9 +97,9 @@ class LeaseStore(Protocol):
     ) -> LeaseView:  # fmt: skip
         """Extends the lease, or takes it again if it expired and is still free.
 
-        If the lease store was emptied or rolled back to an earlier term, the call also rewrites
-        ``term`` and ``in_sync``. It changes nothing if another claim holds the lease or the stored
-        term is higher.
+        If the lease store was emptied or rolled back to an earlier term or revision, the call also
+        rewrites ``term`` and ``in_sync``. A renewed lease therefore proves that the set is current.
+        It changes nothing if another claim holds the lease or the stored term is higher.
 
         Args:
             claim: the leader's claim.
@@ -120,12 +124,5 @@ class LeaseStore(Protocol):
         therefore cannot undo a later one.
         """
 
-    async def release(self, claim: Claim, *, forget: bool = False) -> None:
-        """Releases the lease if this claim holds it. The term and the in-sync set remain.
-
-        Args:
-            claim: the leader's claim.
-            forget: also clear the run's state, because a leader without the run's rounds wrote it.
-                Only a term above the claim's remains, which rejects the claim's delayed writes.
-                This also works after the lease has expired, if no later term has begun.
-        """
+    async def release(self, claim: Claim) -> None:
+        """Releases the lease if this claim holds it. The term and the in-sync set remain."""

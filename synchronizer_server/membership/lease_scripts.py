@@ -3,7 +3,7 @@
 KEYS[1] is an expiring hash with the holder's claim and address. KEYS[2] is the highest term.
 KEYS[3] is the in-sync set as a JSON list. KEYS[4] is the revision of that set in this term. The
 last three never expire. Redis has no state for the run if there is no term, list or holder, or if a
-leader replaced the list with ``forgotten``.
+leader of release 0.8.0 replaced the list with ``forgotten``.
 
 The first arguments are always a claim: ARGV[1] run id, ARGV[2] term, ARGV[3] leader id, ARGV[4]
 signature (hex), ARGV[5] address, ARGV[6] lease duration in milliseconds. Invalid stored data stops
@@ -17,7 +17,7 @@ from typing import Final
 from synchronizer_server.membership.scripts import TERM
 
 FORGOTTEN: Final = "forgotten"
-"""Replaces the in-sync list when a leader clears the run's state."""
+"""Release 0.8.0 replaces the in-sync list with this when its leader finds its store lost."""
 
 _STATE: Final = (
     TERM
@@ -50,7 +50,11 @@ local held, in_sync, term = holder(), sync(), redis.call('GET', KEYS[2])
 local knows = held or in_sync or (term and redis.call('GET', KEYS[3]) ~= FORGOTTEN)
 term = term and to_term(term) or 0
 local function view()
-  return {holder() or false, redis.call('GET', KEYS[2]), redis.call('GET', KEYS[3])}
+  local info = redis.pcall('INFO', 'server')
+  local server = type(info) == 'string' and {
+    string.match(info, 'run_id:(%x+)') or false,
+    tonumber(string.match(info, 'uptime_in_seconds:(%d+)') or 0)}
+  return {holder() or false, redis.call('GET', KEYS[2]), redis.call('GET', KEYS[3]), server}
 end
 """
 )
@@ -71,35 +75,47 @@ local function write(ids, revision)
   redis.call('SET', KEYS[3], ids)
   redis.call('SET', KEYS[4], revision)
 end
+local function stored_revision()
+  local text = redis.call('GET', KEYS[4]) or '0'
+  local revision = string.match(text, '^%d+$') and tonumber(text)
+  if not revision or revision >= 2^53 then error('MALFORMED in_sync_revision') end
+  return revision
+end
 """
 )
 
 READ: Final = _STATE + "return view()"
-"""Returns {holder's fields and milliseconds left, or nil; term or nil; in_sync or nil}."""
+"""Returns four values, each of which may be nil.
+
+They are the holder's fields with its milliseconds left, the term, the in-sync list, and the
+server's id with its uptime in seconds. The last is nil if the user may not call ``INFO``.
+"""
 
 ACQUIRE: Final = (
     _CLAIM
     + """
-local may = not knows
-for _, id in ipairs(in_sync or {}) do may = may or id == ARGV[7] end
+local surveyed = tonumber(ARGV[8])
+local may = surveyed == term
+for _, id in ipairs(not surveyed and in_sync or {}) do may = may or id == ARGV[7] end
 if mine and term <= claimed then
   take()
 elseif not held and term < claimed and may then
   take()
-  write(in_sync and redis.call('GET', KEYS[3]) or cjson.encode({ARGV[7]}), 0)
+  write(surveyed and cjson.encode({ARGV[7]}) or redis.call('GET', KEYS[3]), 0)
 end
 return view()
 """
 )
-"""ARGV: claim, standby id. Returns as ``READ``."""
+"""ARGV: claim, standby id, optional surveyed term. Returns as ``READ``."""
 
 RENEW: Final = (
     _CLAIM
     + """
 local free = mine or not held or (ARGV[9] == 'depose' and to_term(held[2]) < claimed)
 if free and term <= claimed then
+  local is_old = term < claimed or not in_sync or stored_revision() < tonumber(ARGV[8])
   take()
-  if term < claimed or not in_sync then write(ARGV[7], ARGV[8]) end
+  if is_old then write(ARGV[7], ARGV[8]) end
 end
 return view()
 """
@@ -114,27 +130,12 @@ SET_IN_SYNC: Final = (
     + """
 if held and not mine then return 0 end
 if (knows and term ~= claimed) or term > claimed then return 0 end
-local revision = redis.call('GET', KEYS[4]) or '0'
-revision = string.match(revision, '^%d+$') and tonumber(revision)
-if not revision or revision >= 2^53 then error('MALFORMED in_sync_revision') end
-if revision > tonumber(ARGV[8]) then return 0 end
+if stored_revision() > tonumber(ARGV[8]) then return 0 end
 write(ARGV[7], ARGV[8])
 return 1
 """
 )
 """ARGV: claim, in-sync set as JSON, revision. Returns 1 if the set was written."""
 
-RELEASE: Final = (
-    _CLAIM
-    + """
-if mine then redis.call('DEL', KEYS[1]) end
-local last = not held and knows and term == claimed
-if (mine or last) and ARGV[7] == 'forget' then
-  redis.call('SET', KEYS[2], string.format('%.0f', claimed + 1))
-  redis.call('SET', KEYS[3], FORGOTTEN)
-  redis.call('DEL', KEYS[4])
-end
-return 0
-"""
-)
-"""ARGV: claim, optional ``forget``, which leaves only a term above the claim's."""
+RELEASE: Final = _CLAIM + "if mine then redis.call('DEL', KEYS[1]) end return 0"
+"""ARGV: claim."""

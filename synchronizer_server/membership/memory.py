@@ -4,10 +4,48 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.membership.base import Member, MembershipState, check_quorum, stale_grant
-from synchronizer_server.membership.memory_server import MemoryLeaseServer
+from synchronizer_server.membership.base import (
+    Member,
+    MembershipState,
+    check_quorum,
+    stale_grant,
+    stale_term,
+)
+
+
+@dataclass(slots=True)
+class MembershipData:
+    """What Redis would hold of a run's membership.
+
+    Attributes:
+        clock: monotonic seconds.
+        term: highest term that was granted a lease; 0 if none was.
+        incarnations: the latest incarnation of every learner.
+        last_seen: time of each member's last heartbeat.
+        drained: term and incarnation number of each learner's last drain.
+        quorum: K as last set.
+        seeded_term: term that seeded the run.
+    """
+
+    clock: Callable[[], float] = time.monotonic
+    term: int = 0
+    incarnations: dict[str, Incarnation] = field(default_factory=dict)
+    last_seen: dict[str, float] = field(default_factory=dict)
+    drained: dict[str, Incarnation] = field(default_factory=dict)
+    quorum: int | None = None
+    seeded_term: int | None = None
+
+    def check_term(self, subject: str, term: int) -> None:
+        """Refuses a write for a term that is over.
+
+        Raises:
+            DilocoError: ``STALE_TERM``.
+        """
+        if term < self.term:
+            raise stale_term(subject, term, self.term)
 
 
 class MemoryMembership:
@@ -22,9 +60,9 @@ class MemoryMembership:
         self,
         clock: Callable[[], float] = time.monotonic,
         *,
-        server: MemoryLeaseServer | None = None,
+        server: MembershipData | None = None,
     ) -> None:
-        self.server = server or MemoryLeaseServer(clock)
+        self.server = server or MembershipData(clock)
 
     async def grant_incarnation(self, learner_id: str, proposed: Incarnation) -> Incarnation:
         """See ``Membership.grant_incarnation``."""
@@ -107,9 +145,11 @@ class MemoryMembership:
         """See ``Membership.aclose``."""
 
 
-def _members(server: MemoryLeaseServer, older_than_s: float = -1.0) -> list[Member]:
+def _members(server: MembershipData, older_than_s: float = -1.0) -> list[Member]:
     now = server.clock()
-    seen = [x for x in server.last_seen.items() if max(0.0, now - x[1]) > older_than_s]
+    seen = [
+        (name, at) for name, at in server.last_seen.items() if max(0.0, now - at) > older_than_s
+    ]
     seen.sort(key=lambda item: (item[1], item[0].encode()))
     return [
         Member(

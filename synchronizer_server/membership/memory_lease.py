@@ -103,4 +103,5 @@ def _view(server: MemoryLeaseServer) -> LeaseView:
         remaining_s=0.0 if held is None else held.ends_at - server.clock(),
         term=server.term,
         in_sync=server.in_sync,
+        uptime_s=0.0,
     )

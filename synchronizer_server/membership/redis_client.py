@@ -79,6 +79,7 @@ class RedisClient:
         run_id: the run.
         where: the address, without credentials.
         trouble: why the last call failed; empty if it succeeded, None before the first call.
+        num_failures: attempts that have failed, including those that were repeated at once.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for an invalid address, run id or file. ``CONFIG_CONFLICT``
@@ -102,6 +103,7 @@ class RedisClient:
         self.where = str(parsed)
         self.run_id = run_id
         self.trouble: str | None = None
+        self.num_failures = 0
         # the braces make a Redis cluster keep all keys of a run on one node, as scripts need
         self._prefix = f"diloco:{{{run_id}}}:g0:"
         self._timeout_s = timeout_s
@@ -235,6 +237,7 @@ class RedisClient:
                 async with self._connections.to_data_node(node) as connection:
                     return await self._execute(connection, command, script, replicate_by)
             except BaseException as error:  # the deadline arrives as a cancellation
+                self.num_failures += 1
                 self._primary.on_failed(node)
                 await self._connections.close_idle()
                 if not (self._prepare_retry(node, error) and attempts_left):

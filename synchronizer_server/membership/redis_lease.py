@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import Collection
 from typing import Final
 
@@ -28,16 +29,20 @@ class RedisLease:
     def __init__(self, client: RedisClient) -> None:
         self._client = client
         self._keys = [client.key(name) for name in ("lease", "term", "in_sync", "in_sync_revision")]
+        self._server_id: object = None
+        self._server_met_at = 0.0
 
     async def read(self) -> LeaseView:
         """See ``LeaseStore.read``."""
         return self._view(await self._run(lease_scripts.READ))
 
     async def acquire(
-        self, claim: Claim, *, address: str, timeout_s: float, standby_id: str
-    ) -> LeaseView:
+        self, claim: Claim, *, address: str, timeout_s: float, standby_id: str,
+        surveyed_term: int | None = None,
+    ) -> LeaseView:  # fmt: skip
         """See ``LeaseStore.acquire``."""
         args = [*self._claimed(claim), address, _milliseconds(timeout_s), standby_id]
+        args.append("" if surveyed_term is None else surveyed_term)
         return self._view(await self._run(lease_scripts.ACQUIRE, *args))
 
     async def renew(
@@ -58,10 +63,9 @@ class RedisLease:
         args = [*self._claimed(claim), "", 0, _listed(standby_ids), revision]
         return await self._run(lease_scripts.SET_IN_SYNC, *args) == 1
 
-    async def release(self, claim: Claim, *, forget: bool = False) -> None:
+    async def release(self, claim: Claim) -> None:
         """See ``LeaseStore.release``."""
-        args = [*self._claimed(claim), "", 0, "forget" if forget else "", 0]
-        await self._run(lease_scripts.RELEASE, *args)
+        await self._run(lease_scripts.RELEASE, *self._claimed(claim))
 
     async def _run(self, script: str, *args: str | int) -> object:
         return await self._client.run(script, self._keys, *args, replicated=True)
@@ -74,17 +78,38 @@ class RedisLease:
 
     def _view(self, answer: object) -> LeaseView:
         client = self._client
-        if not isinstance(answer, list) or len(answer) != 3:
+        if not isinstance(answer, list) or len(answer) != 4:
             raise client.malformed("lease", answer)
-        held, term, in_sync = answer
+        held, term, in_sync, server = answer
         holder, address, remaining_s = (None, "", 0.0) if held is None else self._holder(held)
         known = 0 if term is None else client.term("term", term)
         ids = self._ids(in_sync)
         if in_sync is None and (holder is not None or known):
             ids = frozenset()  # the list was lost, so no store counts as in sync
         return LeaseView(
-            holder=holder, address=address, remaining_s=remaining_s, term=known, in_sync=ids
+            holder=holder,
+            address=address,
+            remaining_s=remaining_s,
+            term=known,
+            in_sync=ids,
+            uptime_s=self._uptime_s(server),
         )
+
+    def _uptime_s(self, server: object) -> float:
+        """Returns a lower bound for the uptime of the server that has just answered."""
+        server_id: object
+        match server:
+            case [bytes(server_id), int(num_seconds)]:
+                pass
+            case _:  # Without INFO, any connection that broke may have been a restart.
+                server_id = self._client.num_failures
+                num_seconds = 0
+        now = time.monotonic()
+        if server_id != self._server_id:
+            self._server_id = server_id
+            self._server_met_at = now
+        # Redis subtracts two times in whole seconds, so its count can be almost one too high.
+        return max(num_seconds - 1, now - self._server_met_at)
 
     def _holder(self, held: object) -> tuple[Claim, str, float]:
         client = self._client
@@ -114,7 +139,7 @@ class RedisLease:
             ids = json.loads(text)
         except (ValueError, RecursionError):
             raise self._client.malformed("in_sync", text) from None
-        if not isinstance(ids, list) or not all(isinstance(x, str) for x in ids):
+        if not isinstance(ids, list) or not all(isinstance(store_id, str) for store_id in ids):
             raise self._client.malformed("in_sync", text)
         return frozenset(ids)
 

@@ -66,6 +66,7 @@ def new_election(
     leadership = Leadership(
         candidate,
         lease_store=lease_store,
+        peers=peers,
         ask_peers=client.ask,
         clock=resources.clock,
         forced_term=identity.forced_term,

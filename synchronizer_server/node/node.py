@@ -1,4 +1,16 @@
-"""The role loop of a synchronizer process, which alternates between following and leading."""
+"""The role loop of a synchronizer process, which alternates between following and leading.
+
+A synchronizer without peers leads one term, and opens its ports once that is served. With peers,
+`Node.run` opens them at once, because the peers' election needs its answers, and then repeats:
+
+1. Follow: `StandbyCopy` replicates the leader's rounds until this process is elected.
+2. Begin: the store begins the term from the standby's states, and Redis confirms the in-sync set.
+   If either fails, the process gives the lease back and follows again.
+3. Serve: the switchboard routes calls to the term's engine, until another term begins, the leader
+   hands over, or the process stops.
+4. End: a leader that still leads finishes its rounds in flight. Every stream closes, and the store
+   is repaired from the states in memory before they are freed.
+"""
 
 from __future__ import annotations
 
@@ -200,8 +212,9 @@ class Node:
             # A stopping process must exit before it can acquire the lease again.
             await first_of(asyncio.sleep(_RETRY_S), stopping.wait())
             return
-        if election is not None:
+        if election is not None and self._copy is not None:
             election.leadership.on_term_begun()
+            self._copy.on_term_served()
             reach(FaultPoint.MID_TAKEOVER)
         engine = assembled.engine
         self.assembled = assembled
@@ -230,7 +243,7 @@ class Node:
             # Another synchronizer may have the lost rounds, and will then refill this store.
             election.leadership.core.on_replica_changed(may_lead=False)
             why = "the store of this synchronizer lost the run"
-            await election.leadership.give_up(why, forget=True)
+            await election.leadership.give_up(why)
 
     async def _hand_over_if_stalled(self, engine: Engine, election: Election) -> None:
         """Gives the term up once it makes no progress and a standby offers to lead."""
@@ -248,7 +261,6 @@ class Node:
 
         async def before_serving() -> None:
             if election is not None and replicas is not None:
-                await self._resources.store_runner.submit(election.identity.mark_leading)
                 # Redis may be down indefinitely, so the wait must be interruptible.
                 await first_of(replicas.barrier.begin(), stopping.wait())
                 if not replicas.barrier.core.begun:
@@ -370,5 +382,4 @@ async def _cannot_begin(leadership: Leadership, term: int, error: DilocoError) -
     if not leadership.core.leads(term):
         return  # the term is already over, and this process may have won a later one
     leadership.cannot_begin(f"{error.reason}: {error.message}")
-    # Other stores in the in-sync set still have all rounds, so keep the set if there are any.
-    await leadership.give_up(error.message, forget=is_lost and leadership.core.is_alone)
+    await leadership.give_up(error.message)

@@ -1,4 +1,10 @@
-"""Forced promotion: an operator makes a standby lead when the leader and Redis are both down."""
+"""Forced promotion: an operator makes a standby lead that no election would choose.
+
+A request is refused while a leader is alive, or while an election is about to choose this store.
+Otherwise the election core persists a forced term and takes the leading role. The role loop then
+begins that term as it does any other, and reports here whether it is served. Only then does the
+operator get an answer. If the term cannot begin, the promotion is withdrawn.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +14,7 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.v1 import admin_pb2 as pb
-from synchronizer_server.core.election import Role
+from synchronizer_server.core.election import NO_RECORD, Role
 from synchronizer_server.election.leadership import Leadership
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.idempotency import IdempotentRequests
@@ -17,9 +23,9 @@ from synchronizer_server.node.standby import StandbyCopy
 logger = logging.getLogger(__name__)
 
 _LOST_HUB_REQUIRED: Final = (
-    "a standby that is in sync takes over by itself when the leader fails. If the leader and Redis "
-    "are both down, force the failover with --lost-hub. If they are only cut off and keep running, "
-    "the rounds that they merge meanwhile are discarded when the connection returns"
+    "a standby that is in sync takes over by itself when the leader fails. If it waits for Redis "
+    "or a peer that will not return, force the failover with --lost-hub. If a leader is only cut "
+    "off and keeps running, the rounds that it merges meanwhile leave the run when it returns"
 )
 
 _OVER: Final = (
@@ -142,7 +148,7 @@ class PromotionHandler:
     async def _check(self) -> None:
         """Queries Redis and the peers, and raises if a forced promotion must be refused."""
         engine = self._engine
-        has_cut = self._copy.position != (0, 0) if engine is None else engine.core.state.seeded
+        has_cut = self._copy.position != NO_RECORD if engine is None else engine.core.state.seeded
         why = await self._leadership.why_not_promoted(has_cut=has_cut)
         if why is not None:
             raise DilocoError(why[0], why[1])

@@ -1,4 +1,16 @@
-"""Restores a snapshot: a new term begins at its cut, and newer rounds are discarded."""
+"""Restores a snapshot: a new term begins at its cut, and newer rounds are discarded.
+
+A restore runs while no synchronizer uses the stores:
+
+1. It chooses the snapshot, and a term above every term that the stores and snapshots know.
+2. In each store, it checks the snapshot and works out where the data continues.
+3. It keeps the store's newest cut as a snapshot, so that the restore can be undone.
+4. It writes the first record of the new term. This is the commit; before it, the run is unchanged.
+5. It marks the snapshots of the discarded rounds, so that ``latest`` passes over them.
+
+With shards, the stores hold only records. The next start has the shards complete the snapshot of
+step 3 and load the restored one; see `shards.resharding`.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +32,7 @@ from decoupled_diloco.storage.run_identity import Parent, check_own, uid_at
 from decoupled_diloco.storage.snapshots import SnapshotName, first_term_of_new_line, line_of
 from decoupled_diloco.storage.store_format import record_name
 from decoupled_diloco.values.urls import Url
+from synchronizer_server.core.forks import count_unshared, with_term_end
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.restored_data import (
     count_merged,
@@ -32,11 +45,12 @@ from synchronizer_server.store.curves import restore_curves
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_record
 from synchronizer_server.store.files import read_if_exists
+from synchronizer_server.store.logs import Cut
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import SNAPSHOTS, StorePaths
 from synchronizer_server.store.positions import Positions, ShardPosition
-from synchronizer_server.store.remote_snapshots import STAGING, RemoteSnapshots
-from synchronizer_server.store.snapshots import DiskSnapshots
+from synchronizer_server.store.remote_snapshots import RemoteSnapshots
+from synchronizer_server.store.snapshots import STAGING, DiskSnapshots
 from synchronizer_server.store.stored_settings import newest_record
 
 logger = logging.getLogger(__name__)
@@ -83,8 +97,7 @@ class RestoreResult:
             else (f"{self.num_given_up} newer rounds")
         )
         summary = (
-            f"restored snapshot {self.manifest.name} as term {self.term}: {rounds} are discarded; "
-            "the synchronizer removes their files later"
+            f"restored snapshot {self.manifest.name} as term {self.term}: {rounds} are discarded"
         )
         if self.parent is not None:
             summary = (
@@ -138,7 +151,7 @@ def _describe_shards(skipped_steps: Mapping[int, int], unrecorded: Sequence[int]
 class _Newest(NamedTuple):
     """The end of the rounds that a restore discards, as far as a store has it."""
 
-    record: RoundRecord | None
+    cut: Cut | None
     shards: Mapping[int, ShardPosition]
 
 
@@ -196,7 +209,8 @@ def restore_snapshot(
         DilocoError: an error of ``choose`` or of the store. Nothing has changed in that case.
     """
     manifest, term = _plan(store.snapshots.complete(), choice, max(term - 1, store.highest_term()))
-    return _restore(store, manifest, term, skip_data, _newest_in(store, manifest))
+    newest = _newest_in(store, manifest)
+    return _restore(store, manifest, term, skip_data, newest, own=newest.cut)
 
 
 def _plan(manifests: Sequence[Manifest], choice: str, highest_term: int) -> tuple[Manifest, int]:
@@ -221,27 +235,34 @@ def _plan(manifests: Sequence[Manifest], choice: str, highest_term: int) -> tupl
 
 
 def _newest_in(store: DiskStore, manifest: Manifest) -> _Newest:
-    record = None
+    cut = None
     positions = None
     try:
-        record, _ = store.load() or (None, None)
+        cut = store.check()
         positions = store.read_positions()
     except DilocoError as error:
         logger.warning("the rounds after snapshot %s are damaged: %s", manifest.name, error)
-    if record is None or positions is None:
-        return _Newest(record, {})
-    went_back = record.data.went_back
+    if cut is None or positions is None:
+        return _Newest(cut, {})
+    went_back = cut.record.data.went_back
     is_void = went_back is not None and positions.term < went_back.term
-    return _Newest(record, {} if is_void else positions.shards)
+    return _Newest(cut, {} if is_void else positions.shards)
 
 
 def _restore(
-    store: DiskStore, manifest: Manifest, term: int, skip_data: str | None, newest: _Newest
+    store: DiskStore,
+    manifest: Manifest,
+    term: int,
+    skip_data: str | None,
+    newest: _Newest,
+    *,
+    own: Cut | None,
 ) -> RestoreResult:
+    """Restores one store, whose newest cut is ``own``. ``newest`` is the most advanced store's."""
     positions = store.read_positions(manifest.name)
     shards = {} if positions is None else positions.shards
     cut, _ = store.restore_snapshot(manifest.name)
-    last = newest.record
+    last = None if newest.cut is None else newest.cut.record
     num_ahead = None if skip_data is None else _num_to_skip(skip_data, cut, last)
     first = cut
     if num_ahead is not None:
@@ -268,6 +289,9 @@ def _restore(
         steps = {k: x - before.get(k, 0) for k, x in _steps_by_shard(first, shards).items()}
         unrecorded = tuple(k for k, x in steps.items() if x and k not in shards)
         result = dataclasses.replace(result, skipped_steps=steps, unrecorded=unrecorded)
+    if own is not None and count_unshared(own.record, cut):
+        _rescue(store, own)
+    first = with_term_end(first)
     store.begin_term(
         term, dataclasses.replace(first, term=term, fragment=None, contributions=(), dropped=())
     )
@@ -275,6 +299,24 @@ def _restore(
         store.keep_positions(Positions(term, shards))
     restore_curves(store, manifest.name)
     return result
+
+
+def _rescue(store: DiskStore, cut: Cut) -> None:
+    snapshots = store.snapshots.for_rescues()
+    try:
+        is_new = snapshots.begin_rescue(cut)
+    except DilocoError as error:  # A restore needs only to read the folder of snapshots.
+        logger.warning("keeping the discarded rounds in the store: %s", error.message)
+        snapshots = snapshots.in_store()
+        is_new = snapshots.begin_rescue(cut)
+    if is_new and cut.num_shards == 1:
+        snapshots.end_rescue(cut.record)
+    elif is_new:
+        logger.warning(
+            "the shards keep the discarded rounds as snapshot %s at the next start, if that has "
+            "the same shards and the same folder of snapshots",
+            SnapshotName(cut.record.term, cut.record.global_step),
+        )
 
 
 def restore_store(
@@ -320,8 +362,11 @@ def restore_stores(
                 check_own(url / str(manifest.name), run_uid)
             stack.enter_context(_downloaded(RemoteSnapshots(url), manifest.name, staging))
         # A store that lags has discarded less, but must continue at the same sample.
-        newest = _newest_in(stores[0], manifest)
-        result, *_ = [_restore(store, manifest, term, skip_data, newest) for store in stores]
+        ends = [_newest_in(store, manifest) for store in stores]
+        result, *_ = [
+            _restore(store, manifest, term, skip_data, ends[0], own=end.cut)
+            for store, end in zip(stores, ends, strict=True)
+        ]
     # A restore that begins a new line discards nothing, because the original may still be training.
     if highest_term and line_of(term) == line_of(highest_term):
         for own in [snapshots] if snapshots else [path / SNAPSHOTS for path in paths]:

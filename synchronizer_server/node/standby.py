@@ -1,4 +1,11 @@
-"""The standby role: keeps this store equal to the leader's, ready for a failover."""
+"""The standby role: keeps this store equal to the leader's, ready for a failover.
+
+The role loop calls `StandbyCopy.run` whenever the process does not lead. It loads the store, then
+follows whichever leader the election knows, and reconnects after every error. Each change of the
+store or the stream is passed to the election core, which decides from it whether to lead. Before
+the core asks for the lease, the stream is closed, so that the old leader gets no further
+acknowledgement. After a grant, `run` is canceled, and `hand_over` gives its states to the new term.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +13,7 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 from typing import Final
 
 import grpc
@@ -21,7 +27,8 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
-from synchronizer_server.core.election import Role
+from synchronizer_server.core.election import NO_RECORD, Role
+from synchronizer_server.core.forks import with_term_end
 from synchronizer_server.core.health.verdict import PATIENCE_S, Verdict, judge_standby
 from synchronizer_server.core.health.writes import write_limit_s
 from synchronizer_server.leader.health.verdict import health_to
@@ -48,6 +55,8 @@ class StandbyCopy:
 
     Attributes:
         offers: decides whether to offer to replace a stalled leader.
+        was_in_sync: whether the store held every published round when this process last saw a
+            leader, or led. False if it has done neither.
     """
 
     def __init__(self, run: RunSettings, resources: Resources, election: Election) -> None:
@@ -60,6 +69,7 @@ class StandbyCopy:
         self._following: asyncio.Future[None] | None = None
         self._is_acquiring = False
         self._last_seen_at: float | None = None
+        self.was_in_sync = False
         election.leadership.before_acquire = self._before_acquire
 
     async def run(self) -> None:
@@ -71,11 +81,17 @@ class StandbyCopy:
         """
         self._follower = self._new_follower()
         self._is_acquiring = False
-        self._check_for_lost_rounds()
         self._resources.collect_garbage()
         await self._follower.load()
         await self._resources.store_runner.submit(self._resources.record_settings)
-        await self._follower.serve(self._follow)
+        core = self._election.leadership.core
+        is_intact = core.replica.is_intact or self._resources.store.syncs_every_round
+        core.on_replica_changed(is_loaded=True, is_intact=is_intact)
+        try:
+            await self._follower.serve(self._follow)
+        finally:
+            # Our term adds rounds that the follower never sees, so its position is outdated.
+            core.on_replica_changed(is_loaded=False)
 
     async def _follow(self) -> None:
         try:
@@ -139,9 +155,15 @@ class StandbyCopy:
         await self._resources.store_runner.submit(lambda: None)
         self._changed()
 
+    def on_term_served(self) -> None:
+        """Records that this store defines the run from now on."""
+        self.was_in_sync = True
+        self._election.leadership.core.on_replica_changed(is_intact=True)
+
     def hand_over(self) -> Loaded | None:
-        """See `Follower.hand_over`."""
-        return self._follower.hand_over()
+        """Returns the state from which a term begins; see `Follower.hand_over`."""
+        loaded = self._follower.hand_over()
+        return None if loaded is None else (with_term_end(loaded[0]), loaded[1])
 
     # -- state of the replica --------------------------------------------------------------------
 
@@ -170,13 +192,10 @@ class StandbyCopy:
 
     def _changed(self) -> None:
         follower = self._follower
-        identity = self._election.identity
         core = self._election.leadership.core
-        self._check_for_lost_rounds()
         if follower.streaming:
             self._last_seen_at = self._resources.clock()
-            if follower.in_sync != identity.in_sync:
-                self._persist(partial(identity.set_in_sync, follower.in_sync))
+            self.was_in_sync = follower.in_sync
             self._changes.log("replication", "in sync" if follower.in_sync else "catching up")
         persisted = follower.persisted
         self.offers.relief.on_stored(self.position[1])
@@ -185,42 +204,14 @@ class StandbyCopy:
             position=persisted or core.replica.position,
             may_lead=persisted is not None or core.replica.may_lead,
             leader_seen_at=self._last_seen_at if follower.streaming else None,
-            in_sync=follower.in_sync if follower.streaming else identity.in_sync,
         )
-
-    def _check_for_lost_rounds(self) -> None:
-        identity = self._election.identity
-        has_caught_up = self._follower.has_caught_up
-        self._election.leadership.core.on_replica_changed(
-            may_have_lost_rounds=identity.may_have_lost_rounds and not has_caught_up
-        )
-        if identity.may_have_lost_rounds and has_caught_up:
-            self._persist(identity.mark_complete)
-
-    def _persist(self, change: Callable[[], None]) -> None:
-        """Changes the identity off the loop. A failure is retried on the leader's next message."""
-
-        def write() -> None:
-            try:
-                change()
-            except DilocoError as error:
-                level = logging.WARNING
-                self._changes.log("identity", str(error.reason), error.message, level=level)
-            else:
-                self._changes.forget("identity")
-
-        self._resources.store_runner.submit(write)
+        if follower.has_caught_up:
+            core.on_replica_changed(is_intact=True)
 
     @property
     def position(self) -> tuple[int, int]:
-        """Term and global step of the newest complete cut; (0, 0) for none."""
-        return self._follower.persisted or (0, 0)
-
-    @property
-    def was_in_sync(self) -> bool:
-        """Whether that cut held every published round when the leader was last seen."""
-        identity = self._election.identity
-        return identity.in_sync and not identity.may_have_lost_rounds
+        """Term and global step of the newest complete cut."""
+        return self._follower.persisted or NO_RECORD
 
     def silent_s(self) -> float | None:
         """Returns the seconds since the leader was last seen; None if it never was."""
@@ -270,7 +261,7 @@ class StandbyCopy:
             waits=[
                 pb.Wait(
                     subject="leadership",
-                    reason="following" if is_following else "beginning",
+                    reason=leadership.core.standing if is_following else "beginning",
                     detail=leadership.core.replica.shards_problem or leadership.core.why_waiting,
                     seconds=leadership.waiting_seconds(),
                 )

@@ -1,4 +1,17 @@
-"""The standby's side of replication: persists what the leader sends, then acknowledges it."""
+"""The standby's side of replication: persists what the leader sends, then acknowledges it.
+
+`Follower.follow` runs one stream:
+
+1. The leader sends a challenge with its claim. The standby answers with the versions that it holds.
+   Both prove that they hold the run's key, and the standby refuses a stale term or other settings.
+2. One task receives messages and assembles them into records. Another stores each record and then
+   acknowledges it, so the leader's notices arrive even while the disk is slow.
+3. The first record of a later term replaces this store's lineage. Published rounds that it lacks
+   are first kept as a snapshot.
+
+Any error ends the stream, and the caller opens another. The states stay in memory across streams,
+until `hand_over` gives them to a term of this process.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +25,16 @@ from typing import Any, Final, TypeVar, cast
 import grpc
 import grpc.aio
 
+from decoupled_diloco.compat.wire import refuse_older_server, with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.protocol import (
-    UNNEGOTIATED,
+    PROTOCOL_VERSION,
     ProtocolRange,
     agree,
+    answered,
     ours,
     protocol_range,
 )
@@ -35,7 +50,7 @@ from decoupled_diloco.rpc.channel import (
 )
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.extra_connections import (
-    ANY_STREAM,
+    DIRECT,
     DownloadStripes,
     ExtraConnections,
 )
@@ -53,9 +68,9 @@ from decoupled_diloco.storage.curve_files import decode_curves
 from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
-from decoupled_diloco.values.curves import MAX_NAMES, Curves
+from decoupled_diloco.values.curves import Curves
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.compat.peers import LeaderSupport
+from synchronizer_server.core.forks import discards_published_rounds
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.replication.fragments import StandbyFragments
@@ -66,7 +81,7 @@ from synchronizer_server.replication.messages import (
 )
 from synchronizer_server.replication.outbox import MAX_RECORDS
 from synchronizer_server.replication.progress import ProgressReporter
-from synchronizer_server.replication.staging import MAX_ENTRIES, RecordStager, Transfer
+from synchronizer_server.replication.staging import RecordStager, Transfer
 from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RunDescription
@@ -87,7 +102,8 @@ Call = grpc.aio.StreamStreamCall[Any, Any]
 
 _MAX_FILE_BYTES: Final = 1 << 30
 
-_Received = Transfer | BufferSet | Positions
+_File = BufferSet | Positions | Curves
+_Received = Transfer | _File
 
 
 class Follower:
@@ -229,8 +245,7 @@ class Follower:
             receive_bytes=MAX_LISTING_MESSAGE_BYTES,
         )
         try:
-            stub = rpc.ReplicationServiceStub(with_raw_chunks(channel))
-            await self._stream(stub.Replicate(), address, highest)
+            await self._stream(channel, address, highest)
         except grpc.aio.AioRpcError as error:
             # Even a closed channel keeps connecting while an error refers to its call.
             failed = error_from_rpc(error)
@@ -246,7 +261,8 @@ class Follower:
             self._on_change()
         raise await Examiner(parse_address(address), self._security).explain(failed)
 
-    async def _stream(self, call: Call, address: str, highest: Claim | None) -> None:
+    async def _stream(self, channel: grpc.aio.Channel, address: str, highest: Claim | None) -> None:
+        call: Call = rpc.ReplicationServiceStub(with_raw_chunks(channel)).Replicate()
         self._stripes = DownloadStripes(STANDBY)
         clock = asyncio.get_running_loop().time
         called_at = clock()
@@ -254,6 +270,8 @@ class Follower:
             async with asyncio.timeout(FIRST_MESSAGE_TIMEOUT_S):
                 handshake, leader = self._challenged(await self._read(call))
                 challenged_at = clock()
+                if leader.newest < PROTOCOL_VERSION:
+                    await refuse_older_server(channel, "the leader")
                 await self._write(call, pb.ReplicateRequest(hello=self._hello(handshake, highest)))
                 first = await self._read(call)
         except TimeoutError:
@@ -262,20 +280,20 @@ class Follower:
         round_trip_s = min(challenged_at - called_at, clock() - challenged_at)
         if first.WhichOneof("kind") != "run":
             raise malformed("the leader did not answer the hello with the run")
-        support = await self._begin(first.run, handshake, highest, leader)
+        await self._begin(first.run, handshake, highest, leader)
         due: asyncio.Queue[_Received] = asyncio.Queue(MAX_RECORDS)
         self._progress = ProgressReporter()
 
         async def report(num_bytes: int) -> None:
             await self._write(call, pb.ReplicateRequest(received_bytes=num_bytes))
 
-        # Receiving runs beside persisting, so that a slow disk does not delay the replica state.
-        jobs = [self._receive(call, due), self._keep(call, due), self._keep_curves()]
-        if support.takes_progress:
-            jobs.append(self._progress.run(report, self._settings.lease_timeout_s))
-        if support.offers_stripes:
-            jobs.append(self._open_stripes(address, round_trip_s))
-        await first_of(*jobs)
+        await first_of(
+            self._receive(call, due),
+            self._keep(call, due),
+            self._keep_curves(),
+            self._progress.run(report, self._settings.lease_timeout_s),
+            self._open_stripes(address, round_trip_s),
+        )
 
     async def _open_stripes(self, address: str, round_trip_s: float) -> None:
         """Opens stripes once large tensors cross a long link. Records never wait for that."""
@@ -284,7 +302,7 @@ class Follower:
         async with contextlib.aclosing(extras), contextlib.aclosing(self._stripes):
             # During each round trip of a probe, the main stream would carry 4 MB alone.
             extras.adopt(round_trip_s)
-            self._stripes.open(await extras.choose(MIN_STRIPED_BYTES, ANY_STREAM))
+            self._stripes.open(await extras.choose(MIN_STRIPED_BYTES, DIRECT))
             await asyncio.Future()  # The stripes end with the stream.
 
     async def _receive(self, call: Call, due: asyncio.Queue[_Received]) -> None:
@@ -296,15 +314,41 @@ class Follower:
                 del transfer  # it may hold the whole model
 
     async def _keep(self, call: Call, due: asyncio.Queue[_Received]) -> None:
+        assert self.claim is not None, "following"
+        # A new leader's files may precede its first record. They must not replace ours before that
+        # record has shown whether a snapshot needs them.
+        may_replace = self.record is None or self.record.term == self.claim.term
+        files: dict[type, _File] = {}
         while True:
             item = await due.get()
-            if isinstance(item, BufferSet):
-                await self._runner.submit(functools.partial(self._store.keep_buffers, item))
-            elif isinstance(item, Positions):
-                await self._runner.submit(functools.partial(self._store.keep_positions, item))
-            else:
+            if not isinstance(item, Transfer):
+                files[type(item)] = item
+            elif not may_replace:
+                await self._rescue_rounds(item.record)
+                may_replace = True
+            while may_replace and files:
+                await self._keep_file(files.popitem()[1])
+            if isinstance(item, Transfer):
                 await self._persist(call, item)
             del item
+
+    async def _rescue_rounds(self, leaders: RoundRecord) -> None:
+        """Keeps our newest cut as a snapshot, if the leader's record lacks its published rounds."""
+        cut = await self._runner.submit(self._store.cut)
+        if discards_published_rounds(cut.record, leaders, self._settings.replication):
+            snapshots = self._store.snapshots.for_rescues()
+            if await self._runner.submit(functools.partial(snapshots.begin_rescue, cut)):
+                await self._fragments.rescue(snapshots, cut.record, self._runner)
+
+    async def _keep_file(self, file: _File) -> None:
+        match file:
+            case BufferSet():
+                await self._runner.submit(functools.partial(self._store.keep_buffers, file))
+            case Positions():
+                await self._runner.submit(functools.partial(self._store.keep_positions, file))
+            case Curves():
+                self._curves = file
+                self._has_curves.set()
 
     async def _keep_curves(self) -> None:
         """Writes the newest curves in a separate task, so that no acknowledgement waits."""
@@ -367,7 +411,6 @@ class Follower:
         leader = protocol_range(
             first.challenge.protocol_version,
             first.challenge.newest_protocol_version,
-            fallback=UNNEGOTIATED,
         )
         agree(leader, us="the standby", them="the leader")
         handshake = Handshake(
@@ -382,25 +425,21 @@ class Follower:
         """Returns the hello. A stale leader also gets one, so that it learns of the later term."""
         assert self._states is not None, "the store is loaded"
         spoken = ours()
-        versions = self.record.versions if self.record else ()
-        return pb.ReplicateHello(
+        versions = enumerate(self.record.versions if self.record else ())
+        unusable = self._states.unusable
+        hello = pb.ReplicateHello(
             run_id=self._settings.run_id,
             standby_id=self._standby_id,
-            held=held_to({p: x for p, x in enumerate(versions) if p not in self._states.unusable}),
+            held=held_to({index: version for index, version in versions if index not in unusable}),
             claim=highest.to_proto() if highest is not None else None,
             nonce=handshake.standby_nonce,
             proof=handshake.standby_signature(self._key),
             protocol_version=spoken.oldest,
             newest_protocol_version=spoken.newest_on_wire,
-            keeps_buffers=True,
-            keeps_positions=True,
-            keeps_curves=True,
-            max_curve_names=MAX_NAMES,
-            applies_log=True,
-            max_entries=MAX_ENTRIES,
             num_shards=self._fragments.num_shards,
             transfer_id=self._stripes.transfer_id,
         )
+        return with_flags(hello)
 
     async def _begin(
         self,
@@ -408,7 +447,7 @@ class Follower:
         handshake: Handshake,
         highest: Claim | None,
         leader: ProtocolRange,
-    ) -> LeaderSupport:
+    ) -> None:
         claim = handshake.claim
         if not handshake.proves_leader(run.proof, self._key):
             raise DilocoError(
@@ -425,18 +464,15 @@ class Follower:
             )
         if highest is not None and (claim.term, claim.run_id) == (highest.term, highest.run_id):
             _check_same_leader(claim, highest)
-        support = LeaderSupport.of(run)
+        protocol = answered(run.protocol_version, us="the standby", them="the leader")
         settings = with_settled_interval(description_from(run.description_json), self._settings)
         check_settings(run.settings_json, settings, leader)
         check_num_shards(len(run.shard_addresses), self._fragments.num_shards)
         self.claim = claim
         self.streaming = True
         self.in_sync = False
-        logger.info(
-            "following %s, term %d, protocol %d", claim.leader_id, claim.term, support.protocol
-        )
+        logger.info("following %s, term %d, protocol %d", claim.leader_id, claim.term, protocol)
         await self._describe(run)
-        return support
 
     async def _describe(self, run: pb.ReplicateRun) -> None:
         """Stores the description of the run, once it is known."""
@@ -466,7 +502,7 @@ class Follower:
         return layout
 
     async def _take(self, call: Call, response: pb.ReplicateResponse) -> _Received | None:
-        """Handles a message; returns the record, buffers or positions that it completes."""
+        """Handles a message; returns the record or the file that it completes."""
         stager = self._stager
         match response.WhichOneof("kind"):
             case "state":
@@ -489,10 +525,7 @@ class Follower:
             case "positions":
                 return await self._take_file(response.positions, "data positions", Positions.decode)
             case "curves":
-                curves = await self._take_file(response.curves, "curves", decode_curves)
-                if curves is not None:
-                    self._curves = curves
-                    self._has_curves.set()
+                return await self._take_file(response.curves, "curves", decode_curves)
             case "tensor":
                 stager.tensor(response.tensor)
                 if response.tensor.encoding.payload_bytes >= MIN_STRIPED_BYTES:

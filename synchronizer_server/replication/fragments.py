@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Protocol
 
 from decoupled_diloco.layout import Layout
 from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.snapshots import DiskSnapshots
 
 
 class Stored(Protocol):
@@ -41,6 +44,10 @@ class StandbyFragments:
 
     def describe(self, description: RunDescription, layout: Layout, sources: Sequence[str]) -> None:
         """Sets the run, and the addresses of the leader's shards. A store needs neither."""
+
+    async def rescue(self, snapshots: DiskSnapshots, record: RoundRecord, runner: Runner) -> None:
+        """Completes the rescue of the standby's newest record, before `fetch` replaces it."""
+        await runner.submit(partial(snapshots.end_rescue, record))
 
     async def fetch(self, record: RoundRecord, on_progress: Callable[[int], None]) -> None:
         """Gets the fragments that the replication stream does not carry, and reports their bytes.

@@ -13,10 +13,13 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.replication.fragments import StandbyFragments, Stored
+from synchronizer_server.runner import Runner
 from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
 from synchronizer_server.shards.lateness import shard_warnings
+from synchronizer_server.shards.snapshots import finish_rescue
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.run_layout import with_settled_interval
+from synchronizer_server.store.snapshots import DiskSnapshots
 from synchronizer_server.tasks import first_of
 
 logger = logging.getLogger(__name__)
@@ -99,6 +102,10 @@ class ShardedStandbyFragments(StandbyFragments):
         settings = with_settled_interval(description, self._settings)
         self._group.describe(description, layout, settings, term=0)
         self._sources = sources
+
+    async def rescue(self, snapshots: DiskSnapshots, record: RoundRecord, runner: Runner) -> None:
+        """See `StandbyFragments`."""
+        await finish_rescue(self._group, snapshots, record, runner)
 
     async def fetch(self, record: RoundRecord, on_progress: Callable[[int], None]) -> None:
         """Has the shards copy a record's versions from the leader's shards.

@@ -1,4 +1,10 @@
-"""Assembles a leader's records on the standby, and validates all input."""
+"""Assembles a leader's records on the standby, and validates all input.
+
+A record arrives as one message, followed by the tensors of the fragments that the standby lacks, in
+ascending order. Each fragment comes either as log entries, which are applied to the state in
+memory, or as a whole state. The follower calls `RecordStager.record`, then for each tensor
+`tensor`, `chunk` until that returns True, and `decode`. The last `decode` returns the `Transfer`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +19,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, Sum
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.outer.state import MAX_EXTRA, are_extra_names
+from decoupled_diloco.outer.state import are_extra_names
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.wire import malformed
@@ -22,15 +28,12 @@ from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.replication.messages import GRADIENT, TENSOR_NAMES
+from synchronizer_server.replication.messages import GRADIENT, MAX_ENTRIES, TENSOR_NAMES
 from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.store.base import Entries
 from synchronizer_server.store.record_json import record_from_json
 
 LOSSLESS: Final = ("fp32", "fp32+zstd")
-
-MAX_ENTRIES: Final = 4 * (len(TENSOR_NAMES) + MAX_EXTRA)
-"""More log entries of a fragment would be larger than its state, under any outer optimizer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,7 +69,6 @@ class RecordStager:
         self._claim = claim
         self._record: RoundRecord | None = None
         self._num_due = 0
-        self._is_compact = False
         self._fragments: dict[int, FragmentState] = {}
         self._entries: dict[int, LogEntry] = {}
         self._current: int | None = None  # the fragment that is incomplete
@@ -113,12 +115,10 @@ class RecordStager:
             raise malformed(f"a record that cannot be read: {error.message}") from error
         self._check_record(message, record)
         count = message.num_tensors
-        most = MAX_ENTRIES if message.is_compact else len(TENSOR_NAMES)
-        if count > most * self._layout.num_fragments or (count % most and not message.is_compact):
+        if count > MAX_ENTRIES * self._layout.num_fragments:
             raise malformed(f"a record with {count} tensors")
         self._record = record
         self._num_due = count
-        self._is_compact = message.is_compact
         return self._complete()
 
     def _check_record(self, message: pb.ReplicateRecord, record: RoundRecord) -> None:
@@ -158,7 +158,7 @@ class RecordStager:
                 f"tensor {message.name[:40]!r} of fragment {fragment}; expected "
                 f"{' or '.join(map(repr, due)) or None}"
             )
-        if message.is_fresh and not (self._is_compact and message.name == TENSOR_NAMES[0]):
+        if message.is_fresh and message.name != TENSOR_NAMES[0]:
             raise malformed(f"{message.name} of fragment {fragment} cannot be fresh")
         num_elements = self._layout.fragments[fragment].num_elements
         least, most = _codec_of(message, num_elements).payload_bounds(num_elements)
@@ -175,12 +175,12 @@ class RecordStager:
             if fragment != self._current:
                 return ()
             names = [*self._vectors, name]
-            if self._is_compact and names[2:] and are_extra_names(names[2:]):
+            if names[2:] and are_extra_names(names[2:]):
                 return (name,)
             return (TENSOR_NAMES[min(len(self._vectors), 2)] if self._vectors else GRADIENT,)
         if fragment <= max(self._fragments, default=-1):
             return ()
-        return (TENSOR_NAMES[0], GRADIENT) if self._is_compact else TENSOR_NAMES[:1]
+        return (TENSOR_NAMES[0], GRADIENT)
 
     def chunk(self, chunk: types_pb2.Chunk) -> bool:
         """Adds a chunk; returns True once the tensor is complete and ready for `decode`.

@@ -29,7 +29,7 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.group import RETRY_S, Group, Shards
 from synchronizer_server.shards.norms import check_norms_fit
-from synchronizer_server.shards.snapshots import SnapshotTransfer
+from synchronizer_server.shards.snapshots import SnapshotTransfer, finish_rescue
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.run_layout import layout_from
@@ -88,6 +88,7 @@ class Resharding:
             await submit(self._start_empty)
             return
         if snapshot is not None:
+            await self._with_shards(self._finish_rescues)
             logger.info("loading the snapshot at %s", snapshot.folder)
             if self.shards is None:
                 await submit(partial(self._load_snapshot, snapshot))
@@ -182,8 +183,6 @@ class Resharding:
             "the snapshot that this store was restored from is gone, but a peer has continued the "
             "run; copying the run from its leader instead"
         )
-        assert self.identity is not None, "it has peers"
-        self.identity.set_in_sync(False)
         self.store.clear()
 
     def _load_snapshot(self, snapshot: SnapshotRanges) -> None:
@@ -199,6 +198,14 @@ class Resharding:
             return state
 
         self.store.move_from_shards(read)
+
+    async def _finish_rescues(self, group: Group) -> None:
+        """Keeps the rounds that the restore discards, which only the shards hold."""
+        for snapshots in (self.store.snapshots, self.store.snapshots.in_store()):
+            for rescue in await self.runner.submit(snapshots.unfinished_rescues):
+                if rescue.num_shards == len(group.links) and not group.foreign:
+                    await self._describe(group)
+                    await finish_rescue(group, snapshots, rescue.record, self.runner)
 
     async def _restore(self, snapshot: SnapshotRanges, group: Group) -> None:
         versions = self.store.cut().record.versions
@@ -262,7 +269,5 @@ class Resharding:
                     record.global_step,
                     records[0].global_step,
                 )
-                if self.identity is not None:
-                    await self.runner.submit(self.identity.mark_rounds_lost)
                 await self.runner.submit(partial(self.store.fall_back, record))
             return

@@ -15,12 +15,15 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Range
 from decoupled_diloco.rpc.wire import version_to
+from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.values.versions import Version
+from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.runner import Runner
-from synchronizer_server.shards.group import Group
+from synchronizer_server.shards.group import LOST, Group
 from synchronizer_server.shards.links import ShardLink, checked
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
+from synchronizer_server.store.snapshots import DiskSnapshots
 from synchronizer_server.tasks import cancel
 
 logger = logging.getLogger(__name__)
@@ -126,3 +129,23 @@ class SnapshotTransfer:
         except TimeoutError:
             why = f"the storage has not answered it within {FIND_TIMEOUT_S:g} s"
             raise DilocoError(Reason.UNAVAILABLE, why) from None
+
+
+async def finish_rescue(
+    group: Group, snapshots: DiskSnapshots, record: RoundRecord, runner: Runner
+) -> None:
+    """Has the shards add their ranges to a rescue that has begun, and completes it.
+
+    Raises:
+        DilocoError: a shard or the snapshots' folder has failed. The call can be repeated.
+    """
+    try:
+        await group.load(record.versions, ())
+    except DilocoError as error:
+        if error.reason not in LOST:
+            raise
+        await runner.submit(partial(snapshots.abandon_rescue, record, error))
+        return
+    ranges = snapshots.ranges(SnapshotName(record.term, record.global_step), len(group.links))
+    await SnapshotTransfer(group, ranges, record.versions, runner).save()
+    await runner.submit(partial(snapshots.end_rescue, record))

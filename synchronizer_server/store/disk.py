@@ -329,6 +329,11 @@ class DiskStore:
         """Whether the fragments are in this store, and not in shards. Call `load` first."""
         return self._num_shards == 1
 
+    @property
+    def syncs_every_round(self) -> bool:
+        """Whether no power cut can have taken rounds from this store. Call `load` first."""
+        return self._tip is None or self._tip.durability == "disk"
+
     # -- writing ----------------------------------------------------------------------------------
 
     def begin_term(self, term: int, record: RoundRecord | None = None) -> None:

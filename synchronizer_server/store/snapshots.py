@@ -11,8 +11,16 @@
     PATH/snapshots/TERM.STEP/LEARNER.safetensors              checkpoints of learners on this disk
     PATH/snapshots/TERM.STEP/manifest.json                    written last; marks it complete
     PATH/snapshots/TERM.STEP/line-0.discarded                 if a restore went back past it
+    PATH/snapshots/TERM.STEP/never-prune                      if it keeps rounds that left the run
 
 Files of the store are never changed, only replaced, so a link to one is as good as a copy.
+
+The leader takes a snapshot with `DiskSnapshots.pin`, waits for the shards and the learners to add
+their files, and completes it with `keep`, which prunes the older ones. A snapshot that fails is
+dropped, and the next leader cleans up after one that was interrupted.
+
+A store that is about to drop rounds *rescues* them first, with `begin_rescue` and `end_rescue`.
+Shards add their files in between. Only an operator removes such a snapshot.
 """
 
 from __future__ import annotations
@@ -20,6 +28,7 @@ from __future__ import annotations
 import dataclasses
 import errno
 import logging
+import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
@@ -29,7 +38,7 @@ from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.buffer_sets import BufferSet
-from decoupled_diloco.storage.discard_marks import read_marks, remove_mark
+from decoupled_diloco.storage.discard_marks import MARK_SUFFIX, read_marks, remove_mark
 from decoupled_diloco.storage.fragment_log import FileId, UnusableFileError
 from decoupled_diloco.storage.records import read_file
 from decoupled_diloco.storage.run_identity import check_own, is_foreign, uid_at
@@ -48,6 +57,7 @@ from decoupled_diloco.storage.store_format import (
     record_name,
 )
 from decoupled_diloco.values.urls import Url
+from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import snapshot_missing
 from synchronizer_server.store.checking import check_log
 from synchronizer_server.store.envelope import (
@@ -68,6 +78,7 @@ from synchronizer_server.store.files import (
     write_durably,
 )
 from synchronizer_server.store.lineage import StoredFragments
+from synchronizer_server.store.logs import Cut
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import StorePaths, listing
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
@@ -75,6 +86,10 @@ from synchronizer_server.store.volume import volume_of
 
 logger = logging.getLogger(__name__)
 
+STAGING: Final = "staging"
+"""The folder of a store that holds a snapshot while it is uploaded or restored."""
+
+_NEVER_PRUNE: Final = "never-prune"
 _COPY_BYTES: Final = 1 << 22
 _NO_LINKS: Final = frozenset(
     {errno.EXDEV, errno.EPERM, errno.EMLINK, errno.ENOSYS, errno.EOPNOTSUPP}
@@ -140,19 +155,21 @@ class DiskSnapshots:
         directory = self._directory(manifest.name)
         check_written(directory, directory)
         write_durably(directory / MANIFEST, encode_manifest(manifest))
-        kept = retained(self.complete(), keep, directory)
+        ordinary = (other for other in self.complete() if not self._is_rescue(other.name))
+        kept = retained(ordinary, keep, directory)
         # If this call has hung across a failover, a later name may be the new leader's.
-        self._remove_all(x for x in self._own_names() if x not in kept and x < manifest.name)
+        earlier = (name for name in self._own_names() if name < manifest.name)
+        self._remove_all(name for name in earlier if name not in kept)
 
     def drop(self, name: SnapshotName) -> None:
-        """Removes a snapshot if it exists, its manifest first. Another run's complete one stays.
+        """Removes a snapshot, its manifest first. A rescue or another run's complete one stays.
 
         Raises:
             DilocoError: ``STORAGE_FAILED``.
         """
         directory = self._directory(name)
         with storage_errors(directory):
-            if not presence.is_dir(directory):
+            if not presence.is_dir(directory) or self._is_rescue(name):
                 return
             manifest = directory / MANIFEST
             if presence.exists(manifest):
@@ -165,7 +182,101 @@ class DiskSnapshots:
     def clean(self, term: int) -> None:
         """Removes the incomplete snapshots of the terms before ``term``."""
         earlier = (name for name in self._own_names() if name.term < term)
-        self._remove_all(x for x in earlier if not presence.exists(self._directory(x) / MANIFEST))
+        self._remove_all(name for name in earlier if not self._is_complete(name))
+
+    # -- rounds that the store drops --------------------------------------------------------------
+
+    def in_store(self) -> DiskSnapshots:
+        """Returns the snapshots in the store's own folder."""
+        return DiskSnapshots(StorePaths(self._paths.root, 0))
+
+    def for_rescues(self) -> DiskSnapshots:
+        """Returns these snapshots, unless they only pass through their folder to a URL."""
+        return self.in_store() if self._paths.snapshots == self._paths.root / STAGING else self
+
+    def begin_rescue(self, cut: Cut) -> bool:
+        """Pins the store's newest cut for good. Repeat the call after a crash.
+
+        Returns:
+            Whether `end_rescue` must follow. False if this cut has been rescued before.
+
+        Raises:
+            DilocoError: as `pin`.
+        """
+        name = SnapshotName(cut.record.term, cut.record.global_step)
+        directory = self._directory(name)
+        if self._is_complete(name) and self._is_rescue(name):
+            return False
+        self.check_owner()
+        make_directory(directory)
+        # First, because a leader that shares the folder removes the incomplete snapshots in it.
+        write_durably(directory / _NEVER_PRUNE, b"delete this folder once you do not need it\n")
+        if not self._is_complete(name):
+            envelope = Envelope(
+                record=cut.record,
+                logs=cut.logs,
+                durability="disk",
+                forced=True,
+                num_shards=cut.num_shards,
+            )
+            self.pin(name, envelope)
+            for path in filter(presence.exists, (self._paths.positions, self._paths.curves)):
+                _link(path, directory / path.name)
+            sync_path(directory)
+        return True
+
+    def end_rescue(self, record: RoundRecord) -> None:
+        """Completes a rescue, and tells the operator of it.
+
+        Raises:
+            DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``.
+        """
+        name = SnapshotName(record.term, record.global_step)
+        directory = self._directory(name)
+        # The run leaves these rounds, so `latest` must pass over them.
+        write_durably(directory / f"line-{name.line}{MARK_SUFFIX}", b"")
+        if not self._is_complete(name):
+            manifest = Manifest(
+                name=name,
+                run_id=record.run_id,
+                group=record.group,
+                versions=tuple(map(str, record.versions)),
+                participants={},
+                left_out=dict.fromkeys(record.incarnations, "only the hub's rounds were rescued"),
+            )
+            write_durably(directory / MANIFEST, encode_manifest(manifest))
+        restore = ["--store", self._paths.root, "--snapshots", self._paths.snapshots]
+        restore += ["--run-id", record.run_id, "--snapshot", str(name)]
+        logger.warning(
+            "the run continues without the last rounds of this store, which reached global step "
+            "%d. They are kept in %s until you delete it. To return to them, stop the "
+            "synchronizers and run `diloco-synchronizer restore %s`; `diloco export` reads it too",
+            record.global_step,
+            directory,
+            shlex.join(map(str, restore)),
+        )
+
+    def abandon_rescue(self, record: RoundRecord, error: DilocoError) -> None:
+        """Removes a rescue that cannot be completed, because a shard has lost its rounds."""
+        name = SnapshotName(record.term, record.global_step)
+        logger.warning("snapshot %s cannot keep the discarded rounds: %s", name, error.message)
+        if not self._is_complete(name):
+            with storage_errors(directory := self._directory(name)):
+                volume_of(directory).remove_tree(directory)
+
+    def unfinished_rescues(self) -> list[Envelope]:
+        """Returns the records of the rescues that still lack their shards' files."""
+        names = (name for name in self._names() if not self._is_complete(name))
+        folders = (self._directory(name) for name in names if self._is_rescue(name))
+        return [_record_in(folder) for folder in folders if presence.exists(_record_path(folder))]
+
+    def _is_rescue(self, name: SnapshotName) -> bool:
+        return presence.exists(self._directory(name) / _NEVER_PRUNE)
+
+    def _is_complete(self, name: SnapshotName) -> bool:
+        return presence.exists(self._directory(name) / MANIFEST)
+
+    # -- reading ----------------------------------------------------------------------------------
 
     def complete(self) -> list[Manifest]:
         """Returns the complete snapshots, oldest first. A damaged manifest is logged and skipped.
@@ -325,8 +436,11 @@ def check_written(pinned: Path, folder: Path | Url) -> None:
 
 
 def _record_in(pinned: Path) -> Envelope:
-    name = record_name(SnapshotName.parse(pinned.name).global_step)
-    return decode_record(read_if_exists(pinned / name) or b"")
+    return decode_record(read_if_exists(_record_path(pinned)) or b"")
+
+
+def _record_path(pinned: Path) -> Path:
+    return pinned / record_name(SnapshotName.parse(pinned.name).global_step)
 
 
 def _files_of(envelope: Envelope) -> Iterator[FileId]:

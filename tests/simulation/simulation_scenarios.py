@@ -25,6 +25,7 @@ from tests.simulation.harness.learner import SimulatedLearner
 from tests.simulation.harness.lineages import bits_of
 from tests.simulation.harness.loop import Process
 from tests.simulation.harness.run import draw_settings, running
+from tests.support.messages import mentions
 
 LIMIT_S = 120.0
 FOREVER_S = 1e6
@@ -112,7 +113,7 @@ def directed_fleet(
         yield fleet
 
 
-def an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost(seed):
+def an_empty_store_wins_on_an_erased_lease_store(seed):
     """It learns from a learner that it lacks the run, and must let the former leader back in."""
     with directed_fleet(seed) as fleet:
         leader, standby = fleet.until_healthy()
@@ -125,13 +126,109 @@ def an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost(seed):
         fleet.wait(0.2)  # it reads the leader's term from the lease store
         leader.kill()
         fleet.lease_store.erase()
-        delays = [FOREVER_S]
-        fleet.lease_store.extra_delay_s = lambda _, command: (
-            delays.pop() if command == "release" and delays else 0.0
-        )
-        fleet.until(lambda: not delays)
+        fleet.until(lambda: standby.is_leader)
+        fleet.until(lambda: not standby.is_leader)
         assert fleet.lease_store.data.in_sync == {standby.identity.store_id}
         assert not fleet.converge()
+
+
+def leave_the_standby_behind(fleet, *, keeps_running=False):
+    """Returns the leader, the standby, and what Redis held while that was still in sync."""
+    leader, standby = fleet.until_healthy()
+    saved = fleet.lease_store.backup()
+    if keeps_running:
+        fleet.partition([standby], [leader, fleet.lease_store])
+    else:
+        standby.kill()
+    fleet.publish_rounds(5)
+    return leader, standby, saved
+
+
+def restart_redis(fleet, saved):
+    fleet.lease_store.kill()
+    fleet.lease_store.fall_back(saved)
+    fleet.lease_store.start()
+
+
+def check_waits_for_the_leader(fleet, leader, standby):
+    fleet.network.heal()
+    standby.start()
+    fleet.wait(10 * fleet.settings.lease_timeout_s)
+    why = standby.why_not_ready
+    assert mentions(why, leader.address, f"`diloco promote --lost-hub --address {standby.address}`")
+
+
+def start_a_stale_standby_first(seed, *, is_redis_empty=False, keeps_running=False):
+    with directed_fleet(seed) as fleet:
+        leader, standby, saved = leave_the_standby_behind(fleet, keeps_running=keeps_running)
+        leader.cut_power()
+        restart_redis(fleet, None if is_redis_empty else saved)
+        check_waits_for_the_leader(fleet, leader, standby)
+        assert not fleet.converge()
+
+
+def a_stale_standby_starts_first_on_an_empty_redis(seed):
+    """Nothing but the former leader's store knows of the later rounds."""
+    start_a_stale_standby_first(seed, is_redis_empty=True)
+
+
+def a_stale_standby_starts_first_on_an_old_redis(seed):
+    """Redis lists it as in sync again."""
+    start_a_stale_standby_first(seed)
+
+
+def redis_restarts_with_old_data_beside_a_stale_standby_that_kept_running(seed):
+    """The standby has seen a live term, but that was before the restart."""
+    start_a_stale_standby_first(seed, keeps_running=True)
+
+
+def redis_restarts_with_old_data_and_the_leader_dies_after_one_renewal(seed):
+    """The lease is live, so that renewal must also have corrected the in-sync set."""
+    with directed_fleet(seed, lease_timeout_s=4.0) as fleet:
+        leader, standby, saved = leave_the_standby_behind(fleet, keeps_running=True)
+        redis = fleet.lease_store
+        restart_redis(fleet, {**saved, "lease": None})
+        fleet.until(lambda: redis.data.held() is not None)
+        leader.kill()
+        check_waits_for_the_leader(fleet, leader, standby)
+        assert not fleet.converge()
+
+
+def the_fuller_store_is_still_loading_when_the_stale_one_asks(seed):
+    """It answers, but has no position yet."""
+    with directed_fleet(seed) as fleet:
+        leader, standby, _ = leave_the_standby_behind(fleet)
+        leader.kill()
+        restart_redis(fleet, None)
+        leader.start()
+        fleet.until(lambda: leader.leadership.core.leader_id == leader.process_id)
+        leader.disk_hangs_until = FOREVER_S
+        check_waits_for_the_leader(fleet, leader, standby)
+        assert not fleet.converge()
+
+
+def the_former_leader_returns_after_a_stale_standby_was_promoted(seed):
+    """The run has passed its last global step, but on another lineage. It keeps its rounds."""
+    with directed_fleet(seed) as fleet:
+        leader, standby, _ = leave_the_standby_behind(fleet)
+        leader.kill()
+        restart_redis(fleet, None)
+        check_waits_for_the_leader(fleet, leader, standby)
+        assert fleet.promote(standby) is None
+        fleet.publish_rounds(20)
+        assert fleet.converge()
+        assert fleet.counts["rescues"] == 1
+
+
+def a_former_leader_returns_long_after_an_ordinary_failover(seed):
+    """Its last round was never published, and is not worth a snapshot."""
+    with directed_fleet(seed) as fleet:
+        leader, _ = fleet.until_healthy()
+        leader.on_point = lambda name: leader.kill() if name == "commit:after" else None
+        fleet.until(lambda: not leader.is_alive)
+        fleet.publish_rounds(20)
+        assert not fleet.converge()
+        assert not leader.store.snapshots.complete()
 
 
 def a_standby_dies_before_it_syncs_a_record_and_then_loses_power(seed):
@@ -531,7 +628,14 @@ SCENARIOS = (
     a_learner_is_replaced_after_its_push_was_accepted,
     a_delayed_write_names_a_standby_that_has_died_since,
     the_winner_loses_the_lease_store_before_it_writes_in_sync,
-    an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost,
+    an_empty_store_wins_on_an_erased_lease_store,
+    a_stale_standby_starts_first_on_an_empty_redis,
+    a_stale_standby_starts_first_on_an_old_redis,
+    redis_restarts_with_old_data_beside_a_stale_standby_that_kept_running,
+    redis_restarts_with_old_data_and_the_leader_dies_after_one_renewal,
+    the_fuller_store_is_still_loading_when_the_stale_one_asks,
+    the_former_leader_returns_after_a_stale_standby_was_promoted,
+    a_former_leader_returns_long_after_an_ordinary_failover,
     a_restarted_standby_brings_a_forced_term_to_the_hub,
     a_standby_dies_before_it_syncs_a_record_and_then_loses_power,
     the_leader_loses_unsynced_rounds_and_returns_before_its_standby,

@@ -174,11 +174,10 @@ def test_a_standby_reports_how_long_it_has_waited_without_a_leader(outage_s):
         fleet.wait(20.0)
         assert waited_s() > 20.0, "it has followed this leader for so long"
         leader.kill()
-        fleet.lease_store.kill()
+        fleet.lease_store.freeze(outage_s)
         fleet.wait(outage_s)
         assert waited_s() == pytest.approx(outage_s, abs=1.0)
         fill_disk(standby)
-        fleet.lease_store.start()
         fleet.wait(10.0)
         assert waited_s() == pytest.approx(outage_s + 10, abs=1.0)
         standby.disk_full_until = 0.0

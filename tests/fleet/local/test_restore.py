@@ -17,6 +17,7 @@ from diloco_fleet.commands.snapshot import command as snapshot_command
 from diloco_fleet.local.restore import list_snapshots, resume_from
 from diloco_fleet.run_files import RunFiles
 from synchronizer_server.core.data.records import DataRecord, WentBack
+from synchronizer_server.core.forks import with_term_end
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store import DiskStore, Manifest
 from tests.support.messages import lines_mention, mentions
@@ -95,10 +96,12 @@ def test_restore_gives_all_stores_one_term_and_names_missing_checkpoints(
         assert loaded is not None
         term = 3 if standby else 2
         data = DataRecord(went_back=WentBack(snapshot="1.5", term=term, awaited={}))
-        assert loaded[0] == replace(takeover(cut, term), data=data)
+        assert loaded[0] == replace(takeover(with_term_end(cut), term), data=data)
         assert bits(loaded[1]) == bits(state_of(cut))
         store.close()
-    assert list_snapshots(files.snapshots) == ["1.5  a, b  left out: c (left)"]
+    restored, *rescued = list_snapshots(files.snapshots)
+    assert restored == "1.5  a, b  left out: c (left)"
+    assert mentions(rescued[0], "1.11", "discarded")
     files.config.write_text("[fleet]\n")
     for folder in (files.root, files.snapshots):
         listed = CliRunner().invoke(snapshot_command, ["list", str(folder)])

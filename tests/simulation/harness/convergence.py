@@ -10,6 +10,7 @@ import numpy as np
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.security.identity import relay_id
 from decoupled_diloco.values.versions import Version
+from synchronizer_server.core.election import PROMOTE_COMMAND
 from tests.simulation.harness.fleet import SimulatedFleet
 from tests.simulation.harness.lineages import bits_of
 from tests.simulation.harness.oracle import BeyondGuaranteesError
@@ -49,7 +50,7 @@ def check_convergence(fleet: SimulatedFleet) -> set[tuple[int, Version]]:
     Raises:
         StoreLostError: the fleet has rightly stopped merging.
         BeyondGuaranteesError: it merges, but a standby rightly keeps the rounds of a first seed;
-            or a store that a power cut may have damaged rightly waits for a forced promotion.
+            or the stores rightly wait for a forced promotion.
     """
     oracle = fleet.oracle
     target = oracle.num_rounds_published + _ROUNDS_AFTER_RECOVERY
@@ -93,14 +94,15 @@ def _have_rounds_of_two_runs(fleet: SimulatedFleet) -> bool:
 
 
 def _awaits_promotion(fleet: SimulatedFleet) -> bool:
-    """Returns whether a store says that it needs an operator, and an empty peer is the reason.
-
-    Only that peer could have shown whether a power cut has taken rounds from the store.
-    """
-    return any(fleet.tip_of(x) is None for x in fleet.synchronizers) and any(
-        x.identity.may_have_lost_rounds and "forced promotion" in x.leadership.core.why_waiting
-        for x in fleet.synchronizers
-    )
+    """Returns whether a store says that it needs an operator, and a lost disk or round is why."""
+    oracle = fleet.oracle
+    is_lacking = any(oracle.shards.lacking(each.identity.store_id) for each in fleet.synchronizers)
+    is_excused = oracle.has_lost_a_store or is_lacking or not oracle.is_strict
+    reasons = (each.leadership.core.why_waiting for each in fleet.synchronizers)
+    if not (oracle.has_standby and is_excused and any(PROMOTE_COMMAND in why for why in reasons)):
+        return False
+    fleet.counts["operator_needed"] += 1
+    return True
 
 
 def _is_store_lost(fleet: SimulatedFleet) -> bool:
@@ -179,6 +181,9 @@ def _check_end_state(fleet: SimulatedFleet) -> set[tuple[int, Version]]:
         _check_shards(fleet, synchronizer, versions)
         has_reason = synchronizer is leader or synchronizer.leadership.core.why_waiting
         assert has_reason, f"{synchronizer.name} waits without a reason"
+        rescues = [each for each in synchronizer.store.snapshots.complete() if each.is_discarded()]
+        is_needless = rescues and oracle.is_strict and not oracle.discarded_versions
+        assert not is_needless, f"{synchronizer.name} keeps {rescues[0].name}, but nothing was lost"
         # Loading makes the oracle compare every tensor, bit for bit.
         assert synchronizer.store.load() is not None, f"the store of {synchronizer.name} is empty"
     assert engine.core.waits(fleet.scheduler.now), "the idle leader waits without a reason"

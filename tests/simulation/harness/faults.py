@@ -48,7 +48,7 @@ POINTS: Final = (
     *around("renew", "acquire", "set_in_sync", "grant_incarnation"),
     "lease_store_answer",
     # Disk accesses.
-    *around("load", "begin_term", "write_identity", "commit", "install"),
+    *around("load", "begin_term", "commit", "install"),
     *around(*WRITES) * 2,
     *("sync:before", "sync:before", "remove_file:after"),
     # Messages.
@@ -96,6 +96,8 @@ class Profile(StrEnum):
     """Overlapping faults, and the lease store fails over to replicas that lag."""
     LOST_HUB = "lost_hub"
     """See `tests.simulation.harness.lost_hub`."""
+    COLD_START = "cold_start"
+    """See `tests.simulation.harness.cold_start`."""
 
 
 class Faults(Process):

@@ -146,7 +146,7 @@ class SimulatedFleet:
         in_sync = self.lease_store.data.in_sync or ()
         return leader.leadership.holds() and all(
             x.identity.store_id in in_sync
-            and not x.identity.may_have_lost_rounds
+            and x.leadership.core.is_electable(self.scheduler.now)
             and x.leadership.leader_address() in {leader.address, ""}
             for x in self.synchronizers
         )
@@ -161,10 +161,7 @@ class SimulatedFleet:
             if synchronizer.is_alive and hasattr(synchronizer, "leadership"):
                 core = synchronizer.leadership.core
                 state = f"{core.role} term {core.term}, {core.why_waiting}"
-            lines.append(
-                f"{synchronizer.name}: {state}; newest record {self.tip_of(synchronizer)}; "
-                f"in sync {synchronizer.identity.in_sync}"
-            )
+            lines.append(f"{synchronizer.name}: {state}; newest record {self.tip_of(synchronizer)}")
             if synchronizer.shards:
                 down = [x.name for x in synchronizer.shards if not x.is_running]
                 lacking = [

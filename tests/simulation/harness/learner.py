@@ -15,7 +15,6 @@ from decoupled_diloco.codecs import payload_digest
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.kernels import Floats
 from decoupled_diloco.layout import Fragment, Layout, TensorSpec
-from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Learner, Runtime
 from learner_client.core.learner_core import PullRequest, Stamp
@@ -323,7 +322,7 @@ def _falsify(push: Push, rng: random.Random) -> Push:
     if isinstance(lie, bytes):
         payload = lie
         header.encoding.payload_bytes = len(payload)
-        header.encoding.digest = payload_digest(payload, PROTOCOL_VERSION)
+        header.encoding.digest = payload_digest(payload)
     else:
         for field, value in lie.items():
             setattr(header, field, value)

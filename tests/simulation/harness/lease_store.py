@@ -1,4 +1,4 @@
-"""The simulated Redis: the shipped in-memory lease store and membership, behind the network.
+"""The simulated Redis: the in-memory lease store and membership, behind the network.
 
 Every call travels alone. A delayed call may therefore be executed long after its caller gave up,
 and after later calls. With replicas, a call is answered as `RedisClient` answers it: only once a
@@ -15,9 +15,8 @@ from typing import Any, Final
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.membership.lease_base import NotReplicatedError
 from synchronizer_server.membership.memory import MemoryMembership
-from synchronizer_server.membership.memory_lease import MemoryLease
-from synchronizer_server.membership.memory_server import MemoryLeaseServer
 from tests.simulation.harness.loop import Process, ProcessLoop, complete
+from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
 from tests.simulation.harness.network import Network
 from tests.simulation.harness.redis_replicas import Primary, Snapshot, restore, snapshot_of
 
@@ -58,6 +57,15 @@ class LeaseStore(Process):
         self.num_erased = self.num_restored = 0
         self._network = network
         self._timeout_s = timeout_s
+        self._is_replica_next = False
+        self._saved_at: tuple[int, int] | None = None
+
+    def start(self) -> None:
+        """Restarts the server. After `fail_over`, a node that was running all along takes over."""
+        if not self.is_alive and not self._is_replica_next:
+            self.data.started_at = self.scheduler.now
+        self._is_replica_next = False
+        super().start()
 
     def erase(self) -> None:
         """Drops all data."""
@@ -69,9 +77,25 @@ class LeaseStore(Process):
         return snapshot_of(self.data)
 
     def restore(self, backup: Snapshot) -> None:
-        """Replaces all data with an earlier backup."""
+        """Replaces all data with an earlier backup, which takes a restart."""
         self.num_restored += 1
+        self.data.started_at = self.scheduler.now
         restore(self.data, backup)
+
+    def fall_back(self, saved: Snapshot | None) -> None:
+        """Leaves the dead server with the data that it last saved, or with none.
+
+        Unlike `restore`, this never excuses a lost round.
+        """
+        assert not self.is_alive, "only a restart reads the saved data"
+        self.data.empty()
+        restore(self.data, saved or {})
+        self._saved_at = (self.data.term, self.data.in_sync_revision)
+
+    @property
+    def has_old_data(self) -> bool:
+        """Whether no leader has written the in-sync set since `fall_back`."""
+        return self._saved_at == (self.data.term, self.data.in_sync_revision)
 
     def fail_over(self, left_behind: Collection[Process] = (), seconds: float = 0.0) -> None:
         """Promotes the most current replica, as Sentinel does. Writes that it lacks are lost.
@@ -80,8 +104,10 @@ class LeaseStore(Process):
             left_behind: clients that keep reaching the old primary, which has no replicas now.
             seconds: for how long they do.
         """
+        self._is_replica_next = not self.is_alive
         deposed = self.primary
-        deposed.data = MemoryLeaseServer(clock=self.data.clock)
+        deposed.data = MemoryLeaseServer(clock=self.data.clock, started_at=self.data.started_at)
+        self.data.started_at = 0.0
         restore(deposed.data, snapshot_of(self.data))
         self.primary = deposed.promote_replica(self.data)
         for process in left_behind:

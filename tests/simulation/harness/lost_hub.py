@@ -32,7 +32,7 @@ from tests.simulation.harness.loop import Process
 from tests.simulation.harness.synchronizer import SimulatedSynchronizer
 
 PROMOTION_POINTS: Final = (
-    *around("write_promotion", "load", "begin_term", "write_identity", "commit"),
+    *around("write_promotion", "load", "begin_term", "commit"),
     *("Lead", "StepDown", "PublishRound"),
 )
 """The fault points between a forced promotion and the first round that it publishes."""

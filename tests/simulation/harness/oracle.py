@@ -30,6 +30,7 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.election import TERM_GAP
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
 from synchronizer_server.fragments.merger import log_codec, merges_between
@@ -144,6 +145,7 @@ class Oracle:
         self._reported_step: dict[tuple[int, str, Incarnation], int] = {}
         self._served: dict[tuple[int, str, Incarnation, int], set[int]] = {}
         self._newest_published: Key | None = None
+        self._published: set[Key] = set()
         self._seeds: set[Key] = set()
         self._published_at: float | None = None
         self._num_events = 0
@@ -152,6 +154,11 @@ class Oracle:
     def was_seeded_again(self) -> bool:
         """Whether the run has begun twice, which is an error while `is_strict`."""
         return len(self._seeds) > 1
+
+    @property
+    def has_lost_a_store(self) -> bool:
+        """Whether a synchronizer's disk has been replaced."""
+        return bool(self._destroyed_stores)
 
     @property
     def may_sum(self) -> bool:
@@ -265,6 +272,26 @@ class Oracle:
         self.discarded_versions |= lineages.states.keys() - lineages.versions_up_to(key)
         lineages.tips[store_id] = self._newest_published = key
         self._counts["snapshots_restored"] += 1
+
+    def must_rescue(self, store_id: str, record: RoundRecord) -> Key | None:
+        """Returns a store's newest record, if a snapshot must keep it before ``record`` comes."""
+        lineages = self.lineages
+        tip = lineages.tips.get(store_id)
+        key = (record.term, record.global_step)
+        if tip is None or tip[0] >= record.term or self.shards.lacking(store_id):
+            return None
+        kept = {other for other, _ in lineages.ancestry(key)}
+        dropped = {other for other, node in lineages.ancestry(tip) if node.record.contributions}
+        dropped -= kept
+        if not dropped:
+            return None
+        # Serving a term publishes its first record, and with it the rounds before.
+        published = {other for last in self._published for other, _ in lineages.ancestry(last)}
+        # Beyond the guarantee, an election may be wrong about the last round.
+        is_sure = self.is_strict or self._settings.replication != "one"
+        is_forced = record.term >= tip[0] + TERM_GAP
+        needs_one = dropped & published and (len(dropped) > 1 or is_sure or is_forced)
+        return tip if needs_one else None
 
     def on_installed(
         self, store_id: str, record: RoundRecord, states: Mapping[int, FragmentState]
@@ -641,6 +668,7 @@ class Oracle:
         """A published record extends one lineage, and every store that may take over has it."""
         lineages = self.lineages
         newest = self._newest_published
+        self._published.add(key)
         assert lineages.leads_to(key, lineages.tips.get(store_id)), f"{store_id} lacks {key}"
         if newest is None or lineages.leads_to(newest, key):
             self._newest_published = key
@@ -648,7 +676,7 @@ class Oracle:
             assert not self.is_strict, f"{key} and {newest} are published on different lineages"
             self._newest_published = key
         data = self._lease_store.data
-        if not self.is_strict or data.term > key[0]:
+        if not self.is_strict or data.term > key[0] or self._lease_store.has_old_data:
             return
         # The first record of a term adds no tensors, so its parent is as good.
         node = lineages.nodes[key]

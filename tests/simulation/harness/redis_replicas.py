@@ -8,13 +8,17 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from synchronizer_server.membership.memory_server import MemoryLeaseServer
+from tests.simulation.harness.memory_lease import MemoryLeaseServer
 from tests.simulation.harness.network import Network
 
 Snapshot = dict[str, Any]
 """All data of one node."""
 
-_FIELDS: Final = tuple(x.name for x in dataclasses.fields(MemoryLeaseServer) if x.name != "clock")
+_FIELDS: Final = tuple(
+    field.name
+    for field in dataclasses.fields(MemoryLeaseServer)
+    if field.name not in {"clock", "started_at"}
+)
 _STALL_POLL_S: Final = 0.1
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 from decoupled_diloco.recipes import CLASSIC, FAST
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.store import Durability
+from tests.simulation.harness.cold_start import ColdStarts
 from tests.simulation.harness.convergence import StoreLostError, check_convergence, run_until
 from tests.simulation.harness.faults import Faults, Profile
 from tests.simulation.harness.fleet import SimulatedFleet
@@ -33,6 +34,8 @@ _PROFILE_WEIGHTS: Final = {
     Profile.REDIS_FAILOVER: 10,
     Profile.RESTORED_LEASE_STORE: 3,
 }
+
+_SHARE_OF_COLD_STARTS: Final = 0.1
 
 _INTERVAL: Final = ("sync_interval", "num_fragments")
 _SHARE_WITH_RECIPE_INTERVAL: Final = 0.1
@@ -151,6 +154,7 @@ def _draw(
     """Returns a seed's profile, its fleet and its faults."""
     rng = random.Random(seed)
     profile = Profile.LOST_HUB if is_hub_lost else profile_of(seed)
+    needs_standby = profile in {Profile.LOST_HUB, Profile.COLD_START}
     num_synchronizers = 3 if rng.random() < (0.5 if is_hub_lost else 0.2) else 2
     drawn = draw_settings(rng, profile, settings["recipe"])
     if random.Random(f"interval {seed}").random() < _SHARE_WITH_RECIPE_INTERVAL:
@@ -160,7 +164,7 @@ def _draw(
     if has_shards:
         drawn = draw_sharded_settings(rng, drawn)
         num_shards = rng.choice((2, 2, 3))
-        if not is_hub_lost and rng.random() < 0.3:
+        if not needs_standby and rng.random() < 0.3:
             num_synchronizers = 1
     kind = ShardFaults if has_shards else Faults
     sites: tuple[str, ...] = ()
@@ -170,10 +174,10 @@ def _draw(
         sites = rng.choice(_SITES)
         num_relays = rng.choice((1, 1, 2))
         drawn = replace(drawn, num_learners=len(sites), quorum=rng.randint(1, len(sites)))
-        if not is_hub_lost and rng.random() < 0.3:
+        if not needs_standby and rng.random() < 0.3:
             profile = Profile.RELAYS
             drawn = replace(drawn, quarantine_after=1)
-        if not (is_hub_lost or has_shards) and rng.random() < 0.3:
+        if not (needs_standby or has_shards) and rng.random() < 0.3:
             num_synchronizers = 1
     # It has a generator of its own, so that it changes no seed's faults.
     weighting = random.Random(f"weighting {seed}").choice(("paper", "paper", "tokens"))
@@ -189,12 +193,15 @@ def _draw(
         num_relays=num_relays,
         durability=durability,
     )
-    faults = LostHub(fleet, rng) if is_hub_lost else kind(fleet, rng, profile)
-    return profile, fleet, faults
+    if needs_standby:
+        return profile, fleet, (LostHub if is_hub_lost else ColdStarts)(fleet, rng)
+    return profile, fleet, kind(fleet, rng, profile)
 
 
 def profile_of(seed: int) -> Profile:
     """Returns which faults a seed has, unless the hub is lost."""
+    if random.Random(f"cold start {seed}").random() < _SHARE_OF_COLD_STARTS:
+        return Profile.COLD_START
     rng = random.Random(f"profile {seed}")
     return rng.choices(list(_PROFILE_WEIGHTS), list(_PROFILE_WEIGHTS.values()))[0]
 

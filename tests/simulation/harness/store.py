@@ -18,7 +18,7 @@ from synchronizer_server.store.envelope import decode_record
 from synchronizer_server.store.identity import Flags, StoreIdentity
 from synchronizer_server.store.lineage import load_lineage
 from synchronizer_server.store.logs import Cut
-from synchronizer_server.store.paths import StorePaths
+from synchronizer_server.store.paths import StorePaths, listing
 from tests.simulation.harness.lineages import Key
 from tests.simulation.harness.machine import CHECKPOINT_EVERY, Disk, Machine, kind_of
 
@@ -33,7 +33,6 @@ class StoreDisk(Disk):
     Attributes:
         paths: the names in the store.
         rng: draws the store's settings and the times of its checkpoints.
-        num_boots: how often its machine has started.
         on_record: called with the path of each new record, as soon as a restart would find it.
     """
 
@@ -42,7 +41,6 @@ class StoreDisk(Disk):
         self.store_id = store_id
         self.paths = StorePaths(self.root, 0)
         self.rng = random.Random(machine.environment.rng.random())
-        self.num_boots = 1
         self._lost_in_power_cuts: set[Path] = set()
         self.on_record: Callable[[Path], None] | None = None
         identity = {"store_id": store_id, "in_sync": True}
@@ -65,7 +63,6 @@ class StoreDisk(Disk):
         before = self._fragment_files()
         super().cut_power(rng)
         self._lost_in_power_cuts |= before - self._fragment_files()
-        self.num_boots += 1
         self.check(self._check_survivors)
 
     def _fragment_files(self) -> set[Path]:
@@ -204,6 +201,7 @@ class SimulatedStore(DiskStore):
         record = stored.record
         cut = Cut(record, stored.logs, self._files, stored.num_shards)
         if self._term is None:
+            self._check_rescued(oracle.must_rescue(store_id, record))
             oracle.on_installed(store_id, record, self._incoming)
         elif not self._begins_term(record):
             oracle.on_committed(store_id, cut, self._incoming)
@@ -212,6 +210,20 @@ class SimulatedStore(DiskStore):
         oracle.on_logs_changed(() if self._tip is None else self._tip.logs, cut)
         if self._checkpoints and self._rng.random() < 0.3:
             self._finish_checkpoint(self._checkpoints[0])
+
+    def _check_rescued(self, key: Key | None) -> None:
+        """Checks that a snapshot holds a record's rounds, and would survive a power cut."""
+        if key is None:
+            return
+        name = SnapshotName(*key)
+        complete = [manifest.name for manifest in self.snapshots.complete()]
+        assert name in complete, f"the published rounds up to {name} are dropped without a snapshot"
+        files = listing(self._disk.paths.snapshots / str(name))
+        unsynced = [path for path in files if not self._disk.is_durable(path)]
+        assert not unsynced, f"snapshot {name} relies on the unsynced {min(unsynced)}"
+        envelope, states = self.snapshots.read(name, self._run_id)
+        self._oracle.lineages.check_states(envelope.record.versions, states)
+        self._machine.environment.counts["rescues"] += 1
 
     def _check_kept(self, *, is_flushed: bool = False) -> None:
         """Checks the files that the caller relies on from now on, even if no power cut follows."""
@@ -249,8 +261,7 @@ class SimulatedIdentity(StoreIdentity):
 
     def __init__(self, disk: StoreDisk) -> None:
         self._disk = disk
-        defers_sync = disk.machine.environment.durability != "disk"
-        super().__init__(disk.root, defers_sync=defers_sync, boot=f"boot-{disk.num_boots}")
+        super().__init__(disk.root)
 
     def _write(self, flags: Flags) -> None:
         name = "write_identity" if flags.forced_term == self.forced_term else "write_promotion"

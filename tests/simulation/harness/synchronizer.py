@@ -20,7 +20,6 @@ from synchronizer_server.fragments.updates import Update
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership import LeaseStore, Membership
 from synchronizer_server.membership.memory import MemoryMembership
-from synchronizer_server.membership.memory_lease import MemoryLease
 from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election, new_election
 from synchronizer_server.node.node import Node
@@ -34,6 +33,7 @@ from synchronizer_server.shards.syncing import DeferredSync
 from tests.simulation.harness.environment import Environment, observe
 from tests.simulation.harness.lease_store import LeaseStoreClient
 from tests.simulation.harness.machine import Machine, SimulatedRunner
+from tests.simulation.harness.memory_lease import MemoryLease
 from tests.simulation.harness.rpc import CALLER, Server
 from tests.simulation.harness.shard import SimulatedShard
 from tests.simulation.harness.store import SimulatedIdentity, SimulatedStore, StoreDisk
@@ -227,7 +227,6 @@ class SimulatedSynchronizer(Machine):
                 address=self.address,
                 key=_KEY,
                 timeout_s=environment.settings.lease_timeout_s,
-                num_peers=len(self._peers),
             ),
             lease_store=cast("LeaseStore", lease_store),
             identity=self.identity,

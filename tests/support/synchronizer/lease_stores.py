@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
@@ -16,13 +17,12 @@ from synchronizer_server.membership import (
     LeaseView,
     Member,
     Membership,
-    MemoryLease,
-    MemoryLeaseServer,
     MemoryMembership,
     RedisClient,
     RedisLease,
     RedisMembership,
 )
+from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
 from tests.support.synchronizer.redis_server import RedisServer
 
 RUNS = itertools.count()
@@ -116,13 +116,19 @@ def claim_of(lease_store: LeaseStoreFixture, term: int, leader_id: str = "a") ->
 async def take(
     lease: LeaseStore, claim: Claim, *, timeout_s: float = LONG_S, standby_id: str = ""
 ) -> LeaseView:
-    """Acquires the lease, by default with the leader's id as the standby id."""
-    return await lease.acquire(
+    """Acquires the lease, by default with the leader's id as the standby id.
+
+    If the lease store has no state for the run, the candidate wins a survey.
+    """
+    acquire = functools.partial(
+        lease.acquire,
         claim,
         address=f"{claim.leader_id}:1",
         timeout_s=timeout_s,
         standby_id=standby_id or claim.leader_id,
     )
+    view = await acquire()
+    return view if view.in_sync is not None else await acquire(surveyed_term=view.term)
 
 
 async def prolong(

@@ -13,9 +13,10 @@ from typing import NoReturn
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.settings import RunSettings
+from synchronizer_server.core.election import NO_RECORD, Peer, Standing
 from synchronizer_server.election.leadership import Candidate, Leadership
 from synchronizer_server.http.history import History
-from synchronizer_server.membership import MemoryLease, MemoryLeaseServer, MemoryMembership
+from synchronizer_server.membership import MemoryMembership
 from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election
 from synchronizer_server.node.node import Node
@@ -23,6 +24,7 @@ from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.tape.recording import TapeOptions
+from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
 from tests.support.scripted.environment import virtual
 from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.inline_runner import InlineRunner
@@ -46,10 +48,11 @@ class Process:
         runner = InlineRunner()
         candidate = Candidate(
             run_id=run.run_id, leader_id=path.name, store_id=self.identity.store_id,
-            address=UNUSED_ADDRESS, key=KEY, timeout_s=run.lease_timeout_s, num_peers=1,
+            address=UNUSED_ADDRESS, key=KEY, timeout_s=run.lease_timeout_s,
         )  # fmt: skip
         self.leadership = Leadership(
-            candidate, lease_store=lease, ask_peers=self.ask_peers, clock=server.clock,
+            candidate, lease_store=lease, peers=(UNUSED_ADDRESS,), ask_peers=self.ask_peers,
+            clock=server.clock,
             forced_term=self.identity.forced_term, persist_promotion=self.persist_promotion,
         )  # fmt: skip
         self.election = Election(
@@ -67,8 +70,9 @@ class Process:
         )
         self.stopping = asyncio.Event()
 
-    async def ask_peers(self) -> tuple[()]:
-        return ()
+    async def ask_peers(self) -> list[Peer]:
+        """The peer answers, and has no rounds."""
+        return [Peer(address=UNUSED_ADDRESS, position=NO_RECORD, standing=Standing.EMPTY)]
 
     async def persist_promotion(self, term: int) -> None:
         self.identity.set_forced_term(term)
@@ -117,6 +121,9 @@ class LeaseStoreFixture:
         self.tasks.append(asyncio.ensure_future(process.run()))
 
     def names(self, *processes: Process) -> None:
+        """Lists their stores as in sync, as if they had followed a leader that has just died."""
+        for process in processes:
+            process.leadership.core._renewed_at = self.server.clock()
         self.server.term, self.server.in_sync_revision = 4, 17
         self.server.in_sync = frozenset(x.identity.store_id for x in processes)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.membership import MemoryLease
+from tests.simulation.harness.memory_lease import MemoryLease
 from tests.support.synchronizer.fake_learner import make_settings
 
 RUN = make_settings(num_fragments=3, lease_timeout_s=0.4, replication="one")

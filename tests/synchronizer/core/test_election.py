@@ -11,7 +11,7 @@ from decoupled_diloco.errors import Reason
 from synchronizer_server.core.election import (
     AcquireLease,
     AskPeers,
-    Forget,
+    Effect,
     Holder,
     Lead,
     LeaseCore,
@@ -20,19 +20,44 @@ from synchronizer_server.core.election import (
     ReadLease,
     RenewLease,
     Role,
+    Standing,
     StepDown,
     promotion_refusal,
 )
 from tests.support.messages import mentions
 
 TIMEOUT_S = 4.0
+LONG_AGO = -100.0
 ME, OTHER = "me", "other"
 
 
-def make(*, now: float = 0.0, num_peers: int = 1) -> LeaseCore:
-    return LeaseCore(
-        store_id="mine", leader_id=ME, timeout_s=TIMEOUT_S, num_peers=num_peers, now=now
+def started(*, now: float = 0.0, peers: tuple[str, ...] = ("b:1",)) -> LeaseCore:
+    """A process that has just started, and has loaded round 10 of term 1."""
+    core = LeaseCore(
+        store_id="mine", leader_id=ME, timeout_s=TIMEOUT_S, address="a:1", peers=peers, now=now
     )
+    core.on_replica_changed(is_loaded=True, is_intact=True, position=(1, 10))
+    return core
+
+
+def make() -> LeaseCore:
+    """A standby that caught up with a live leader long ago."""
+    core = started(now=LONG_AGO)
+    holder = Holder(term=1, leader_id=OTHER)
+    core.on_lease_read(reading(holder, term=1, in_sync={"mine", "x"}, at=LONG_AGO), LONG_AGO)
+    return core
+
+
+def peer(position: tuple[int, int], address: str = "b:1", **others) -> Peer:
+    return Peer(address=address, position=position, **others)
+
+
+def survey(core: LeaseCore, view: LeaseReading, *peers: Peer, now: float = 50.0) -> list[Effect]:
+    """Waits out any deferral, lets these peers answer, and returns the next poll's effects."""
+    if core.on_lease_read(view, now - TIMEOUT_S) != [AskPeers()]:
+        assert core.on_lease_read(view, now) == [AskPeers()]
+    core.on_peers(peers, now)
+    return core.on_lease_read(view, now)
 
 
 def reading(
@@ -43,12 +68,12 @@ def reading(
 
 
 def leading(term: int = 3, at: float = 0.0) -> LeaseCore:
-    core = make(now=at)
+    core = make()
     core.tick(at)
     core.on_lease_read(reading(term=term - 1, in_sync={"mine"}, at=at), at)
-    assert core.on_lease_read(reading(Holder(term=term, leader_id=ME), term=term, at=at), at) == [
-        Lead(term)
-    ]
+    assert core.on_lease_read(
+        reading(Holder(term=term, leader_id=ME), term=term, in_sync={"mine"}, at=at), at
+    ) == [Lead(term)]
     return core
 
 
@@ -64,26 +89,15 @@ def test_in_sync_store_acquires_at_once_above_every_known_term():
 
 
 def test_term_begun_in_an_empty_store_is_never_requested_again():
-    core = make(num_peers=0)
-    core.on_replica_changed(begun_term=3)
-    core.on_lease_read(reading(), 0.0)
-    core.on_peers([], 0.0)
-    assert core.on_lease_read(reading(), TIMEOUT_S) == [AcquireLease(4)]
-    assert core.on_lease_read(reading(Holder(term=3, leader_id=ME), term=3), TIMEOUT_S) == []
-
-
-def test_store_missing_rounds_never_acquires():
-    core = make()
-    core.on_replica_changed(position=(3, 20))
-    for at in range(100):
-        assert core.on_lease_read(reading(term=4, in_sync={"other-store"}), float(at)) == []
-    assert "is missing published rounds" in core.why_waiting
-    assert core.role is Role.FOLLOWING
+    core = started()
+    core.on_replica_changed(position=(0, 0), begun_term=3)
+    assert survey(core, reading()) == [AcquireLease(4, surveyed_term=0)]
+    assert core.on_lease_read(reading(Holder(term=3, leader_id=ME), term=3), 50.0) == []
 
 
 @pytest.mark.parametrize("has_met_its_leader", [False, True])
 def test_a_lasting_lease_with_another_key_ends_only_a_newcomer(has_met_its_leader):
-    core = make()
+    core = started()
     if has_met_its_leader:
         core.on_claim(Holder(term=1, leader_id=OTHER))
     core.on_foreign_lease(0.0)
@@ -98,14 +112,16 @@ def test_a_lasting_lease_with_another_key_ends_only_a_newcomer(has_met_its_leade
 @pytest.mark.parametrize(
     ("peers", "ends"),
     [
-        ([Peer(position=(0, 0), is_unknown=True)], True),
-        ([Peer(position=(0, 0))], False),
+        ([peer((0, 0), standing=Standing.UNKNOWN)], True),
+        ([peer((0, 0), standing=Standing.LOADING)], False),
         ([], False),
     ],
     ids=["empty too", "still loading", "down"],
 )
 def test_an_empty_store_of_a_known_run_ends_only_if_no_peer_can_lead(peers, ends):
-    core = make()
+    core = started()
+    core.on_replica_changed(position=(0, 0))
+    core.on_lease_read(reading(term=4, in_sync={"other-store"}), -TIMEOUT_S)
     for at in range(100):
         effects = core.on_lease_read(reading(term=4, in_sync={"other-store"}), float(at))
         assert effects == [AskPeers()]
@@ -121,44 +137,11 @@ def test_lease_holder_is_followed():
     assert core.leader == holder
 
 
-def test_empty_lease_store_is_given_one_full_timeout():
-    core = make(num_peers=0)
-    assert core.on_lease_read(reading(), 10.0) == [AskPeers()]
-    core.on_peers([], 10.0)
+def test_leader_gets_one_timeout_to_refill_an_emptied_lease_store():
+    core = make()
+    assert core.on_lease_read(reading(), 10.0) == []
     assert core.on_lease_read(reading(), 10.0 + TIMEOUT_S - 0.01) == []
-    assert core.on_lease_read(reading(), 10.0 + TIMEOUT_S) == [AcquireLease(1)]
-
-
-def test_leader_that_refills_an_emptied_lease_store_in_time_stays():
-    core = make()
-    core.on_lease_read(reading(), 0.0)
-    core.on_lease_read(reading(Holder(term=5, leader_id=OTHER), term=5, in_sync={"mine"}), 1.0)
-    assert core.on_lease_read(reading(), 2.0) == [AskPeers()], (
-        "emptied once more: the wait begins anew"
-    )
-    core.on_peers([], 2.0)
-    assert core.on_lease_read(reading(), 2.0 + TIMEOUT_S - 0.01) == []
-
-
-def test_store_with_more_rounds_goes_first_on_an_emptied_lease_store():
-    core = make()
-    core.on_replica_changed(position=(2, 10))
-    core.on_lease_read(reading(), 0.0)
-    core.on_peers([Peer(position=(2, 11))], 0.0)
-    assert core.on_lease_read(reading(), TIMEOUT_S) == [AskPeers()]
-    core.on_peers([Peer(position=(2, 10))], TIMEOUT_S)
-    assert core.on_lease_read(reading(), TIMEOUT_S) == [AcquireLease(3)]
-
-
-@pytest.mark.parametrize("answers", [False, True])
-def test_lagging_store_waits_for_every_peer_on_an_emptied_lease_store(answers: bool):
-    core = make()
-    core.on_replica_changed(in_sync=False)
-    core.on_replica_changed(position=(2, 10))
-    core.on_lease_read(reading(), 0.0)
-    core.on_peers([Peer(position=(2, 9))] if answers else [], 0.0)
-    expected = [AcquireLease(3)] if answers else [AskPeers()]
-    assert core.on_lease_read(reading(), TIMEOUT_S) == expected
+    assert core.on_lease_read(reading(), 10.0 + TIMEOUT_S) == [AskPeers()]
 
 
 def test_standby_does_not_acquire_while_the_leader_replicates():
@@ -321,7 +304,7 @@ def test_process_that_cannot_begin_defers_to_peers_for_one_timeout():
 
 def test_restarted_leader_lets_its_standby_go_first():
     """It restarts within its own lease, and would otherwise acquire before the standby."""
-    follower, restarted = make(), make()
+    follower, restarted = make(), started()
     dead = Holder(term=3, leader_id=OTHER)
     view = reading(dead, term=3, in_sync={"mine", "other-store"})
     follower.on_lease_read(view, 0.0)
@@ -338,7 +321,7 @@ def test_restarted_leader_lets_its_standby_go_first():
 
 
 def first_acquire_at(core: LeaseCore, lease_ends_at: float) -> float:
-    """Returns when a core first tries to acquire the lease as a dead leader's lease expires."""
+    """Returns when a core first tries to lead as a dead leader's lease expires."""
     while True:
         now = core.wake_at()
         assert core.tick(now) == [ReadLease()]
@@ -347,7 +330,7 @@ def first_acquire_at(core: LeaseCore, lease_ends_at: float) -> float:
             holder=Holder(term=3, leader_id=OTHER) if left_s else None, term=3, asked_at=now,
             in_sync=frozenset({"mine", "other-store"}), remaining_s=left_s,
         )  # fmt: skip
-        if core.on_lease_read(view, now) == [AcquireLease(4)]:
+        if core.on_lease_read(view, now) in ([AcquireLease(4)], [AskPeers()]):
             return now
 
 
@@ -356,7 +339,7 @@ def test_standby_acquires_first_however_long_the_leader_takes_to_restart(stream_
     """The leader may return before its lease expires, just after, or much later."""
     died_at = 10.0
     for renewed_at, follows_from, tenths in product((9.0, 9.5, 9.9), (0.0, 9.9), range(1, 60)):
-        follower, restarted = make(now=follows_from), make(now=died_at + tenths / 10)
+        follower, restarted = started(now=follows_from), started(now=died_at + tenths / 10)
         follower.on_replica_changed(leader_seen_at=died_at if stream_stays_open else None)
         assert first_acquire_at(follower, renewed_at + TIMEOUT_S) <= died_at + TIMEOUT_S
         assert (
@@ -364,90 +347,111 @@ def test_standby_acquires_first_however_long_the_leader_takes_to_restart(stream_
         )
 
 
-@pytest.mark.parametrize(("num_peers", "others"), [(0, {"other-store"}), (1, set())])
-def test_process_that_cannot_begin_retries_if_no_other_can_lead(num_peers: int, others: set[str]):
-    core = make(num_peers=num_peers)
-    core.defer_to_peers("no room", 10.0)
-    assert core.on_lease_read(reading(term=3, in_sync={"mine", *others}), 10.0) == [AcquireLease(4)]
-
-
-def test_grant_records_whether_only_our_store_was_in_sync():
-    for others in (set(), {"other-store"}):
-        core = make()
-        ours = Holder(term=3, leader_id=ME)
-        core.on_lease_read(reading(ours, term=3, in_sync={"mine", *others}), 0.0)
-        assert core.is_alone is not bool(others)
-
-
-def test_clearing_the_in_sync_set_is_retried_until_confirmed():
-    """If the first request is lost, no other store is in sync and none could ever lead."""
-    core = leading(term=3)
-    core.on_replica_changed(may_lead=False)
-    assert core.step_down("the store lost the run", forget=True) == [
-        StepDown("the store lost the run")
-    ]
-    ours = reading(Holder(term=3, leader_id=ME), term=3, in_sync={"mine"})
-    assert core.on_lease_read(ours, 1.0) == [Forget(3)]
-    assert core.on_lease_read(reading(term=3, in_sync={"mine"}), 2.0) == [Forget(3)]
-    assert core.on_lease_read(reading(term=3, in_sync={"mine", "x"}), 3.0) == [], (
-        "another one may lead"
-    )
-    assert core.on_lease_read(reading(term=3, in_sync={"mine"}), 4.0) == [Forget(3)]
-    core.on_in_sync_cleared()
-    assert core.on_lease_read(reading(term=3, in_sync={"mine"}), 5.0) == []
-
-
-def test_in_sync_set_of_a_later_leader_is_not_cleared():
-    core = leading(term=3)
-    core.step_down("the store lost the run", forget=True)
-    assert (
-        core.on_lease_read(reading(Holder(term=4, leader_id=OTHER), term=4, in_sync={"x"}), 1.0)
-        == []
-    )
-    core.on_replica_changed(may_lead=False)
-    assert core.on_lease_read(reading(term=3, in_sync={"mine"}), 2.0) == [], "it is over"
-
-
-def test_releasing_the_lease_does_not_clear_the_in_sync_set():
-    core = leading(term=3)
-    core.step_down("the process stops")
-    core.on_replica_changed(may_lead=False)
-    assert core.on_lease_read(reading(term=3, in_sync={"mine"}), 1.0) == []
-
-
-def after_a_power_cut(in_sync: set[str] | None) -> LeaseCore:
-    """A process of three that has waited out its start, and holds round 10 of term 4."""
-    core = make(num_peers=2)
-    core.on_replica_changed(position=(4, 10), may_have_lost_rounds=True)
-    core.on_lease_read(reading(term=4, in_sync=in_sync), 0.0)
-    return core
-
-
-@pytest.mark.parametrize("in_sync", [{"mine", "x"}, None])
-@pytest.mark.parametrize(
-    ("positions", "effect"),
+every_memory = pytest.mark.parametrize(
+    "view",
     [
-        ([], AskPeers()),
-        ([(4, 9)], AskPeers()),
-        ([(4, 9), (0, 0)], AskPeers()),  # That peer is still loading its store.
-        ([(4, 9), (4, 11)], AskPeers()),
-        ([(4, 9), (4, 10)], AcquireLease(5)),
+        reading(),
+        reading(term=1, in_sync={"mine"}),
+        reading(term=1, in_sync={"mine", "x"}),
+        reading(term=1, in_sync={"x"}),
+    ],
+    ids=["empty", "lists only us", "lists both", "lists the other"],
+)
+
+
+@every_memory
+@pytest.mark.parametrize(
+    "answer",
+    [
+        None,
+        peer((1, 11), "c:1"),
+        peer((2, 5), "c:1"),
+        peer((0, 0), "c:1", standing=Standing.LOADING),
+    ],
+    ids=["silent", "more rounds", "a later term", "loading"],
+)
+def test_a_new_process_waits_for_a_peer_that_may_have_more_rounds(view, answer):
+    core = started(peers=("b:1", "c:1"))
+    answers = [peer((1, 9)), *filter(None, [answer])]
+    assert survey(core, view, *answers) == [AskPeers()]
+    assert mentions(core.why_waiting, "c:1", "`diloco promote --lost-hub --address a:1`")
+    assert "b:1" not in core.why_waiting
+    assert promotion_refusal(core, view, answers, 50.0, has_cut=True) is None
+
+
+@every_memory
+@pytest.mark.parametrize(
+    "answer", [peer((1, 10)), peer((1, 9)), peer((0, 0), standing=Standing.EMPTY)]
+)
+def test_a_new_process_leads_once_no_peer_has_more_rounds(view, answer):
+    assert survey(started(), view, answer) == [AcquireLease(2, surveyed_term=view.term)]
+
+
+def test_a_peer_that_leads_without_the_lease_wins_a_survey():
+    core = started()
+    leads = Holder(term=1, leader_id=OTHER, address="b:1")
+    assert survey(core, reading(), peer((1, 10), leads=leads)) == [AskPeers()]
+    assert core.leader == leads
+
+
+@pytest.mark.parametrize("answer", [peer((0, 0), standing=Standing.UNKNOWN), peer((1, 30))])
+def test_a_store_that_redis_excludes_does_not_lead_past_signs_of_more_rounds(answer):
+    """The listed store may have been replaced, or ours may hold a term that was never served."""
+    core = started()
+    core.on_replica_changed(position=(2, 10))
+    assert survey(core, reading(term=1, in_sync={"x"}), answer) == [AskPeers()]
+    assert mentions(core.why_waiting, "b:1", "diloco promote")
+
+
+def test_a_survey_is_void_once_another_term_has_begun():
+    core = started()
+    core.on_lease_read(reading(term=1, in_sync={"x"}), 0.0)
+    assert core.on_lease_read(reading(term=1, in_sync={"x"}), TIMEOUT_S) == [AskPeers()]
+    core.on_peers([peer((1, 10))], TIMEOUT_S)
+    assert core.on_lease_read(reading(term=2, in_sync={"x"}), 50.0) == [AskPeers()]
+
+
+def test_a_process_neither_leads_nor_reports_a_position_before_its_store_is_loaded():
+    core = make()
+    core.on_replica_changed(is_loaded=False)
+    assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 0.0) == []
+    assert core.standing is Standing.LOADING
+
+
+@pytest.mark.parametrize(
+    ("answers", "effect"),
+    [
+        ([], AcquireLease(1, surveyed_term=0)),
+        ([peer((0, 0), standing=Standing.LOADING)], AskPeers()),
+        ([peer((1, 0))], AskPeers()),
     ],
 )
-def test_after_a_power_cut_every_peer_must_have_no_more_rounds(in_sync, positions, effect):
-    core = after_a_power_cut(in_sync)
-    core.on_peers([Peer(position=x) for x in positions], 1.0)
-    assert core.on_lease_read(reading(term=4, in_sync=in_sync), TIMEOUT_S) == [effect]
+def test_a_new_run_begins_without_its_standby_unless_that_may_hold_a_run(answers, effect):
+    core = started()
+    core.on_replica_changed(position=(0, 0))
+    assert survey(core, reading(), *answers) == [effect]
 
 
-def test_after_a_power_cut_the_only_store_in_sync_needs_no_peer():
-    core = after_a_power_cut({"mine"})
-    assert core.on_lease_read(reading(term=4, in_sync={"mine"}), 1.0) == [AcquireLease(5)]
+@pytest.mark.parametrize(("uptime_s", "effect"), [(1.0, AskPeers()), (500.0, AcquireLease(2))])
+def test_a_standby_trusts_a_promoted_replica_but_no_restarted_redis(uptime_s, effect):
+    view = replace(reading(term=1, in_sync={"mine", "x"}), uptime_s=uptime_s)
+    assert make().on_lease_read(view, 0.0) == [effect]
 
 
-def test_store_that_waits_for_a_peer_after_a_power_cut_may_be_promoted():
-    core, listed = after_a_power_cut({"mine", "x"}), reading(term=4, in_sync={"mine", "x"})
-    assert promotion_refusal(core, listed, [], TIMEOUT_S, has_cut=True) is None
+@pytest.mark.parametrize(("remaining_s", "effect"), [(2.0, AskPeers()), (3.5, AcquireLease(2))])
+def test_only_a_lease_that_was_renewed_after_a_restart_of_redis_is_live(remaining_s, effect):
+    core = make()
+    held = reading(Holder(term=1, leader_id=OTHER), term=1, in_sync={"mine", "x"})
+    core.on_lease_read(replace(held, remaining_s=remaining_s, uptime_s=1.0), 0.0)
+    assert core.on_lease_read(replace(held, holder=None, uptime_s=6.0), 5.0) == [effect]
+
+
+def test_a_live_lease_does_not_vouch_for_a_store_that_deferred_its_syncs():
+    """A power cut may have taken rounds from it."""
+    core = started()
+    core.on_replica_changed(is_intact=False)
+    core.on_lease_read(reading(Holder(term=1, leader_id=OTHER), term=1, in_sync={"mine"}), 0.0)
+    assert core.on_lease_read(reading(term=1, in_sync={"mine"}), TIMEOUT_S) == [AskPeers()]
 
 
 def test_a_leader_that_yields_only_reads_its_lease_and_so_loses_it():

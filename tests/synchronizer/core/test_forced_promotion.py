@@ -22,7 +22,6 @@ from synchronizer_server.core.election import (
     StepDown,
     promotion_refusal,
 )
-from tests.support.messages import mentions
 
 TIMEOUT_S = 4.0
 ME, HUB = "me", "hub"
@@ -32,10 +31,18 @@ HUB_LEADS = Holder(term=2, leader_id=HUB, address="hub:1")
 
 def make(*, forced_term: int = 0) -> LeaseCore:
     core = LeaseCore(
-        store_id="mine", leader_id=ME, timeout_s=TIMEOUT_S, num_peers=1, now=0.0,
-        forced_term=forced_term,
+        store_id="mine", leader_id=ME, timeout_s=TIMEOUT_S, address="far:1", peers=("hub:1",),
+        now=0.0, forced_term=forced_term,
     )  # fmt: skip
-    core.on_replica_changed(position=(2, 10))
+    core.on_replica_changed(position=(2, 10), is_loaded=True)
+    return core
+
+
+def following() -> LeaseCore:
+    """A standby that has caught up with the hub's leader."""
+    core = make()
+    core.on_replica_changed(is_intact=True)
+    core.on_lease_read(reading(HUB_LEADS, term=2, in_sync={"hub", "mine"}), -TIMEOUT_S)
     return core
 
 
@@ -79,7 +86,7 @@ def test_forced_leader_stays_and_asks_peers_while_the_lease_is_not_granted():
     core = promoted()
     assert core.on_no_answer(1.0) == [AskPeers()]
     assert core.on_no_answer(2.0) == [], "one question at a time"
-    core.on_peers([Peer(position=(2, 30), leads=HUB_LEADS)], 2.5)
+    core.on_peers([Peer(address="hub:1", position=(2, 30), leads=HUB_LEADS)], 2.5)
     assert core.on_lease_read(reading(HUB_LEADS, term=2, in_sync={"hub"}), 3.0) == [AskPeers()]
     assert core.is_forced
     assert core.tick(core.wake_at()) == [RenewLease()]
@@ -149,7 +156,7 @@ def test_restarted_process_ignores_a_promotion_that_has_ended(what: str):
         view = reading(term=FORCED + 1, in_sync={"hub"})
     elif what == "a later claim":
         assert core.on_claim(Holder(term=FORCED + 1, leader_id=HUB)) == [PersistPromotion(0)]
-        expected = [AskPeers()]
+        expected = []
     else:
         core.on_replica_changed(begun_term=FORCED + 1)
     assert core.on_lease_read(view, 1.0) == expected
@@ -183,7 +190,7 @@ def test_forced_term_is_not_announced_before_the_store_begins_it():
 
 
 def test_a_term_that_could_not_begin_leaves_nothing():
-    core = make()
+    core = following()
     core.on_claim(HUB_LEADS)
     (keep,) = core.force_promotion(0)
     assert isinstance(keep, PersistPromotion)
@@ -214,43 +221,14 @@ def test_promotion_that_cannot_be_persisted_is_not_led():
 
 def test_store_in_sync_before_a_promotion_asks_peers_instead_of_acquiring():
     """The lease store still lists it, but leading would discard all rounds merged since."""
-    core = make()
+    core = following()
     core.on_claim(Holder(term=FORCED, leader_id="promoted"))
     assert core.on_lease_read(reading(term=2, in_sync={"mine"}), 1.0) == [AskPeers()]
-    assert mentions(core.why_waiting, FORCED, "forced promotion")
     leads = Holder(term=FORCED, leader_id="promoted", address="far:1")
-    core.on_peers([Peer(position=(FORCED, 12), leads=leads)], 2.0)
+    core.on_peers([Peer(address="hub:1", position=(FORCED, 12), leads=leads)], 2.0)
     assert core.leader == leads
     told = reading(term=FORCED, in_sync={"mine"})
     assert core.on_lease_read(told, 9.0) == [AcquireLease(FORCED + 1)], "Redis knows the term"
-
-
-def test_emptied_lease_store_is_not_acquired_after_a_promotion_until_all_peers_answer():
-    core = make()
-    core.on_claim(Holder(term=FORCED, leader_id="promoted"))
-    core.on_lease_read(reading(term=0), 0.0)
-    core.on_peers([], 0.0)
-    assert core.on_lease_read(reading(term=0), TIMEOUT_S) == [AskPeers()]
-
-
-def test_lagging_store_asks_a_leading_peer_again_on_an_emptied_lease_store():
-    """The peer may have been partitioned since its answer, and have merged more."""
-    core = make()
-    core.on_replica_changed(in_sync=False)
-    core.on_replica_changed(position=(FORCED, 10))
-    core.on_lease_read(reading(term=0), 0.0)
-    leads = Holder(term=FORCED, leader_id="promoted", address="far:1")
-    core.on_peers([Peer(position=(FORCED, 10), leads=leads)], 0.0)
-    assert core.on_lease_read(reading(term=0), TIMEOUT_S) == [AskPeers()]
-    assert "a peer leads" in core.why_waiting
-    core.on_peers([], TIMEOUT_S)
-    assert core.on_lease_read(reading(term=0), TIMEOUT_S + 1.0) == [AskPeers()], (
-        "it cannot be asked"
-    )
-    core.on_peers([Peer(position=(FORCED, 10))], TIMEOUT_S + 1.0)
-    assert core.on_lease_read(reading(term=0), TIMEOUT_S + 2.0) == [AcquireLease(FORCED + 1)], (
-        "it leads no more, and has no more"
-    )
 
 
 def test_peers_are_asked_for_the_leader_address_while_the_lease_store_is_down():
@@ -269,8 +247,13 @@ def test_peers_are_asked_for_the_leader_address_while_the_lease_store_is_down():
     [
         (None, [], True, None),
         (None, [], False, Reason.STORE_LOST),
-        (None, [Peer(position=(2, 12))], True, None),
-        (None, [Peer(position=(2, 12), leads=HUB_LEADS)], True, Reason.HUB_ANSWERS),
+        (None, [Peer(address="hub:1", position=(2, 12))], True, None),
+        (
+            None,
+            [Peer(address="hub:1", position=(2, 12), leads=HUB_LEADS)],
+            True,
+            Reason.HUB_ANSWERS,
+        ),
         (reading(HUB_LEADS, term=2, in_sync={"hub", "mine"}), [], True, Reason.HUB_ANSWERS),
         (reading(term=2, in_sync={"hub", "mine"}), [], True, Reason.HUB_ANSWERS),
         (reading(term=2, in_sync={"hub"}), [], True, None),
@@ -279,7 +262,7 @@ def test_peers_are_asked_for_the_leader_address_while_the_lease_store_is_down():
 def test_promotion_is_refused_when_unsafe_or_unnecessary(
     view: LeaseReading | None, peers: list[Peer], has_cut: bool, reason: Reason | None
 ):
-    why = promotion_refusal(make(), view, peers, 1.0, has_cut=has_cut)
+    why = promotion_refusal(following(), view, peers, 1.0, has_cut=has_cut)
     assert (None if why is None else why[0]) == reason
 
 
@@ -297,7 +280,6 @@ def test_promotion_is_refused_while_a_leader_replicates_or_we_lead():
 def test_leader_without_the_lease_may_be_force_promoted():
     """This is its only way to merge again when Redis and the in-sync standby are both lost."""
     core = make()
-    core.on_lease_read(reading(term=2, in_sync={"mine"}), 0.0)
     core.on_lease_read(reading(Holder(term=3, leader_id=ME), term=3, in_sync={"mine"}), 0.0)
     assert promotion_refusal(core, None, [], 9.0 + TIMEOUT_S - 0.1, has_cut=True) is not None
     assert promotion_refusal(core, None, [], 9.0 + TIMEOUT_S, has_cut=True) is None

@@ -23,7 +23,7 @@ from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
-from synchronizer_server.core.election import Holder, Peer
+from synchronizer_server.core.election import Holder
 from synchronizer_server.election.authentication import (
     NONCE_BYTES,
     Handshake,
@@ -260,8 +260,9 @@ async def test_a_peer_that_holds_the_key_is_believed(role: str) -> None:
     async with answering(SwitchedAdmin(board)) as address:
         asking = Asking(address)
         leads = Holder(term=4, leader_id="leader-1", address=address)
-        expected = Peer(position=(4, 9), leads=leads if role == "leading" else None)
-        assert await asking.asker.ask() == [expected]
+        (peer,) = await asking.asker.ask()
+        assert (peer.address, peer.position) == (address, (4, 9))
+        assert peer.leads == (leads if role == "leading" else None)
         assert asking.heard == [(claim, address if role == "leading" else "")]
         assert asking.asker.num_unproven == 0
 

@@ -7,8 +7,8 @@ import asyncio
 from benchmarks.harness.polling import until
 from synchronizer_server.core.election import Role
 from synchronizer_server.election.leadership import Candidate, Leadership
-from synchronizer_server.membership import MemoryLease, MemoryLeaseServer
 from synchronizer_server.membership.lease_base import LeaseView
+from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
 from tests.support.scripted.environment import virtual
 
 KEY = b"a key of sixteen bytes"
@@ -22,11 +22,13 @@ async def no_peers() -> tuple[()]:
 def contender(server: MemoryLeaseServer) -> Leadership:
     candidate = Candidate(
         run_id="run", leader_id="a", store_id="store-a", address="a:1", key=KEY,
-        timeout_s=TIMEOUT_S, num_peers=0,
+        timeout_s=TIMEOUT_S,
     )  # fmt: skip
-    return Leadership(
-        candidate, lease_store=MemoryLease(server), ask_peers=no_peers, clock=server.clock
+    leadership = Leadership(
+        candidate, lease_store=MemoryLease(server), peers=(), ask_peers=no_peers, clock=server.clock
     )
+    leadership.core.on_replica_changed(is_loaded=True)
+    return leadership
 
 
 @virtual

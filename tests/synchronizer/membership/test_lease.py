@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
@@ -253,61 +254,33 @@ async def test_a_write_that_was_held_up_does_not_undo_a_later_one(
     assert await lease.set_in_sync(second, ["a", "c"], revision=1), "numbers begin anew with a term"
 
 
-async def test_a_leader_without_the_rounds_leaves_nothing_behind(
+async def test_the_winner_of_a_survey_replaces_the_in_sync_set_unless_a_term_began_since(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    claim = claim_of(lease_store, 4)
     lease = lease_store.lease()
-    await take(lease, claim)
-    await lease.release(claim_of(lease_store, 3), forget=True)
-    assert (await lease.read()).holder == claim, "somebody else's word changes nothing"
-    await lease.release(claim, forget=True)
-    view = await lease.read()
-    assert (view.holder, view.in_sync) == (None, None), "nothing is known of the run"
-    assert view.term > claim.term, "the next term is above what was held up on its way"
-    late = claim_of(lease_store, view.term, "b")
-    assert (await take(lease, late)).holder is None, "a term is not granted twice"
-    fresh = claim_of(lease_store, view.term + 1, "b")
-    view = await take(lease, fresh)
-    assert (view.holder, view.in_sync) == (fresh, {"b"})
-
-
-async def test_a_leader_without_the_rounds_can_clear_the_state_after_expiry(
-    lease_store: LeaseStoreFixture,
-) -> None:
-    """Its first request may have been lost. Only its store is listed, so no other could lead."""
-    claim = claim_of(lease_store, 4)
-    lease = lease_store.lease()
-    await take(lease, claim)
+    claim = claim_of(lease_store, 9, "b")
+    acquire = functools.partial(
+        lease.acquire, claim, address="b:1", timeout_s=LONG_S, standby_id="b"
+    )
+    assert (await acquire()).holder is None, "an empty lease store vouches for no store"
+    await take(lease, claim_of(lease_store, 4))
+    assert (await acquire(surveyed_term=4)).holder != claim, "the lease is held"
     lease_store.run_out()
-    await lease.release(claim_of(lease_store, 3), forget=True)
-    assert (await lease.read()).term == 4, "not for a term before"
-    await lease.release(claim)
-    assert (await lease.read()).in_sync is not None, "only where it asks for that"
-    await lease.release(claim, forget=True)
-    view = await lease.read()
-    assert (view.holder, view.in_sync, view.term) == (None, None, 5)
-    higher = claim_of(lease_store, 6, "b")
-    await take(lease, higher)
-    await lease.release(claim, forget=True)
-    view = await lease.read()
-    assert (view.holder, view.in_sync) == (higher, {"b"}), "too late: another one leads"
+    assert (await acquire(surveyed_term=3)).holder is None
+    view = await acquire(surveyed_term=4)
+    assert (view.holder, view.in_sync) == (claim, {"b"})
 
 
-async def test_writes_delayed_past_a_forget_change_nothing(
+async def test_a_renewal_corrects_an_in_sync_set_of_an_earlier_revision(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    claim = claim_of(lease_store, 4)
+    """The lease store has restarted with old data of the same term."""
     lease = lease_store.lease()
+    claim = claim_of(lease_store, 4)
     await take(lease, claim)
-    await lease.release(claim, forget=True)
-    left = await lease.read()
-    assert not await lease.set_in_sync(claim, ["a"], revision=1)
-    assert (await prolong(lease, claim, in_sync=("a",))).holder is None
-    assert (await take(lease, claim)).holder is None
-    assert await lease.read() == left
-    higher = claim_of(lease_store, 9, "b")
-    assert (await prolong(lease, higher, in_sync=("b",))).holder == higher, "one of a later term"
+    assert await lease.set_in_sync(claim, ["a", "b"], revision=2)
+    assert (await prolong(lease, claim, in_sync=("a",), revision=2)).in_sync == {"a", "b"}
+    assert (await prolong(lease, claim, in_sync=("a",), revision=3)).in_sync == {"a"}
 
 
 async def test_an_empty_in_sync_set_differs_from_no_state(

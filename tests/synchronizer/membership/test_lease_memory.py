@@ -6,11 +6,8 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.membership import (
-    MemoryLease,
-    MemoryLeaseServer,
-    MemoryMembership,
-)
+from synchronizer_server.membership import MemoryMembership
+from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
 from tests.support.synchronizer.lease_stores import (
     InMemoryBackend,
     claim_of,
@@ -62,7 +59,7 @@ async def test_a_request_whose_answer_is_lost_still_takes_effect() -> None:
     mute, other = LossyLink(MemoryLease(server)), MemoryLease(server)
     mute.link = Reachability.MUTE
     with pytest.raises(DilocoError) as caught:
-        await take(mute, claim_of(BACKEND, 1))
+        await prolong(mute, claim_of(BACKEND, 1))
     assert caught.value.reason is Reason.MEMBERSHIP_UNAVAILABLE
     assert (await other.read()).holder == claim_of(BACKEND, 1)
 

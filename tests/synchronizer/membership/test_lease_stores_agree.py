@@ -37,6 +37,7 @@ sets = st.sets(names).map(tuple)
 incarnations = st.builds(Incarnation, st.integers(1, 3), st.integers(1, 3))
 steps = st.one_of(
     st.tuples(st.just("acquire"), terms, names, names),
+    st.tuples(st.just("survey"), terms, names, st.integers(0, 3)),
     st.tuples(st.just("renew"), terms, names, sets, st.integers(0, 3)),
     st.tuples(st.just("set_in_sync"), terms, names, sets, st.integers(1, 3)),
     st.tuples(st.just("release"), terms, names),
@@ -63,6 +64,11 @@ async def do(
     match step:
         case ("acquire", term, name, standby_id):
             return await take(lease, claim_of(lease_store, term, name), standby_id=standby_id)
+        case ("survey", term, name, surveyed):
+            claim = claim_of(lease_store, term, name)
+            return await lease.acquire(
+                claim, address="a:1", timeout_s=3600.0, standby_id=name, surveyed_term=surveyed
+            )
         case ("renew", term, name, in_sync, revision):
             claim = claim_of(lease_store, term, name)
             return await prolong(lease, claim, in_sync=in_sync, revision=revision)

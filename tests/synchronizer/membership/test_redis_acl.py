@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -23,7 +24,13 @@ from tests.support.synchronizer.lease_stores import (
     prolong,
     take,
 )
-from tests.support.synchronizer.redis_server import RedisServer, running_redis
+from tests.support.synchronizer.redis_server import (
+    RedisServer,
+    find_redis_server,
+    free_port,
+    running_command,
+    running_redis,
+)
 
 USERS = Path(__file__).resolve().parents[3] / "compose/redis/users.acl"
 PASSWORD = "correct horse battery staple"
@@ -80,7 +87,7 @@ async def test_the_user_may_run_all_membership_and_lease_calls(
     assert await membership.expire(LONG_S, 1) == []
     assert await membership.remove("a", incarnation, 1)
     assert [x.learner_id for x in await members_of(membership)] == ["b"]
-    await lease.release(claim, forget=True)
+    await lease.release(claim)
     assert (await lease.read()).holder is None
     await client.aclose()
 
@@ -102,6 +109,26 @@ async def test_the_users_writes_survive_a_restart(tmp_path: Path) -> None:
             view = await lease.read()
             await client.aclose()
         assert (view.term, view.in_sync) == (1, {"a"})
+
+
+@pytest.mark.redis
+@pytest.mark.asyncio
+@pytest.mark.parametrize("rule", ["+info", "-info"])
+async def test_a_restart_resets_the_uptime_even_if_the_user_may_not_ask_for_it(
+    tmp_path: Path, rule: str
+) -> None:
+    port = free_port()
+    command = [find_redis_server(), "--port", str(port), "--bind", "127.0.0.1", "--save", ""]
+    command += ["--user", "default", "on", "nopass", "~*", "+@all", rule]
+    client = RedisClient(f"redis://127.0.0.1:{port}", "run", timeout_s=30.0)
+    lease = RedisLease(client)
+    for _ in range(2):
+        started_at = time.monotonic()
+        with running_command(command, tmp_path, port):
+            first = await lease.read()
+            assert first.uptime_s <= time.monotonic() - started_at
+            assert (await lease.read()).uptime_s > first.uptime_s
+    await client.aclose()
 
 
 @pytest.mark.redis

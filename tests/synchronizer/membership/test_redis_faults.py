@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -206,9 +207,10 @@ async def test_a_timed_out_call_may_take_effect_and_is_safe_to_repeat(
             await take(elsewhere.lease, elsewhere.claim())  # Redis knows the script now
             await slow.lease.read()  # and this one has a connection
             claim = slow.claim(1)
+            acquire = partial(slow.lease.acquire, address="a:1", timeout_s=60.0, standby_id="a")
             line.open.clear()
             with pytest.raises(DilocoError) as caught:
-                await take(slow.lease, claim)
+                await acquire(claim, surveyed_term=0)
             assert caught.value.reason is Reason.MEMBERSHIP_UNAVAILABLE
             assert (await other.lease.read()).holder == claim
             line.open.set()

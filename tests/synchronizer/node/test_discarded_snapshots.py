@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import contextlib
+import re
+import shlex
 import shutil
 import threading
 
 import pytest
+from click.testing import CliRunner
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.restore import list_snapshots
 from learner_client import load_published
+from synchronizer_server.cli import cli
 from synchronizer_server.node import restore
 from synchronizer_server.node.branch import branch_stores, parent_snapshot
 from synchronizer_server.store import DiskStore
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.remote_snapshots import STAGING, RemoteSnapshots
+from synchronizer_server.store.snapshots import DiskSnapshots
 from tests.support.learner.published_kit import StoredRun, tied_model
 from tests.support.synchronizer.store_scenario import RUN
 
@@ -34,7 +39,11 @@ class Run:
                 stored.advance(2).snapshot()
 
     def restore(self, choice, store="store"):
-        return restore.restore_store(self.folder / store, RUN, self.snapshots, choice)
+        """Restores a snapshot, and lets the one that holds the discarded rounds be pruned."""
+        result = restore.restore_store(self.folder / store, RUN, self.snapshots, choice)
+        for marker in self.folder.glob("snapshots/*/never-prune"):
+            marker.unlink()
+        return result
 
     def take_snapshot(self, keep):
         is_url = isinstance(self.snapshots, Url)
@@ -77,7 +86,7 @@ def test_restoring_a_discarded_snapshot_undoes_the_rollback(run, choice):
     assert "an earlier restore had discarded" in run.restore(choice).describe()
     assert run.list_marks() == {"1.2": False, "1.4": False, "2.2": True}
     run.restore("2.2")
-    assert run.list_marks() == {"1.2": False, "1.4": True, "2.2": False}
+    assert run.list_marks().items() >= {"1.2": False, "1.4": True, "2.2": False}.items()
 
 
 def test_pruning_remembers_a_rollback_before_the_last_one(run):
@@ -120,7 +129,14 @@ def test_a_restore_that_cannot_write_marks_holds_and_says_so(run, monkeypatch):
         raise DilocoError(Reason.STORAGE_FAILED, "the folder is read-only")
 
     monkeypatch.setattr(restore, "write_mark", refuse)
+    attempts = [DiskSnapshots.begin_rescue, refuse]
+
+    def begin_rescue(snapshots, cut):
+        return attempts.pop()(snapshots, cut)
+
+    monkeypatch.setattr(DiskSnapshots, "begin_rescue", begin_rescue)
     assert "1.4 remains the latest" in run.restore("1.2").describe()
+    assert load_published(tied_model(), run.folder / "store/snapshots/1.4") == 4
     run.take_snapshot(keep=2)
     assert list(run.list_marks()) == ["1.2", "2.2"]
 
@@ -136,3 +152,28 @@ def test_stores_with_their_own_snapshots_report_those_of_the_most_advanced(tmp_p
     result = restore.restore_stores([tmp_path / "standby", tmp_path / "leader"], RUN, None, "1.2")
     assert result.discarded == (SnapshotName(1, 4),)
     assert not used.exists()
+
+
+@pytest.mark.parametrize("is_url", [False, True])
+def test_a_restore_keeps_the_rounds_that_it_discards_for_good(tmp_path, caplog, is_url):
+    folder = tmp_path / "snapshots"
+    stored = StoredRun(tmp_path / "store", tied_model(), snapshots=folder)
+    with contextlib.closing(stored.store):
+        stored.advance(2).snapshot()
+        stored.advance(5)
+    location = Url(f"file://{folder}") if is_url else folder
+    restore.restore_store(tmp_path / "store", RUN, location, "latest")
+    (command,) = re.findall(r"`diloco-synchronizer (restore .*?)`", caplog.text)
+    kept_in = tmp_path / "store/snapshots" if is_url else folder
+    with contextlib.closing(DiskStore(tmp_path / "store", RUN, snapshots=kept_in)) as store:
+        store.load()
+        store.pin(store.cut())
+        name = SnapshotName(2, 2)
+        manifest = Manifest(
+            name=name, run_id=RUN, group=0, versions=(), participants={}, left_out={}
+        )
+        store.snapshots.keep(manifest, 1)
+    assert [str(each.name) for each in restore.complete_snapshots(kept_in)] == ["1.7", "2.2"]
+    assert load_published(tied_model(), kept_in / "1.7") == 7
+    assert CliRunner().invoke(cli, shlex.split(command)).exit_code == 0
+    assert load_published(tied_model(), tmp_path / "store") == 7

@@ -50,7 +50,7 @@ async def test_a_leader_with_a_full_disk_releases_the_lease_to_another(
     other, _ = lease_store.process("other", run=RUN)
     lease_store.names(full, other)
     lease_store.start(full)
-    await until(lambda: "letting another in-sync store lead first: DISK_FULL" in full.waits[1])
+    await until(lambda: "letting another synchronizer lead first: DISK_FULL" in full.waits[1])
     assert lease_store.server.in_sync == {full.identity.store_id, other.identity.store_id}
     assert lease_store.server.lease is None
     lease_store.start(other)

@@ -14,9 +14,9 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core.election import SPREAD, TERM_GAP, Role
-from synchronizer_server.membership import MemoryLease
 from synchronizer_server.node import promotion
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin
+from tests.simulation.harness.memory_lease import MemoryLease
 from tests.support.synchronizer.node_kit import (
     KEY,
     LeaseStoreFixture,

@@ -166,6 +166,9 @@ async def test_a_restore_is_remembered_and_done_once(tmp_path, snapshots):
     origin, later = await take(1)
     assert origin.run_uid == first.run_uid
     assert (origin.restored_snapshot, origin.restored_term) == (good, 2)
-    assert [str(x.name) for x in complete_snapshots(snapshots)] == [good, later]
+    assert [str(x.name) for x in complete_snapshots(snapshots) if not x.is_discarded()] == [
+        good,
+        later,
+    ]
     for path in (store, tmp_path / "replacement"):
         assert "already restored" in restore_once(path)
