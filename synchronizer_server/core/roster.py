@@ -95,7 +95,6 @@ class Learner:
         recent_tokens: the tokens of its recent reports, of which older ones count less.
         recent_s: the time that those tokens took, seconds.
         transfer_s: usual time from a pull to the staged push, seconds; None before the first.
-        reports_preparing: False if it is silent from a pull until the push's header.
         num_accepted: pushes accepted.
         num_dropped: pushes dropped.
         num_refused: pushes refused.
@@ -134,7 +133,6 @@ class Learner:
     recent_tokens: float = 0.0
     recent_s: float = 0.0
     transfer_s: float | None = None
-    reports_preparing: bool = True
     num_accepted: int = 0
     num_dropped: int = 0
     num_refused: int = 0
