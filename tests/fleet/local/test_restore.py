@@ -105,7 +105,7 @@ def test_restore_gives_all_stores_one_term_and_names_missing_checkpoints(
     files.config.write_text("[fleet]\n")
     for folder in (files.root, files.snapshots):
         listed = CliRunner().invoke(snapshot_command, ["list", str(folder)])
-        assert listed.output == "1.5  a, b  left out: c (left)\n"
+        assert listed.output.splitlines() == [restored, *rescued]
 
 
 def test_lost_stores_are_restored_from_a_url(files: RunFiles, tmp_path: Path) -> None:
