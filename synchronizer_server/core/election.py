@@ -517,7 +517,7 @@ class LeaseCore:
             return self._on_renewed(reading)
         if (resumed := self._resume(reading.term, now)) is not None:
             return resumed
-        if previous is None and reading.in_sync != {self.store_id}:
+        if previous is None and reading.in_sync != frozenset({self.store_id}):
             # Our previous process may have led, and this one may fail the same way.
             self.defer_to_peers("this process has just started", now)
         elif previous is not None and previous.in_sync is not None and reading.in_sync is None:
