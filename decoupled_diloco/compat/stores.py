@@ -7,12 +7,6 @@ from pathlib import Path
 from typing import Any
 
 
-def upgrade_fragment_log(item: dict[str, Any]) -> None:
-    """Turns a fragment's file in a record of release 0.1.0 into a checkpoint with an empty log."""
-    if set(item) == {"term", "global_step", "num_bytes", "sha256"}:
-        item.update(checksum=item.pop("sha256"), log=[])
-
-
 def upgrade_entry_header(facts: Mapping[str, Any]) -> Mapping[str, Any]:
     """Names the rule in a log entry. Up to release 0.8.0, CGAD's numbers had a key of their own."""
     return {**facts, "rule": "cgad", "numbers": facts["adam"]} if "adam" in facts else facts

@@ -1,30 +1,35 @@
-"""The files in a shard's store: checkpoints and log entries of its ranges.
+"""The files of a log: checkpoints and log entries of ranges.
 
     shard-1-of-4.fragment-0003.term-00000001.step-0000000099.checkpoint
     shard-1-of-4.fragment-0003.term-00000001.step-0000000123.entry
 
-A shard writes no round records. Each file is named after the version that it produces, and an entry
-names its base, so the synchronizer's record suffices to find them. A file that no record leads to
-has no effect. The digests in these files cover only the range.
+A synchronizer without shards is shard 0 of 1, whose one range is the whole fragment. Each file is
+named after the version that it produces, and an entry names its base, so the versions in a round
+record suffice to find them. A file that no record leads to has no effect. The digests in these
+files cover only the range.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Container, Iterator
-from contextlib import ExitStack, contextmanager
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from io import BufferedIOBase
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Layout, Range, Share, ranges_of
+from decoupled_diloco.layout import Share
 from decoupled_diloco.outer import FragmentState, OuterStep
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.storage import fragment_files
-from decoupled_diloco.storage.store_format import SHARDED_FORMAT, SHARDS_FOLDER, seal, unseal
+from decoupled_diloco.storage.store_format import SHARDED_FORMAT, seal, unseal
 from decoupled_diloco.values.versions import Version
+
+WHOLE: Final = Share(0, 1)
+"""The share of a synchronizer that holds the fragments itself."""
 
 _NAME: Final = re.compile(
     r"shard-(\d{1,3})-of-(\d{1,3})\.fragment-(\d{4,18})\.term-(\d{8,20})\.step-(\d{10,20})"
@@ -52,6 +57,19 @@ class RangeFile(NamedTuple):
     fragment: int
     position: Position
     is_entry: bool
+
+    @classmethod
+    def of(cls, share: Share, fragment: int, version: Version) -> Self:
+        """Returns the checkpoint of a version. It also names the version if no such file exists."""
+        return cls(share, fragment, Position.of(version), False)
+
+    def checkpoint_at(self, position: Position) -> RangeFile:
+        """Returns the checkpoint of a version of the same range."""
+        return RangeFile(self.share, self.fragment, position, False)
+
+    def entry_at(self, position: Position) -> RangeFile:
+        """Returns the log entry of a version of the same range."""
+        return RangeFile(self.share, self.fragment, position, True)
 
     @property
     def name(self) -> str:
@@ -105,38 +123,34 @@ def encode_checkpoint(file: RangeFile, state: FragmentState) -> list[Payload]:
 
 
 @contextmanager
-def using(file: RangeFile) -> Iterator[None]:
+def using(path: Path | str) -> Iterator[None]:
     """Raises ``STORE_LOST`` if a file is missing, and ``STORE_CORRUPT`` if a reader refuses it."""
     try:
         yield
     except FileNotFoundError:
-        raise DilocoError(Reason.STORE_LOST, f"{file.name} is missing") from None
+        raise DilocoError(Reason.STORE_LOST, f"{path} is missing", path=path) from None
     except MissingOptimizerError:
         raise
     except (ValueError, KeyError, DilocoError) as error:
         if isinstance(error, DilocoError) and error.reason is Reason.STORE_TOO_NEW:
             raise
         why = error.message if isinstance(error, DilocoError) else error
-        raise DilocoError(Reason.STORE_CORRUPT, f"{file.name} is damaged: {why}") from error
+        raise DilocoError(Reason.STORE_CORRUPT, f"{path} is damaged: {why}", path=path) from error
 
 
-def read_base(file: RangeFile, content: BufferedIOBase) -> Position:
-    """Returns the version that a log entry starts from. Call it within `using`."""
-    base = Position.of(fragment_files.read_entry_base(content)[0])
-    if base >= file.position:
-        raise ValueError("it does not build on an earlier version")
-    return base
+def read_facts(checkpoint: RangeFile, content: BufferedIOBase) -> tuple[int, str]:
+    """Reads the size and checksum in a checkpoint's first line. Call it within `using`."""
+    facts = unseal(content.readline(_MAX_LINE_BYTES), (SHARDED_FORMAT,))
+    if facts["name"] != checkpoint.name:
+        raise ValueError(f"it was written as {facts['name']}")
+    return facts["num_bytes"], facts["content_checksum"]
 
 
 def apply_file(file: RangeFile, content: BufferedIOBase, before: Rebuilt | None) -> Rebuilt:
     """Reads a checkpoint, or applies a log entry to ``before``. Call it within `using`."""
     if not file.is_entry:
-        facts = unseal(content.readline(_MAX_LINE_BYTES), (SHARDED_FORMAT,))
-        if facts["name"] != file.name:
-            raise ValueError(f"it was written as {facts['name']}")
-        size = facts["num_bytes"]
-        checksum = facts["content_checksum"]
-        return Rebuilt(file.position, fragment_files.read_checkpoint(content, size, checksum))
+        state = fragment_files.read_checkpoint(content, *read_facts(file, content))
+        return Rebuilt(file.position, state)
     entry = fragment_files.read_entry(content)
     base = Position.of(entry.base)
     if before is None or (before.position, file.position) != (base, Position.of(entry.result)):
@@ -147,92 +161,75 @@ def apply_file(file: RangeFile, content: BufferedIOBase, before: Rebuilt | None)
     return Rebuilt(file.position, state, base, entry.step, update)
 
 
-def files_leading_to(
-    checkpoint: RangeFile,
-    existing: Container[RangeFile],
-    base_of: Callable[[RangeFile], Position],
-    held: Position | None = None,
-) -> list[RangeFile]:
-    """Returns the files that rebuild a version, oldest first.
+class RangeFiles:
+    """Finds the files that rebuild a version, by following each log entry back to its base.
+
+    Its methods block. They raise as `using`, or ``OSError`` for a file that cannot be read.
 
     Args:
-        checkpoint: names the version. The file need not exist.
-        existing: the files of the store.
-        base_of: returns the base of a log entry, or raises as `using`.
-        held: a version in memory, from which the entries may start instead of a checkpoint.
-    """
-    entries: list[RangeFile] = []
-    while checkpoint.position != held:
-        if checkpoint in existing:
-            return [checkpoint, *reversed(entries)]
-        entries.append(checkpoint._replace(is_entry=True))
-        checkpoint = checkpoint._replace(position=base_of(entries[-1]))
-    return entries[::-1]
-
-
-class StoredShards:
-    """Reads whole fragments from a snapshot, or from the shards' stores in ``STORE/shards/``.
-
-    Args:
-        store: the directory of the snapshot or of the synchronizer's store.
-        layout: the run's layout.
-        num_shards: the number of shards that its newest record names.
-
-    Attributes:
-        missing: the shards of which no file was found.
+        folder: where a missing file should have been.
+        paths: the files that exist. Those with other names are ignored.
     """
 
-    def __init__(self, store: Path, layout: Layout, num_shards: int) -> None:
-        self._layout = layout
-        self._num_shards = num_shards
-        paths = sorted([*store.glob("shard-*"), *(store / SHARDS_FOLDER).glob("*/shard-*")])
-        self._paths = {file: path for path in paths if (file := RangeFile.parse(path.name))}
-        found = {file.share for file in self._paths}
-        shares = (Share(shard, num_shards) for shard in range(num_shards))
-        self.missing = [x.shard for x in shares if x not in found and x.num_parameters(layout)]
+    def __init__(self, folder: Path, paths: Iterable[Path]) -> None:
+        self.folder = folder
+        self._index(paths)
 
-    def __len__(self) -> int:
-        return len(self._paths)
+    def _index(self, paths: Iterable[Path]) -> None:
+        ranges: defaultdict[tuple[Share, int], dict[RangeFile, Path]] = defaultdict(dict)
+        for path in paths:
+            if (file := RangeFile.parse(path.name)) is not None:
+                ranges[file.share, file.fragment][file] = path
+        self._ranges = ranges
+        self._bases: dict[RangeFile, Position] = {}
 
-    def open(
-        self, fragment: int, version: Version, stack: ExitStack
-    ) -> Callable[[], FragmentState]:
-        """Opens the files of a version at once, and returns a function that reads them, once.
+    def __contains__(self, file: RangeFile) -> bool:
+        return file in self._ranges[file.share, file.fragment]
 
-        Raises:
-            DilocoError: STORE_LOST or STORE_CORRUPT, also from that function.
+    def paths(self) -> dict[RangeFile, Path]:
+        """Returns all files."""
+        found: dict[RangeFile, Path] = {}
+        for files in list(self._ranges.values()):
+            found.update(files)
+        return found
+
+    def path(self, file: RangeFile) -> Path:
+        """Returns where a file is, or would be."""
+        return self._ranges[file.share, file.fragment].get(file) or self.folder / file.name
+
+    @contextmanager
+    def reading(self, file: RangeFile) -> Iterator[BufferedIOBase]:
+        """Opens a file, within `using`."""
+        path = self.path(file)
+        with using(path), path.open("rb") as content:
+            yield content
+
+    def base_of(self, entry: RangeFile) -> Position:
+        """Returns the version that a log entry starts from."""
+        if (base := self._bases.get(entry)) is None:
+            with self.reading(entry) as content:
+                base = Position.of(fragment_files.read_entry_base(content)[0])
+                if base >= entry.position:
+                    raise ValueError("it does not build on an earlier version")
+            self._bases[entry] = base
+        return base
+
+    def leading_to(self, target: RangeFile, held: Position | None = None) -> list[RangeFile]:
+        """Returns the newest checkpoint that a version builds on, and the log entries after it.
+
+        Args:
+            target: names the version.
+            held: a version in memory, from which the entries may start instead of a checkpoint.
         """
-        opened: list[tuple[Range, list[tuple[RangeFile, BufferedIOBase]]]] = []
-        for part in ranges_of(self._layout, fragment, self._num_shards):
-            share = Share(part.shard, self._num_shards)
-            target = RangeFile(share, fragment, Position.of(version), is_entry=False)
-            files = [target]  # Reported as missing if the version has no log entry either.
-            if target._replace(is_entry=True) in self._paths:
-                files = files_leading_to(target, self._paths, self._base_of)
-            opened.append((part, [(x, stack.enter_context(self._open(x))) for x in files]))
-
-        def read() -> FragmentState:
-            whole = FragmentState.empty(self._layout.fragments[fragment].num_elements)
-            for part, contents in opened:
-                rebuilt = None
-                for file, content in contents:
-                    with using(file):
-                        rebuilt = apply_file(file, content, rebuilt)
-                assert rebuilt is not None, "the first file is a checkpoint"
-                whole.put(part.start, rebuilt.state)
-            if not whole.is_version(version):
-                why = f"the shards' ranges of fragment {fragment} are not version {version}"
-                raise DilocoError(Reason.STORE_CORRUPT, why)
-            return whole
-
-        return read
-
-    def _open(self, file: RangeFile) -> BufferedIOBase:
-        with using(file):
-            if file not in self._paths:
-                raise FileNotFoundError(file.name)
-            return self._paths[file].open("rb")
-
-    def _base_of(self, entry: RangeFile) -> Position:
-        with self._open(entry) as content, using(entry):
-            return read_base(entry, content)
+        existing = self._ranges[target.share, target.fragment]
+        entries: list[RangeFile] = []
+        position = target.position
+        while position != held:
+            if (checkpoint := target.checkpoint_at(position)) in existing:
+                return [checkpoint, *reversed(entries)]
+            if (entry := target.entry_at(position)) not in existing:
+                why = f"neither {self.path(checkpoint)} nor {self.path(entry)} exists"
+                raise DilocoError(Reason.STORE_LOST, why, path=self.path(checkpoint))
+            entries.append(entry)
+            position = self.base_of(entry)
+        return entries[::-1]

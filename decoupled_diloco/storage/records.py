@@ -11,14 +11,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from io import BufferedIOBase
 from pathlib import Path
-from typing import Any, Final, Generic, Literal, NamedTuple, Protocol, Self, TypeVar, get_args
+from typing import Annotated, Any, Final, Generic, Literal, NamedTuple, Protocol, Self, TypeVar
+
+import msgspec
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import MAX_SHARDS
-from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import presence
 from decoupled_diloco.storage import store_format as names
-from decoupled_diloco.storage.fragment_log import FileId, FragmentLog, UnusableFileError
+from decoupled_diloco.storage.named_files import NamedFiles
 from decoupled_diloco.values.versions import Version
 
 logger = logging.getLogger(__name__)
@@ -56,77 +57,51 @@ class StoredRound(Generic[R]):
 
     Attributes:
         record: the round record.
-        logs: the files of each fragment, in order.
         durability: the setting with which it was written.
-        forced: whether it and all files that it names were fsynced before the commit.
-        num_shards: above 1 if that many shards hold the files; ``logs`` is then empty.
+        forced: whether it and the files of its versions were fsynced before the commit.
+        num_shards: the number of shards that hold the fragments; 1 if the synchronizer does.
+        named_files: by fragment, in a record from before the common log; otherwise empty.
     """
 
     record: R
-    logs: tuple[FragmentLog, ...]
     durability: Durability
     forced: bool
     num_shards: int = 1
+    named_files: tuple[NamedFiles, ...] = ()
 
     @classmethod
     def decode(cls, data: bytes, parse_record: Callable[[Any], R]) -> Self:
-        """Validates the bytes of a record file.
+        """Validates the bytes of a record file of any format.
 
         Raises:
             DilocoError: STORE_CORRUPT, STORE_TOO_NEW.
         """
-        content = names.unseal(data, names.RECORD_FORMATS)
-        is_sharded = content["format"] in (names.SHARDED_FORMAT, names.SHARDED_SNAPSHOT_FORMAT)
-        location = "num_shards" if is_sharded else "files"
-        require_keys(content, {"record", "durability", "forced", location})
-        if content["durability"] not in get_args(Durability):
-            raise corrupt(f"durability {content['durability']!r} is not known")
-        if not isinstance(content["forced"], bool):
-            raise corrupt("forced is neither true nor false")
-        num_shards = content.get("num_shards", 1)
-        if is_sharded and not (type(num_shards) is int and 1 < num_shards <= MAX_SHARDS):
-            raise corrupt(f"num_shards is {num_shards!r}")
-        record = parse_record(content["record"])
+        content = names.unseal(data, tuple(range(1, names.RECORD_FORMAT + 1)))
+        try:
+            file = msgspec.convert(content, _RecordFile)
+        except msgspec.ValidationError as error:
+            raise corrupt(str(error)) from error
+        record = parse_record(file.record)
+        if file.files and len(file.files) != len(record.versions):
+            raise corrupt("its files are not those of its versions")
         return cls(
             record=record,
-            logs=() if is_sharded else _logs_from(content["files"], record),
-            durability=content["durability"],
-            forced=content["forced"],
-            num_shards=num_shards,
+            durability=file.durability,
+            forced=file.forced,
+            num_shards=file.num_shards,
+            named_files=file.files,
         )
 
-    def replay(
-        self,
-        fragment: int,
-        path_of: Callable[[FileId], Path],
-        open_path: Callable[[Path], BufferedIOBase] = lambda path: path.open("rb"),
-    ) -> FragmentState:
-        """Rebuilds and verifies a fragment of a round without shards.
 
-        Raises:
-            DilocoError: STORE_CORRUPT or STORE_LOST, with the file's path.
-            OSError: a file cannot be read.
-        """
-        version = self.record.versions[fragment]
-        try:
-            return self.logs[fragment].replay(lambda file: open_path(path_of(file)), version)
-        except UnusableFileError as error:
-            raise _unusable(error.reason, path_of(error.file), error.problem) from error
+class _RecordFile(msgspec.Struct, forbid_unknown_fields=True):
+    """Formats 1 and 2 have ``files``, and formats 3 to 5 have ``num_shards``."""
 
-
-def _logs_from(files: object, record: Round) -> tuple[FragmentLog, ...]:
-    if not isinstance(files, list):
-        raise corrupt("files is not a list")
-    try:
-        logs = tuple(FragmentLog.from_json(*item) for item in enumerate(files))
-    except ValueError as error:
-        raise corrupt(str(error)) from error
-    if len(logs) != len(record.versions) or not all(
-        file.global_step == version.global_step and version.term <= file.term <= record.term
-        for file, version in zip((log.files[-1] for log in logs), record.versions, strict=True)
-    ):
-        raise corrupt("its files are not those of its versions")
-    return logs
+    format: int
+    record: Any
+    durability: Durability
+    forced: bool
+    num_shards: Annotated[int, msgspec.Meta(ge=1, le=MAX_SHARDS)] = 1
+    files: tuple[NamedFiles, ...] = ()
 
 
 def require_keys(content: dict[str, Any], keys: set[str]) -> dict[str, Any]:
@@ -158,7 +133,7 @@ def list_records(group: Path) -> list[RecordFile]:
     """Returns the record files in all terms of a group's directory, oldest first."""
     return sorted(
         RecordFile(int(match[1]), global_step, path)
-        for directory in _listing(group)
+        for directory in listing(group)
         if (match := names.TERM_NAME.fullmatch(directory.name))
         for global_step, path in records_in(directory)
     )
@@ -166,11 +141,12 @@ def list_records(group: Path) -> list[RecordFile]:
 
 def records_in(directory: Path) -> list[tuple[int, Path]]:
     """Returns global step and path of the record files of a term or a snapshot, oldest first."""
-    matches = ((names.RECORD_NAME.fullmatch(path.name), path) for path in _listing(directory))
+    matches = ((names.RECORD_NAME.fullmatch(path.name), path) for path in listing(directory))
     return sorted((int(match[1]), path) for match, path in matches if match)
 
 
-def _listing(directory: Path) -> list[Path]:
+def listing(directory: Path) -> list[Path]:
+    """Returns what a directory holds; nothing if it does not exist."""
     try:
         return list(directory.iterdir())
     except (FileNotFoundError, NotADirectoryError):
@@ -280,4 +256,4 @@ def damaged(path: Path, problem: str) -> DilocoError:
 
 
 def _unusable(reason: Reason, path: Path, problem: str) -> DilocoError:
-    return DilocoError(reason, f"{path} {problem}; restore it from a backup", path=path)
+    return DilocoError(reason, f"{path} {problem}", path=path)

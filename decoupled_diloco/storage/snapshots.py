@@ -13,7 +13,8 @@ from typing import Final, Self
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage import objects, store_format
-from decoupled_diloco.storage.range_files import RangeFile
+from decoupled_diloco.storage.named_files import NAMED_FILE
+from decoupled_diloco.storage.range_files import WHOLE, RangeFile
 from decoupled_diloco.values.urls import Url, path_or_url
 
 MANIFEST: Final = "manifest.json"
@@ -133,9 +134,10 @@ def download_cut(snapshot: Url, directory: Path, *, with_ranges: bool = True) ->
         store_format.POSITIONS_FILE,
         store_format.CURVES_FILE,
     )
-    patterns = (store_format.RECORD_NAME, store_format.FRAGMENT_NAME, store_format.ENTRY_NAME)
+    patterns = (store_format.RECORD_NAME, NAMED_FILE)
     for name in sorted(objects.sizes(snapshot), key=lambda name: name == MANIFEST):
-        is_range = with_ranges and RangeFile.parse(name) is not None
+        file = RangeFile.parse(name)
+        is_range = file is not None and (with_ranges or file.share == WHOLE)
         if is_range or name in fixed or any(pattern.fullmatch(name) for pattern in patterns):
             objects.download(snapshot / name, directory / name)
 

@@ -13,21 +13,19 @@ from decoupled_diloco.layout import Layout, Role, Strategy, TensorSpec, build_la
 from decoupled_diloco.values.canonical import canonical_object
 
 STORE_FORMAT: Final = 1
-"""Format of the run's description, buffers, data positions, manifests, and records without logs."""
+"""Format of the run's description, buffers, data positions and manifests."""
 
 LOG_FORMAT: Final = 2
-"""Format of log entries, and of the record files that can name them."""
+"""Format of log entries."""
 
 SHARDED_FORMAT: Final = 3
-"""Format of record files whose fragments are held by shards, and of the shards' checkpoints."""
+"""Format of the checkpoints of ranges, and of the other files that shards read."""
 
-SHARDED_SNAPSHOT_FORMAT: Final = 4
-"""Format of the record file of a snapshot that shards wrote. It has the keys of format 3."""
+RECORD_FORMAT: Final = 5
+"""Format of record files. `StoredRound.decode` reads the earlier ones too."""
 
 EXPORT_NAMES_KEY: Final = "export_names"
 """Optional key in a run's description: the ``export_names_json`` of its first join."""
-
-RECORD_FORMATS: Final = (STORE_FORMAT, LOG_FORMAT, SHARDED_FORMAT, SHARDED_SNAPSHOT_FORMAT)
 
 STORES_OF_A_RUN: Final = ("store", "store-1")
 RUN_FILE: Final = "run.json"
@@ -36,13 +34,13 @@ POSITIONS_FILE: Final = "positions.json"
 CURVES_FILE: Final = "curves.json"
 RESTORING_FILE: Final = "restoring.json"
 """File of a term that points to a restored snapshot, until the shards have loaded that."""
+LOG_FOLDER: Final = "log"
+"""Folder of a group with the log of a synchronizer without shards."""
 SHARDS_FOLDER: Final = "shards"
 """Folder of a store in which the stores of its shards are looked for."""
 
 TERM_NAME: Final = re.compile(r"term-(\d{8,18})")
 RECORD_NAME: Final = re.compile(r"round-(\d{10,18})\.json")
-FRAGMENT_NAME: Final = re.compile(r"fragment-(\d{4,18})-(\d{10,18})\.safetensors")
-ENTRY_NAME: Final = re.compile(r"gradient-(\d{4,18})-(\d{10,18})\.bin")
 
 _CHECKSUM: Final = "checksum"
 
@@ -60,16 +58,6 @@ def term_name(term: int) -> str:
 def record_name(global_step: int) -> str:
     """Name of the file of a round record."""
     return f"round-{global_step:010d}.json"
-
-
-def fragment_name(fragment: int, global_step: int) -> str:
-    """Name of a fragment's checkpoint."""
-    return f"fragment-{fragment:04d}-{global_step:010d}.safetensors"
-
-
-def entry_name(fragment: int, global_step: int) -> str:
-    """Name of a fragment's log entry."""
-    return f"gradient-{fragment:04d}-{global_step:010d}.bin"
 
 
 def seal(content: Mapping[str, object]) -> bytes:

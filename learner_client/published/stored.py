@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import resource
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -16,13 +16,12 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import records
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.discard_marks import read_marks
 from decoupled_diloco.storage.files import storage_errors
-from decoupled_diloco.storage.range_files import StoredShards
 from decoupled_diloco.storage.records import RecordFile, StoredRound
 from decoupled_diloco.storage.run_identity import description_file, uid_at
 from decoupled_diloco.storage.snapshots import MANIFEST, names_among, pending_restore
@@ -231,14 +230,17 @@ def _open_cut(
     """Rebuilds the fragments one at a time, and keeps their published copies in ``TMPDIR``."""
     home = root if is_snapshot else root / names.group_name(0)
     with ExitStack() as opened:
-        if cut.num_shards > 1:
-            readers = _open_shards(root, run.layout, cut, opened, is_snapshot=is_snapshot)
-        else:
-            readers = _open_logs(home, cut, opened, is_snapshot=is_snapshot)
+        stored = _find_files(root, run.layout, cut, is_snapshot=is_snapshot)
+        fragments = range(run.layout.num_fragments)
+        paths = [path for fragment in fragments for path in stored.paths_of(fragment)]
+        _allow_open_files(len(paths))
+        handles = {path: opened.enter_context(records.open_file(path)) for path in paths}
         buffers = _read_buffers(home / names.BUFFERS_FILE)
         copies = VectorFile()
         files.callback(copies.close)
-        vectors = [copies.add(read().published) for read in readers]
+        vectors = [
+            copies.add(stored.read(fragment, handles.pop).published) for fragment in fragments
+        ]
     return PublishedModel(
         run_id=run.run_id,
         global_step=cut.record.global_step,
@@ -250,29 +252,11 @@ def _open_cut(
     )
 
 
-def _open_logs(
-    home: Path, cut: StoredRound[_Round], opened: ExitStack, *, is_snapshot: bool
-) -> list[Callable[[], FragmentState]]:
-    """Opens the files of a cut, and returns for each fragment a function that rebuilds it."""
-    paths = {
-        file: (home if is_snapshot else home / names.term_name(file.term)) / file.name
-        for log in cut.logs
-        for file in log.files
-    }
-    _allow_open_files(len(paths))
-    handles = {path: opened.enter_context(records.open_file(path)) for path in paths.values()}
-    return [
-        partial(cut.replay, fragment, paths.__getitem__, handles.__getitem__)
-        for fragment in range(len(cut.logs))
-    ]
-
-
-def _open_shards(
-    root: Path, layout: Layout, cut: StoredRound[_Round], opened: ExitStack, *, is_snapshot: bool
-) -> list[Callable[[], FragmentState]]:
-    """Like `_open_logs`, for a cut whose files were written by shards."""
+def _find_files(
+    root: Path, layout: Layout, cut: StoredRound[_Round], *, is_snapshot: bool
+) -> StoredCut:
     snapshot = root if is_snapshot else _restored_snapshot(root, cut.record)
-    stored = StoredShards(snapshot or root, layout, cut.num_shards)
+    stored = StoredCut(snapshot or root, cut, layout)
     if stored.missing and snapshot is None:
         raise UsageError(
             Reason.RUN_NOT_FOUND,
@@ -282,8 +266,7 @@ def _open_shards(
             "synchronizer",
             path=root,
         )
-    _allow_open_files(len(stored))
-    return [stored.open(*item, opened) for item in enumerate(cut.record.versions)]
+    return stored
 
 
 def _restored_snapshot(store: Path, record: _Round) -> Path | None:

@@ -16,7 +16,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
 from synchronizer_server.fragments.merger import log_codec
 from synchronizer_server.merge.flattening import flattened_matrices
-from synchronizer_server.store.logs import CHECKPOINT_EVERY
+from synchronizer_server.store.range_log import CHECKPOINT_EVERY
 
 FP32_BYTES: Final = 4
 

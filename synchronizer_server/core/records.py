@@ -141,7 +141,6 @@ class RoundRecord:
     drains: tuple[DrainRecord, ...] = ()
     accounts: Mapping[str, AccountRecord] = field(default_factory=dict)
     extensions: Extensions = field(default_factory=Extensions)
-    leases: tuple[()] = ()
 
     @property
     def has_leased(self) -> bool:

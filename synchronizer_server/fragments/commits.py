@@ -16,8 +16,8 @@ from synchronizer_server.fragments.merger import Merged, Merger
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import NO_ENTRIES, Entries
+from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.disk import DiskStore
-from synchronizer_server.store.logs import Cut
 
 RecordMaker = Callable[[int, tuple[Version, ...], RoundSummary | None], RoundRecord]
 """(global step, version vector after it, round) -> its record."""

@@ -20,7 +20,7 @@ from synchronizer_server.fragments.updates import Update
 from synchronizer_server.leader.shard_pushes import ShardPushes
 from synchronizer_server.rpc.stripes import WatchStripes
 from synchronizer_server.store.base import RunDescription
-from synchronizer_server.store.logs import Cut
+from synchronizer_server.store.cut import Cut
 
 NO_SHARDS: Final = "a range was sent to a synchronizer without shards"
 

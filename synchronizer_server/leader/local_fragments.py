@@ -33,7 +33,7 @@ from synchronizer_server.leader.fragments import NO_SHARDS, Spawn
 from synchronizer_server.rpc.stripes import WatchStripes
 from synchronizer_server.runner import completed
 from synchronizer_server.store.base import RunDescription
-from synchronizer_server.store.logs import Cut
+from synchronizer_server.store.cut import Cut
 
 logger = logging.getLogger(__name__)
 
@@ -139,6 +139,7 @@ class LocalFragments:
         vector = transfer.vector
         assert vector is not None, "a staged push is decoded"
         state = self._updates.state(fragment)
+        base = base and self._deps.core.state.lineage.own(fragment, base)
         update = None if base is None else update_from(self._updates, fragment, base)
 
         def add() -> None:

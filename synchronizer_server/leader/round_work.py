@@ -185,6 +185,8 @@ class RoundWork:
         reach(FaultPoint.BEFORE_PERSIST)
         began = clock()
         write_tape = None if self._deps.tape is None else self._deps.tape.cut()
+        if (replicas := self._deps.replicas) is not None:
+            self._deps.committer.store.log_limit = replicas.leader.log_limit(step - 1)
         try:
             with self._timings.writing(began):
                 persisted = await self._deps.committer.persist(effect.summary, write_tape)

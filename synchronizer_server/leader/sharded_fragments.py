@@ -53,7 +53,7 @@ from synchronizer_server.runner import completed
 from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
 from synchronizer_server.shards.snapshots import SnapshotTransfer
 from synchronizer_server.store.base import RunDescription
-from synchronizer_server.store.logs import Cut
+from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 
 logger = logging.getLogger(__name__)
@@ -410,7 +410,7 @@ class ShardedFragments:
         self, group: Group, record: RoundRecord, *, lacks_standby: bool = False
     ) -> None:
         replicas = self._deps.replicas
-        log_limit = 0 if replicas is None else replicas.leader.shard_log_limit(record.global_step)
+        log_limit = 0 if replicas is None else replicas.leader.log_limit(record.global_step)
         await group.commit(
             record.versions, self._pinned, lacks_standby=lacks_standby, log_limit=log_limit
         )

@@ -40,7 +40,6 @@ from synchronizer_server.node.restore import (
 )
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.envelope import (
-    Envelope,
     decode_record,
     decode_run,
     encode_manifest,
@@ -169,17 +168,10 @@ def _relabelled(
         accounts={},
         data=dataclasses.replace(envelope.record.data, lost={}, went_back=None),
     )
-    stored = Envelope(
-        record=record,
-        logs=envelope.logs,
-        durability=envelope.durability,
-        forced=envelope.forced,
-        num_shards=envelope.num_shards,
-    )
     manifest = dataclasses.replace(manifest, run_id=run_id, participants={}, left_out={})
     files = {
         RUN_FILE: encode_run(run_id, own),
-        record_file: encode_record(stored, is_snapshot=True),
+        record_file: encode_record(dataclasses.replace(envelope, record=record)),  # type: ignore[arg-type]
         MANIFEST: encode_manifest(manifest),
     }
     return parent, uid_of(run_id, own), files

@@ -42,10 +42,10 @@ from synchronizer_server.core.restored_data import (
     skip_trained,
 )
 from synchronizer_server.store.curves import restore_curves
+from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_record
 from synchronizer_server.store.files import read_if_exists
-from synchronizer_server.store.logs import Cut
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import SNAPSHOTS, StorePaths
 from synchronizer_server.store.positions import Positions, ShardPosition
@@ -261,7 +261,7 @@ def _restore(
     """Restores one store, whose newest cut is ``own``. ``newest`` is the most advanced store's."""
     positions = store.read_positions(manifest.name)
     shards = {} if positions is None else positions.shards
-    cut, _ = store.restore_snapshot(manifest.name)
+    cut = store.restore_snapshot(manifest.name)
     last = None if newest.cut is None else newest.cut.record
     num_ahead = None if skip_data is None else _num_to_skip(skip_data, cut, last)
     first = cut

@@ -30,10 +30,9 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.shard import RangeService, ShardService
 from synchronizer_server.settings import ServerSettings
-from synchronizer_server.shards.folder import ShardFolder
 from synchronizer_server.shards.ranges import Workers
 from synchronizer_server.shards.session import Shard
-from synchronizer_server.shards.store import RangeStore
+from synchronizer_server.shards.store import ShardStore
 from synchronizer_server.tasks import cancel
 
 logger = logging.getLogger(__name__)
@@ -62,29 +61,29 @@ class ShardProcess:
         check_target(settings.address, security)
         _check_advertised(settings.advertise)
         with contextlib.ExitStack() as stack:
-            folder = stack.enter_context(contextlib.closing(ShardFolder(settings.store)))
+            background = ThreadPoolExecutor(1, "checkpoints")
+            files = ShardStore(settings.store, background.submit, settings.checkpoint_every)
+            stack.callback(files.close)  # last, since no thread may write without its lock
             tensors, store, reads, checks = (
                 stack.enter_context(contextlib.closing(ThreadRunner(name)))
                 for name in ("tensors", "store", "reads", "checks")
             )
             snapshots = ThreadRunner("snapshots")
             stack.callback(snapshots.close, WAIT_S)  # object storage must not delay a stop
-            background = stack.enter_context(ThreadPoolExecutor(1, "checkpoints"))
+            stack.enter_context(background)
             self.shard = Shard(
-                RangeStore(folder),
+                files,
                 Workers(
                     tensors=tensors,
                     store=store,
                     reads=reads,
                     snapshots=snapshots,
-                    background=background.submit,
                     checks=checks,
                     scratch=settings.store,
                 ),
                 dial=partial(open_channel, purpose="shard-copy", security=security),
                 dial_extras=partial(ExtraConnections.to, security=security),
                 measure=_Meter(settings).measure,
-                checkpoint_every=settings.checkpoint_every,
                 threads=settings.threads,
             )
             self._ports = Ports(settings, PORT_SIZING, security, refusals, is_shard=True)

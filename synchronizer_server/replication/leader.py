@@ -32,7 +32,6 @@ from synchronizer_server.replication.messages import (
 )
 from synchronizer_server.replication.outbox import Outbox
 from synchronizer_server.replication.shipping import Messages, Shipper
-from synchronizer_server.replication.trail import LogTrail
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
@@ -89,7 +88,6 @@ class ReplicationLeader:
         self._runner = runner
         self._description: RunDescription | None = None
         self._newest: Persisted | None = None
-        self._trail = LogTrail()
         self._damaged: set[int] = set()
         self._buffers: BufferSet | None = None
         self._positions: Positions | None = None
@@ -116,25 +114,19 @@ class ReplicationLeader:
         assert self._description is not None, "describe comes before the first record"
         known = self._newest.fragments if self._newest is not None else {}
         newest = Persisted(cut=persisted.cut, fragments={**known, **persisted.fragments})
-        assert len(newest.fragments) == len(newest.cut.logs), "all fragments are known"
+        assert len(newest.fragments) == len(newest.cut.held), "all fragments are known"
         self._newest = newest
-        self._trail.add(persisted, self._acked_by_all)
         for outbox in self._outboxes.values():
             outbox.offer(persisted)
 
-    @property
-    def _acked_by_all(self) -> int:
-        """The last global step that all connected standbys have; -1 while none is connected."""
-        return min((x.acked_step for x in self._outboxes.values()), default=-1)
-
-    def shard_log_limit(self, global_step: int) -> int:
-        """Returns how much log the shards keep for the standbys, as a multiple of the state's size.
+    def log_limit(self, global_step: int) -> int:
+        """Returns how much log to keep for standbys that lack a round, as a multiple of the state.
 
         A log that is larger than the state is not worth sending, so 1 is enough for an absent
         standby. A standby that is catching up copies one fragment after another, so the logs of the
         later fragments need room to grow meanwhile.
         """
-        if self._acked_by_all >= global_step:
+        if min((x.acked_step for x in self._outboxes.values()), default=-1) >= global_step:
             return 0
         return 2 if self._outboxes else 1
 
@@ -167,7 +159,6 @@ class ReplicationLeader:
         for outbox in self._outboxes.values():
             outbox.close(error)
         self._outboxes.clear()
-        self._trail = LogTrail()
 
     # -- one stream -------------------------------------------------------------------------------
 
@@ -310,7 +301,7 @@ class ReplicationLeader:
             shard_addresses=self._shard_addresses,
         )
         yield describe_run(description=described)
-        shipper = Shipper(self._claim, self._runner, self._known, self._damaged, trail=self._trail)
+        shipper = Shipper(self._claim, self._runner, self._known, self._damaged)
         sent_buffers = None
         sent_files: dict[str, object] = {}
         while not outbox.closed:

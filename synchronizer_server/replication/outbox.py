@@ -14,7 +14,7 @@ from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.store.base import Entries
-from synchronizer_server.store.logs import Cut
+from synchronizer_server.store.cut import Cut
 
 MAX_RECORDS: Final = 4
 """Records that wait for a standby, and records sent that it has not acknowledged."""

@@ -1,10 +1,14 @@
-"""Chooses what a standby needs for a record, and turns it into messages."""
+"""Chooses what a standby needs for a record, and turns it into messages.
+
+A standby that has the record before gets the round's log entry from memory. One that catches up
+gets each fragment in its shortest form: the entries that it lacks, or else the whole state.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import logging
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -12,8 +16,8 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.claims import Claim
-from decoupled_diloco.storage.fragment_files import LogEntry
-from decoupled_diloco.storage.fragment_log import FileId
+from decoupled_diloco.storage.fragment_files import LogEntry, read_entry
+from decoupled_diloco.storage.range_files import Position, RangeFile
 from decoupled_diloco.v1 import replication_pb2 as pb
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.messages import (
@@ -25,9 +29,8 @@ from synchronizer_server.replication.messages import (
     record_message,
 )
 from synchronizer_server.replication.outbox import Shipment
-from synchronizer_server.replication.trail import LogTrail
 from synchronizer_server.runner import Runner
-from synchronizer_server.store.log_policy import max_catch_up_bytes
+from synchronizer_server.store.range_log import Held, state_bytes
 
 logger = logging.getLogger(__name__)
 
@@ -37,10 +40,14 @@ Messages = AsyncGenerator[pb.ReplicateResponse, None]
 
 
 class _Plan(NamedTuple):
-    """How a fragment is sent: as log entries, or as the named vectors of its state."""
+    """How a fragment is sent: as log entries, or as the named vectors of its state.
 
-    entries: tuple[LogEntry | FileId, ...] = ()
+    ``held`` keeps the files of the entries in the store until the last one is sent.
+    """
+
+    entries: Sequence[LogEntry | RangeFile] = ()
     names: tuple[str, ...] = ()
+    held: Held | None = None
 
 
 class Shipper:
@@ -52,7 +59,6 @@ class Shipper:
         newest: returns the newest record with the states of all fragments.
         damaged: the fragments whose files could not be read in this term, shared by all streams.
             They are sent from memory.
-        trail: the log entries that are kept for standbys, up to the newest record.
     """
 
     def __init__(
@@ -61,14 +67,11 @@ class Shipper:
         runner: Runner,
         newest: Callable[[], Persisted],
         damaged: set[int],
-        *,
-        trail: LogTrail,
     ) -> None:
         self._claim = claim
         self._runner = runner
         self._newest = newest
         self._damaged = damaged
-        self._trail = trail
 
     def messages(self, shipment: Shipment) -> Messages:
         """Yields a record and its tensors. Call it right after `Outbox.take`, without awaiting.
@@ -78,17 +81,14 @@ class Shipper:
                 from memory.
         """
         if shipment.held is None:
-            return self._with_log(shipment, LogTrail())
+            return self._messages(shipment)
         newest = self._newest().fragments
         states = {p: newest[p] for p in self._damaged.intersection(shipment.fragments)}
-        return self._with_log(dataclasses.replace(shipment, states=states), self._trail.copy())
+        return self._messages(dataclasses.replace(shipment, states=states))
 
-    async def _with_log(self, shipment: Shipment, trail: LogTrail) -> Messages:
-        """Sends the shortest form of each fragment, and holds only one of them at a time.
-
-        The reference to ``trail`` keeps its files in the store until the last one is sent.
-        """
-        plans = [await self._plan(shipment, p, trail.files(p)) for p in shipment.fragments]
+    async def _messages(self, shipment: Shipment) -> Messages:
+        """Sends the shortest form of each fragment, and holds only one of them at a time."""
+        plans = [await self._plan(shipment, fragment) for fragment in shipment.fragments]
         count = sum(len(plan.entries) + len(plan.names) for plan in plans)
         if shipment.held is not None:
             logger.debug(
@@ -117,16 +117,17 @@ class Shipper:
                 f"the leader cannot read the files of fragment {fragment}; it is sent again",
             ) from error
 
-    async def _plan(self, shipment: Shipment, fragment: int, kept: list[FileId]) -> _Plan:
+    async def _plan(self, shipment: Shipment, fragment: int) -> _Plan:
         if fragment in shipment.entries:
             return _Plan(entries=(shipment.entries[fragment],))
         held = (shipment.held or {}).get(fragment)
         if held is not None and fragment not in self._damaged:
-            most = max_catch_up_bytes(self._newest().fragments[fragment])
-            find = partial(shipment.cut.entries_since, fragment, held, most, kept)
+            cut = shipment.cut
+            most = state_bytes(self._newest().fragments[fragment])
+            find = partial(cut.log.entries_since, cut.target(fragment), Position.of(held), most)
             entries = await self._read(fragment, find)
-            if 0 < len(entries) <= MAX_ENTRIES:
-                return _Plan(entries=entries)
+            if entries is not None and len(entries.files) <= MAX_ENTRIES:
+                return _Plan(entries=entries.files, held=entries)
         state = self._in_memory(shipment, fragment)
         return _Plan(names=TENSOR_NAMES[:1] if state and state.is_fresh else TENSOR_NAMES)
 
@@ -139,9 +140,11 @@ class Shipper:
     async def _jobs(
         self, shipment: Shipment, fragment: int, plan: _Plan
     ) -> list[Callable[[], EncodedTensor]]:
-        def encode(entry: LogEntry | FileId) -> EncodedTensor:
-            read = shipment.cut.entry(entry) if isinstance(entry, FileId) else entry
-            return encode_entry(fragment, read)
+        def encode(entry: LogEntry | RangeFile) -> EncodedTensor:
+            if isinstance(entry, LogEntry):
+                return encode_entry(fragment, entry)
+            with shipment.cut.log.reading(entry) as content:
+                return encode_entry(fragment, read_entry(content))
 
         if plan.entries:
             return [partial(encode, entry) for entry in plan.entries]

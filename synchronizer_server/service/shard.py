@@ -95,7 +95,7 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
         await session.bind()
         async for incoming in receive_files(requests, ranges.share, ranges.num_elements):
             await shard.workers.tensors.submit(partial(_check_checkpoint, ranges, incoming))
-            write = partial(shard.store.write, incoming.file, [incoming.content], None)
+            write = partial(shard.store.write, incoming.file, incoming.content, None)
             await shard.workers.store.submit(write)
             session.num_loaded += 1
         return shard_pb2.WriteResponse()

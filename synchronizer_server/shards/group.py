@@ -466,7 +466,7 @@ class Group:
             versions: the record's versions. Only the versions that are new to the group are sent.
             pinned: an earlier record's versions, which must remain readable.
             lacks_standby: see `Fragments.commit`.
-            log_limit: see `ReplicationLeader.shard_log_limit`.
+            log_limit: see `ReplicationLeader.log_limit`.
         """
         if (deferred := self._deferred) is not None:
             count = self._num_unsynced

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -28,11 +27,10 @@ from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.rebasing import shift_to
 from synchronizer_server.fragments.updates import Update, UpdateHistory, without_values
 from synchronizer_server.runner import Runner
-from synchronizer_server.shards.store import RangeStore
+from synchronizer_server.shards.store import ShardStore
 from synchronizer_server.shards.transfer import Incoming, Outgoing
-from synchronizer_server.store.log_policy import is_checkpoint_due, max_catch_up_bytes
-from synchronizer_server.store.logs import Background
-from synchronizer_server.store.scrubbing import Check, Damage
+from synchronizer_server.store.range_log import state_bytes
+from synchronizer_server.store.scrubbing import Check
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 
 logger = logging.getLogger(__name__)
@@ -52,7 +50,6 @@ class Workers:
         store: writes log entries, and loads versions.
         reads: prepares files for other processes, which must not delay a round.
         snapshots: writes and reads snapshots, which may wait for the network.
-        background: writes checkpoints and removes files.
         checks: runs work on whole states, which may take long; by default ``reads``.
         scratch: the folder of the copies that are kept for readers; None keeps them in memory.
     """
@@ -61,7 +58,6 @@ class Workers:
     store: Runner
     reads: Runner
     snapshots: Runner
-    background: Background
     checks: Runner | None = None
     scratch: Path | None = None
 
@@ -82,7 +78,6 @@ class Ranges:
         store: its files.
         workers: run blocking work.
         num_retained: earlier versions and updates that are kept per fragment.
-        checkpoint_every: merges of a fragment between two of its checkpoints.
 
     Attributes:
         prepared: by fragment, a next version that is logged but not committed.
@@ -93,11 +88,10 @@ class Ranges:
         self,
         layout: Layout,
         share: Share,
-        store: RangeStore,
+        store: ShardStore,
         workers: Workers,
         *,
         num_retained: int,
-        checkpoint_every: int,
     ) -> None:
         self.layout = layout
         self.share = share
@@ -105,9 +99,7 @@ class Ranges:
         self.prepared: dict[int, Merged] = {}
         self._store = store
         self._workers = workers
-        self._checkpoint_every = checkpoint_every
-        self._is_checkpointing = False
-        self._writing = threading.Lock()  # A repair may write the checkpoint that is in flight.
+        self._log = store.log
         self._history = UpdateHistory(num_retained)
         self.kept = KeptCopies(self._history, workers.scratch, workers.long_reads)
         nothing = without_values(_NOT_LOADED)
@@ -136,25 +128,15 @@ class Ranges:
         version = self.version(fragment)
         return version != _NOT_LOADED and Position.of(version) < position
 
-    def _file(self, fragment: int, version: Version, *, is_entry: bool = False) -> RangeFile:
-        return RangeFile(self.share, fragment, Position.of(version), is_entry)
+    def _file(self, fragment: int, version: Version) -> RangeFile:
+        return RangeFile.of(self.share, fragment, version)
 
     # -- the two phases of a commit ---------------------------------------------------------------
 
     async def prepare(self, fragment: int, merged: Merged) -> None:
         """Logs a next version. It has no effect until `load` names it."""
-        entry = merged.entry
-        file = self._file(fragment, merged.update.result, is_entry=entry is not None)
-
-        def write() -> None:
-            # An earlier attempt at this round may have left the other kind of file.
-            self._store.discard(file._replace(is_entry=entry is None))
-            if entry is None:
-                self._store.write(file, encode_checkpoint(file, merged.state), None)
-            else:
-                parts = [entry.header(), entry.step.gradient]
-                self._store.write(file, parts, Position.of(entry.base))
-
+        target = self._file(fragment, merged.update.result)
+        write = partial(self._store.append, target, merged.state, merged.entry)
         self.prepared.pop(fragment, None)
         await self._workers.store.submit(write)
         self.prepared[fragment] = merged
@@ -188,30 +170,17 @@ class Ranges:
 
         The newest log entries stay for a standby, up to ``log_limit`` times the size of the state.
         """
-        version = self.version(fragment)
+        target = self._current(fragment)
         state = self.state(fragment)
-        target = self._file(fragment, version)
-        store = self._store
-        pins = [Position.of(pinned[fragment])] if fragment in pinned else []
-        log_bytes = log_limit * max_catch_up_bytes(state)
+        pin = Position.of(pinned[fragment]) if fragment in pinned else None
+        log = self._log
 
-        def outdate() -> int:
-            if is_durable and (
-                unneeded := store.take_unneeded(target, self.num_retained, pins, log_bytes)
-            ):
-                self._workers.background(partial(store.remove, unneeded))
-            return store.log_length(target)
+        def commit() -> None:
+            if is_durable:
+                log.prune(target, self.num_retained, log_limit, pin)
+            log.checkpoint_if_due(log.hold(target), state, self.layout.num_fragments)
 
-        is_due = is_checkpoint_due(
-            fragment,
-            version.global_step,
-            log_length=await self._workers.store.submit(outdate),
-            num_fragments=self.layout.num_fragments,
-            every=self._checkpoint_every,
-        )
-        if is_due and not self._is_checkpointing:
-            self._is_checkpointing = True
-            self._workers.background(partial(self._checkpoint, target, state))
+        await self._workers.store.submit(commit)
 
     def _held(self, fragment: int, *, before: Version) -> Rebuilt | None:
         """Returns the current version, if there is one and it is older than ``before``."""
@@ -224,7 +193,7 @@ class Ranges:
         target = self._file(fragment, version)
         held = self._held(fragment, before=version)
         try:
-            return await self._workers.store.submit(partial(self._store.rebuild, target, held))
+            return await self._workers.store.submit(partial(self._log.rebuild, target, held))
         except DilocoError as error:
             if copy is None or error.reason not in (Reason.STORE_LOST, Reason.STORE_CORRUPT):
                 raise
@@ -245,7 +214,7 @@ class Ranges:
             async for incoming in files:
                 reach(FaultPoint.MID_REPLICATE)
                 rebuilt = await self._workers.tensors.submit(partial(incoming.apply, rebuilt))
-                write = partial(self._store.write, incoming.file, [incoming.content], rebuilt.base)
+                write = partial(self._store.write, incoming.file, incoming.content, rebuilt.base)
                 await self._workers.store.submit(write)
         if rebuilt is None or rebuilt.position != Position.of(version):
             raise DilocoError(Reason.TRUNCATED, f"version {version} did not arrive")
@@ -276,48 +245,23 @@ class Ranges:
         else:
             self._history.publish(Update.full(update.fragment, version, state.published), state)
 
-    def _checkpoint(self, file: RangeFile, state: FragmentState) -> None:
-        try:
-            with self._writing:
-                self._store.write(file, encode_checkpoint(file, state), None)
-            reach(FaultPoint.AFTER_CHECKPOINT)
-        except DilocoError as error:
-            logger.warning("%s was not written, so the log grows: %s", file.name, error.message)
-        finally:
-            self._is_checkpointing = False
-
     # -- damage -----------------------------------------------------------------------------------
 
     def checks(self) -> Iterator[Check]:
         """Yields the checks of the files behind each current version, for a `Scrubber`."""
         for fragment in range(self.layout.num_fragments):
-            if (version := self.version(fragment)) != _NOT_LOADED:
-                yield partial(self._check, self._file(fragment, version), self.state(fragment))
+            if self.version(fragment) != _NOT_LOADED:
+                current = partial(self._current, fragment)
+                yield partial(self._log.check, current(), self.state(fragment), current)
 
-    def _check(self, target: RangeFile, state: FragmentState) -> Damage | None:
-        file = None
-        try:
-            for file in self._store.files_leading_to(target):
-                self._store.check(file)
-        except DilocoError as error:
-            return Damage(error.message, partial(self._repair, file, target, state))
-        return None
-
-    def _repair(self, damaged: RangeFile | None, target: RangeFile, state: FragmentState) -> bool:
-        """Checkpoints a version, so that neither it nor a later one needs the damaged file."""
-        current = self._file(target.fragment, self.version(target.fragment))
-        with suppress(DilocoError):  # A log that cannot even be followed needs the checkpoint too.
-            if damaged not in self._store.files_leading_to(current):
-                return False
-        with self._writing:
-            self._store.write(target, encode_checkpoint(target, state), None)
-        return True
+    def _current(self, fragment: int) -> RangeFile:
+        return self._file(fragment, self.version(fragment))
 
     # -- earlier versions -------------------------------------------------------------------------
 
     def state_at(self, fragment: int, version: Version) -> FragmentState:
-        """Rebuilds a retained version. It blocks, and raises as `RangeStore`."""
-        return self._store.rebuild(self._file(fragment, version)).state
+        """Rebuilds a retained version. It blocks, and raises as `RangeLog`."""
+        return self._log.rebuild(self._file(fragment, version)).state
 
     def shift_from(
         self, fragment: int, base: Version, *, is_previous: bool
@@ -328,12 +272,12 @@ class Ranges:
         """
         newest = self._history.newest_update(fragment)
         published = self.state(fragment).published
-        target = self._file(fragment, self.version(fragment))
+        target = self._current(fragment)
 
         def read_update() -> Vector:
             if newest is not None:
                 return newest.vector()
-            _, _, _, step, update = self._store.rebuild_with_update(target)
+            _, _, _, step, update = self._log.rebuild_with_update(target)
             assert step is not None, "it comes from an entry"
             assert update is not None, "it comes from an entry"
             return Coded.of(step.update_codec.format, len(published), update)
@@ -364,10 +308,8 @@ class Ranges:
         """Stores its range of a snapshot's fragment as a checkpoint. Raises DilocoError."""
         read = partial(snapshot.read, self.layout, fragment, version, self._range_of(fragment))
         state = await self._workers.snapshots.submit(read)
-        file = self._file(fragment, version)
-        await self._workers.store.submit(
-            lambda: self._store.write(file, encode_checkpoint(file, state), None)
-        )
+        target = self._file(fragment, version)
+        await self._workers.store.submit(partial(self._store.append, target, state, None))
 
     # -- what other processes read ----------------------------------------------------------------
 
@@ -382,20 +324,18 @@ class Ranges:
         """Yields the log entries from ``held`` to a version, or else a checkpoint of it.
 
         Raises:
-            DilocoError: as `RangeStore`, if the version is no longer retained or is damaged.
+            DilocoError: as `RangeLog`, if the version is no longer retained or is damaged.
         """
         self._range_of(fragment)
-        max_bytes = max_catch_up_bytes(self.state(fragment))
+        max_bytes = state_bytes(self.state(fragment))
         target = self._file(fragment, version)
         reads = self._workers.reads
-        entries: list[RangeFile] = []
         if held is not None:
-            find = partial(self._store.entries_since, target, Position.of(held), max_bytes)
-            entries = await reads.submit(find)
-        for file in entries:
-            yield await reads.submit(partial(self._entry, file, self._prepared_at(target)))
-        if entries:
-            return
+            find = partial(self._log.entries_since, target, Position.of(held), max_bytes)
+            if entries := await reads.submit(find):
+                for file in entries.files:
+                    yield await reads.submit(partial(self._entry, file, self._prepared_at(target)))
+                return
         reads = self._workers.long_reads
         if self.version(fragment) == version:
             state = self.state(fragment)
@@ -413,4 +353,5 @@ class Ranges:
         entry = None if merged is None else merged.entry
         if entry is not None and Position.of(entry.result) == file.position:
             return Outgoing.of(file, [entry.header(), entry.step.gradient])
-        return Outgoing.of(file, [self._store.read(file)])
+        with self._log.reading(file) as content:
+            return Outgoing.of(file, [content.read()])

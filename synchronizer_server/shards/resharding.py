@@ -11,7 +11,7 @@ import asyncio
 import dataclasses
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -20,11 +20,10 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import ranges_of
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.range_files import StoredShards
+from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.store_format import SHARDS_FOLDER
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.values.urls import Url
-from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.group import RETRY_S, Group, Shards
@@ -140,9 +139,9 @@ class Resharding:
         await self._describe(group)
         logger.info("moving the run into %d shards", len(group.links))
 
-    async def _end_move(self, group: Group, versions: Sequence[Version]) -> None:
-        await group.load(versions, ())
-        record = dataclasses.replace(self.store.cut().record, versions=tuple(versions))
+    async def _end_move(self, group: Group) -> None:
+        record = self.store.cut().record
+        await group.load(record.versions, ())
         await self.runner.submit(partial(self.store.move_to_shards, record, len(group.links)))
 
     # -- from a snapshot that shards wrote --------------------------------------------------------
@@ -211,14 +210,14 @@ class Resharding:
         versions = self.store.cut().record.versions
         await self._begin_move(group)
         await SnapshotTransfer(group, snapshot, versions, self.runner).restore()
-        await self._end_move(group, versions)
+        await self._end_move(group)
 
     # -- through the synchronizer's store, one fragment at a time ---------------------------------
 
     def _gather(self, wanted: int) -> None:
         cut = self.store.cut()
         layout = layout_from(self.store.read_run(), self.settings)
-        stored = StoredShards(self.path, layout, cut.num_shards)
+        stored = StoredCut(self.path, cut.stored, layout)
         if stored.missing:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
@@ -228,27 +227,19 @@ class Resharding:
                 f"{self.path / SHARDS_FOLDER}",
             )
         logger.info("gathering the run from the stores of %d shards", cut.num_shards)
-
-        def read(fragment: int) -> FragmentState:
-            with ExitStack() as files:
-                return stored.open(fragment, cut.record.versions[fragment], files)()
-
-        self.store.move_from_shards(read)
+        self.store.move_from_shards(stored.read)
         if wanted < cut.num_shards:
             logger.info("the stores of shards that are no longer used may be deleted")
 
     async def _distribute(self, group: Group) -> None:
         cut = self.store.cut()
         runner = self.runner
-        versions = []
         await self._begin_move(group)
         for fragment, version in enumerate(cut.record.versions):
             state = await runner.submit(partial(cut.state, fragment))
-            # Only XXH3 digests can be put together from ranges, and a record may hold others.
-            versions.append(dataclasses.replace(version, digest=await runner.submit(state.digest)))
             await group.write_state(fragment, version, state, runner)
             del state
-        await self._end_move(group, versions)
+        await self._end_move(group)
 
     # -- after a power cut ------------------------------------------------------------------------
 

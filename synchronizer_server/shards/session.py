@@ -49,7 +49,7 @@ from synchronizer_server.shards.exchange import MatrixExchange
 from synchronizer_server.shards.inbox import Inbox
 from synchronizer_server.shards.ranges import Ranges, Workers
 from synchronizer_server.shards.rounds import Rounds
-from synchronizer_server.shards.store import RangeStore
+from synchronizer_server.shards.store import ShardStore
 from synchronizer_server.shards.transfer import Incoming, receive_files, responses_of
 from synchronizer_server.store.scrubbing import Check, Scrubber
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
@@ -78,7 +78,6 @@ class Shard:
         dial: opens a channel to another shard.
         dial_extras: returns extra connections to it. Without it, a copy takes one connection.
         measure: returns the process's address, and its use of the machine.
-        checkpoint_every: merges of a fragment between two of its checkpoints.
         threads: the setting of that name. With 0, the run decides.
 
     Attributes:
@@ -95,13 +94,12 @@ class Shard:
 
     def __init__(
         self,
-        store: RangeStore,
+        store: ShardStore,
         workers: Workers,
         *,
         dial: Callable[[str], grpc.aio.Channel],
         dial_extras: Callable[[str], ExtraConnections] | None = None,
         measure: Callable[[], pb.ShardInfo],
-        checkpoint_every: int,
         threads: int = 1,
     ) -> None:
         self.threads = threads
@@ -118,7 +116,6 @@ class Shard:
         self.dial_extras = dial_extras
         self.stripes = StripedWatches()
         self._measure = measure
-        self._checkpoint_every = checkpoint_every
         self.ranges: Ranges | None = None
         self.run_id = ""
         self.session: Session | None = None
@@ -135,7 +132,7 @@ class Shard:
     def _checks(self) -> Iterator[Check]:
         if self.ranges is not None:
             yield from self.ranges.checks()
-            yield from self.store.checks()
+            yield from self.store.originals.checks()
 
     def info(self) -> pb.ShardInfo:
         """Returns what the shard reports about itself."""
@@ -185,10 +182,7 @@ class Shard:
             return held
         logger.info("this is %s, with %d parameters", share, share.num_parameters(layout))
         self.run_id = settings.run_id
-        every = self._checkpoint_every
-        self.ranges = Ranges(
-            layout, share, self.store, self.workers, num_retained=retained, checkpoint_every=every
-        )
+        self.ranges = Ranges(layout, share, self.store, self.workers, num_retained=retained)
         return self.ranges
 
     async def control(
@@ -364,7 +358,7 @@ class Session(Obeying):
             layout, settings = read_run(description, run.settings_json)
             shard.store.open_run(settings.run_id, layout.fingerprint)
             shard.store.defers_sync = run.defers_sync
-            shard.store.sync()  # the durability may have been another until now
+            shard.store.log.writer.sync()  # the durability may have been another until now
             if not shard.threads:
                 backend.use_threads(threads_for(0, settings))
             if shard.ranges is None:
@@ -395,7 +389,7 @@ class Session(Obeying):
                 reach(FaultPoint.BEFORE_PUBLISH)
             digests = await self._load_all(ranges, versions, order.source)
             if order.syncs:
-                await self._shard.workers.store.submit(store.sync)
+                await self._shard.workers.store.submit(store.log.writer.sync)
             for fragment in versions if is_recorded else ():
                 await ranges.commit(
                     fragment, pinned, is_durable=order.is_committed, log_limit=order.log_limit
@@ -404,8 +398,7 @@ class Session(Obeying):
                 reach(FaultPoint.AFTER_PUBLISH)
             elif order.is_committed:
                 await self.bind()
-                others = store.take_other_shares(self._share)
-                await self._shard.workers.store.submit(partial(store.remove, others))
+                await self._shard.workers.store.submit(partial(store.keep_only, self._share))
                 await self._shard.workers.store.submit(store.check_room)
                 self.has_committed = True
         return pb.ControlResponse(slab_digests=digests)

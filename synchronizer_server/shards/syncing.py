@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from synchronizer_server.store.log_policy import MAX_UNSYNCED_ROUNDS
+from synchronizer_server.store.range_log import MAX_UNSYNCED_ROUNDS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -66,7 +66,7 @@ class Incoming(NamedTuple):
 
     def apply(self, before: Rebuilt | None) -> Rebuilt:
         """See `apply_file`. Raises DilocoError STORE_CORRUPT."""
-        with using(self.file):
+        with using(self.file.name):
             return apply_file(self.file, io.BytesIO(self.content), before)
 
 

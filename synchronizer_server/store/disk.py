@@ -1,4 +1,4 @@
-"""The durable store: one directory per term, files that are never replaced across terms.
+"""A synchronizer's durable store: its round records, and without shards its log.
 
     PATH/run.json                                              the run's description
     PATH/group-000/lock                                        held by the single writer
@@ -6,18 +6,13 @@
     PATH/group-000/positions.json                              the position of each data shard
     PATH/group-000/curves.json                                 training losses and evaluations
     PATH/group-000/first-install/                              there until a standby has a record
+    PATH/group-000/log/                                        the `RangeLog` of shard 0 of 1
     PATH/group-000/term-00000001/round-0000000123.json         round record
-    PATH/group-000/term-00000001/fragment-0003-0000000099.safetensors     checkpoint
-    PATH/group-000/term-00000001/gradient-0003-0000000123.bin             log entry
     PATH/group-000/term-00000001/restoring.json                a snapshot that is yet to be loaded
 
-A record names a checkpoint and the log entries after it for each fragment, so a record with all its
-files is a complete cut of the group. A record file appears only after those files are safe. A crash
-in between leaves files that no record names, which the next commit removes.
-
-A standby's store gets its records by ``install``. Their files go into the directory of the term
-whose leader sent them. An older term's files are therefore never replaced, even if a failover
-discarded their rounds.
+A record names a version of each fragment, and appears only after those versions are safe in a log:
+in the shards' logs, or else in the store's own. A crash in between leaves files that no record
+leads to, which later commits remove.
 
 The durability modes:
 
@@ -42,6 +37,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Final, get_args
 
@@ -51,9 +47,10 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.curve_files import decode_curves, encode_curves
+from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.fragment_files import LogEntry
-from decoupled_diloco.storage.fragment_log import FileId, FragmentLog, UnusableFileError
-from decoupled_diloco.storage.records import read_file
+from decoupled_diloco.storage.range_files import WHOLE, Position, RangeFile
+from decoupled_diloco.storage.records import DAMAGE, read_file
 from decoupled_diloco.storage.snapshots import SnapshotName, pending_restore
 from decoupled_diloco.storage.store_format import RESTORING_FILE
 from decoupled_diloco.values.curves import Curves
@@ -69,8 +66,7 @@ from synchronizer_server.store.base import (
     check_install,
     is_seeded_again,
 )
-from synchronizer_server.store.checking import check_log, holds
-from synchronizer_server.store.disk_files import DiskFiles
+from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.envelope import (
     Durability,
     Envelope,
@@ -79,7 +75,6 @@ from synchronizer_server.store.envelope import (
     encode_run,
 )
 from synchronizer_server.store.files import (
-    Originals,
     WriterLock,
     make_directory,
     read_if_exists,
@@ -89,18 +84,17 @@ from synchronizer_server.store.files import (
     sync_path,
     write_durably,
 )
-from synchronizer_server.store.lineage import load_lineage, newest_num_shards, newest_of
-from synchronizer_server.store.log_policy import MAX_UNSYNCED_ROUNDS
-from synchronizer_server.store.logs import (
-    CHECKPOINT_EVERY,
-    Background,
-    Cut,
-    Logs,
-    checkpoint_id,
-    checkpoint_of,
-)
+from synchronizer_server.store.lineage import load_lineage, newest_num_shards
+from synchronizer_server.store.originals import Originals
 from synchronizer_server.store.paths import StorePaths, listing
 from synchronizer_server.store.positions import Positions
+from synchronizer_server.store.range_log import (
+    CHECKPOINT_EVERY,
+    MAX_UNSYNCED_ROUNDS,
+    Background,
+    Held,
+    RangeLog,
+)
 from synchronizer_server.store.run_file import read_run
 from synchronizer_server.store.scrubbing import Check, Damage
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
@@ -108,7 +102,6 @@ from synchronizer_server.store.snapshots import DiskSnapshots
 
 logger = logging.getLogger(__name__)
 
-_LARGE_BYTES: Final = 1 << 20
 _FALLBACK_RECORDS: Final = MAX_UNSYNCED_ROUNDS + 2
 """Records kept with shards: the last synced one, the unsynced ones, and one being synced."""
 
@@ -146,6 +139,7 @@ class DiskStore:
             no commit uses it.
         originals: the small files that `checks` covers. Other modules add their own files, from the
             store's runner.
+        log_limit: see `RangeLog.prune`. The leader sets it for its standbys, from any thread.
         num_loaded: fragments that it has loaded or moved in. Any thread may read it.
 
     Raises:
@@ -181,29 +175,30 @@ class DiskStore:
         self.snapshots = DiskSnapshots(self._paths, origin)
         self._num_retained = num_retained
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="checkpoints")
-        self._background = background or self._thread.submit
-        self._files = DiskFiles(self._paths)
-        self._logs = Logs(self._files, self._background, checkpoint_every, num_retained)
         self._loaded = False
         self._term: int | None = None
-        self._kept: list[Envelope] = []  # on disk, oldest first; the last one is complete
-        self._unsynced: set[Path] = set()
+        self._kept: list[Cut] = []  # the records on disk, oldest first
+        self._unsynced: set[Path] = set()  # records
         self._written: tuple[Path, ...] = ()  # the tip's files, where this process wrote them
-        self._stored: set[FileId] | None = None  # None until the directories have been swept
+        self._is_swept = False  # whether the terms' directories hold only the kept records
         self._term_began_at = 0  # a global step, as far as this process knows
         self._gone_back = False  # from restore_snapshot until begin_term
         self._restored_buffers: BufferSet | None = None
         self._description: RunDescription | None = None  # valid while the store is loaded
-        # The tip's states, for repairs. Weak, or a standby that catches up would hold two models.
-        self._states = weakref.WeakValueDictionary[int, FragmentState]()
-        self.originals: Originals = {}
+        # Recent states, for repairs. Weak, or a standby that catches up would hold two models.
+        self._states = weakref.WeakValueDictionary[RangeFile, FragmentState]()
+        self.log_limit = 0
         self.num_loaded = 0
         self._curves_lock = threading.Lock()
-        make_directory(self._paths.directory)
+        make_directory(self._paths.log)
         self._lock = WriterLock(self._paths.lock, lambda: bool(self._paths.records()))
+        self.originals = Originals(self._lock)
         try:
             self._discard(list(self._paths.temporary()))
             sync_path(self._paths.directory)  # An earlier process may have died before it did.
+            self._log = RangeLog(
+                self._paths.log, background or self._thread.submit, checkpoint_every
+            )
         except BaseException:
             self._lock.release()
             raise
@@ -221,8 +216,7 @@ class DiskStore:
 
     def _read_run(self) -> RunDescription | None:
         self._description = read_run(self._paths, self._run_id)
-        if (data := read_if_exists(self._paths.run)) is not None:
-            self.originals[self._paths.run] = (data,)
+        self.originals.read(self._paths.run)
         return self._description
 
     def open_run(self, description: RunDescription) -> RunDescription:
@@ -264,14 +258,13 @@ class DiskStore:
                 gone, ``STORAGE_FAILED`` when it cannot be read, ``STORE_REMOVED`` as for
                 ``commit``.
         """
-        loaded = self._load(in_memory=True)
-        return None if loaded is None else (loaded[0], dict(loaded[1]))
+        return self._load(in_memory=True)
 
     def check(self) -> Cut | None:
         """Like `load`, but holds only one fragment in memory at a time, and returns the cut."""
         return self._load(in_memory=False) and self.cut()
 
-    def _load(self, *, in_memory: bool) -> tuple[RoundRecord, Mapping[int, FragmentState]] | None:
+    def _load(self, *, in_memory: bool) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
         self._lock.check()
         self._term = None
         self._kept = []
@@ -279,45 +272,73 @@ class DiskStore:
         self._written = ()
         self._gone_back = False
         self._restored_buffers = None
-        self._stored = None
-        self._logs.start(None)
-        self._states.clear()
+        self._is_swept = False
+        self._unsynced = set()
+        self._log.reload()
         self.read_run()  # reports another run's store, or a missing description, first
-        self._kept, fragments = load_lineage(
+        lineage, fragments = load_lineage(
             self._paths, self._run_id, in_memory=in_memory, on_fragment=self._count_loaded
         )
+        if lineage and lineage[-1].named_files:
+            self._convert(lineage[-1])
+        elif lineage:
+            self._resume(lineage)
         self._loaded = True
-        self._unsynced = set()
         if (tip := self._tip) is None:
             return None
-        self._logs.start(tip)
-        self._states.update(fragments if in_memory else {})
+        self._states.update((tip.target(fragment), x) for fragment, x in fragments.items())
         self._term_began_at = tip.record.global_step
         self._end_first_install()
-        if tip.forced:  # Its writer may have died between naming the record and syncing that name.
-            sync_path(self._paths.term(tip.record.term))
-        else:  # an earlier process may have left it unsynced
-            self._unsynced = {self._record_path(tip.record), *self._fragment_paths(tip)}
         return tip.record, fragments
+
+    def _resume(self, lineage: Sequence[Envelope]) -> None:
+        *older, newest = lineage
+        for envelope in older:
+            with contextlib.suppress(DilocoError):  # It is not needed, and the next sweep takes it.
+                self._kept.append(self._hold(envelope))
+        self._kept.append(self._hold(newest))
+        if newest.forced:  # Its writer may have died between naming the record and syncing that.
+            sync_path(self._paths.term(newest.record.term))
+        else:
+            self._unsynced.add(self._record_path(newest.record))
+            self._log.distrust()
+
+    def _convert(self, old: Envelope) -> None:
+        """Moves the fragments of a store from before release 0.9.0 into the log, once."""
+        logger.warning(
+            "converting %s to this release's format, which earlier releases cannot read", self._root
+        )
+        self._take_in(old, StoredCut(self._root, old).read)
 
     def cut(self) -> Cut:
         """Returns the newest record, whose files stay readable while the result lives."""
-        return self._logs.cut()
+        return self._kept[-1]
+
+    def _hold(self, envelope: Envelope) -> Cut:
+        """Returns the cut of a record. Raises STORE_LOST if the log lacks one of its versions."""
+        versions = enumerate(envelope.record.versions if envelope.num_shards == 1 else ())
+        held = tuple(self._log.hold(RangeFile.of(WHOLE, *version)) for version in versions)
+        return Cut(envelope, self._log, held)
 
     def state_at(self, fragment: int, version: Version) -> FragmentState:
         """Rebuilds a recent version of a fragment from its files. May be called at any time.
 
         Raises:
-            DilocoError: ``STALE_BASE`` if the version is not retained; ``STORE_LOST``,
-                ``STORE_CORRUPT`` or ``STORAGE_FAILED``.
+            DilocoError: ``STALE_BASE`` if the version is not retained; as `RangeLog`.
         """
-        return self._logs.state_at(fragment, version)
+        target = RangeFile.of(WHOLE, fragment, version)
+        if self._log.leads_to(target):
+            state = self._log.rebuild(target).state
+            if state.is_version(version):
+                return state
+        why = f"the store does not hold version {version} of fragment {fragment}"
+        raise DilocoError(Reason.STALE_BASE, why)
 
     def _count_loaded(self) -> None:
         self.num_loaded += 1
 
     @property
-    def _tip(self) -> Envelope | None:
+    def _tip(self) -> Cut | None:
         return self._kept[-1] if self._kept else None
 
     @property
@@ -332,7 +353,7 @@ class DiskStore:
     @property
     def syncs_every_round(self) -> bool:
         """Whether no power cut can have taken rounds from this store. Call `load` first."""
-        return self._tip is None or self._tip.durability == "disk"
+        return self._tip is None or self._tip.stored.durability == "disk"
 
     # -- writing ----------------------------------------------------------------------------------
 
@@ -357,7 +378,7 @@ class DiskStore:
             return
         try:
             if self._gone_back and tip is not None and not self.holds_fragments:
-                self._point_to_snapshot(term, tip)
+                self._point_to_snapshot(term, tip.stored)
             self.commit(record, {})
         except DilocoError:
             self._term = None
@@ -371,10 +392,10 @@ class DiskStore:
         The digest of the entry's result may still change. Nothing counts before the commit, which
         does not depend on this call. It never blocks or raises, and may come from any thread.
         """
-        file = FileId(entry.result.term, fragment, entry.result.global_step, is_entry=True)
-        is_open = any(tip.record.global_step < file.global_step for tip in self._kept[-1:])
-        if self._durability == "disk" and file.term == self._term and is_open:
-            self._files.draft(file, entry)
+        position = Position.of(entry.result)
+        is_open = any(tip.record.global_step < position.global_step for tip in self._kept[-1:])
+        if self._durability == "disk" and position.term == self._term and is_open:
+            self._log.writer.draft(RangeFile(WHOLE, fragment, position, is_entry=True), entry)
 
     def commit(
         self,
@@ -472,61 +493,100 @@ class DiskStore:
         *,
         force: bool,
     ) -> None:
-        """Writes fragments, then the record on top of the tip; removes them if that fails."""
+        """Logs fragments, then writes the record on top of the tip. A failure undoes both."""
         path = self._record_path(record)
         sync = force or self._durability == "disk"
-        before = set(self._logs.created)
+        envelope = self._envelope(record, self._num_shards, forced=sync)
+        writer = self._log.writer
+        held = dict(enumerate(() if self._tip is None else self._tip.held))
+        added: list[RangeFile] = []
         try:
-            with self._files.priority.hold():
+            with writer.urgently():
                 self._discard([path])
-                logs = self._logs.write(record, fragments, entries, sync=sync)
-                envelope = self._envelope(record, logs, self._num_shards, forced=sync)
-                if sync and self._unsynced:  # the older files that it names must be durable too
-                    self._sync_files(self._fragment_paths(envelope))
+                for fragment, state in fragments.items():
+                    held[fragment] = self._append(
+                        record, fragment, state, entries.get(fragment), added, sync=sync
+                    )
+                if sync:  # The earlier entries that the record builds on must be durable too.
+                    writer.sync()
                 with replacing(path, encode_record(envelope), sync=sync):
-                    self._files.wait_for_entries()
+                    writer.wait()
                     if entries or (record.fragment is not None and not self.holds_fragments):
                         reach(FaultPoint.AFTER_LOG)
                 if sync:
                     sync_path(path.parent)
         except DilocoError:
-            self._undo([*map(self._paths.file, self._logs.created - before), path])
-            self._logs.created = before
+            self._undo(path, added)
             raise
         if not sync:
-            self._unsynced.update([path, *map(self._paths.file, self._logs.created - before)])
+            self._unsynced.add(path)
+        self._adopt(Cut(envelope, self._log, tuple(held[x] for x in range(len(held)))), fragments)
+
+    def _append(
+        self,
+        record: RoundRecord,
+        fragment: int,
+        state: FragmentState,
+        entry: LogEntry | None,
+        added: list[RangeFile],
+        *,
+        sync: bool,
+    ) -> Held:
+        """Logs a record's version of a fragment. ``added`` gets the files that are new."""
+        version = record.versions[fragment]
+        target = RangeFile.of(WHOLE, fragment, version)
+        stored = None if self._tip is None else self._tip.record.versions[fragment]
+        if entry is not None and entry.base != stored:
+            entry = None
+        files = [target, target.entry_at(target.position)]
+        if not any(file in self._log for file in files):
+            added.extend(files)
+        elif self._has_other_values(target, version):
+            raise DilocoError(
+                Reason.STORE_CORRUPT,
+                f"the store holds other values for version {version} of fragment {fragment}: term "
+                f"{version.term} has two histories; start this standby with an empty store",
+            )
+        self._log.append(target, state, entry, sync=sync)
+        return self._log.hold(target)
+
+    def _has_other_values(self, target: RangeFile, version: Version) -> bool:
+        """Whether writing a version would change one that the newest record builds on."""
+        files = () if self._tip is None else self._tip.held[target.fragment].files
+        is_needed = any(file.position == target.position for file in files)
+        return is_needed and not self._log.rebuild(target).state.is_version(version)
+
+    def _adopt(self, cut: Cut, fragments: Mapping[int, FragmentState]) -> None:
+        """Makes a record that has been written the tip. Nothing here can fail its commit."""
+        record = cut.record
         if self._tip is None or self._tip.record.term < record.term:
             self._term_began_at = record.global_step
-        self._kept.append(envelope)
-        self._files.discard_drafts(record)
-        self._logs.committed(envelope, fragments)
-        self._states.update(fragments)
-        self._watch(record, logs)
+        self._kept.append(cut)
+        self._log.writer.discard_drafts(Position(record.term, record.global_step))
+        for fragment, state in fragments.items():
+            self._states[cut.target(fragment)] = state
+            self._log.checkpoint_if_due(cut.held[fragment], state, len(cut.held))
+        self._watch(cut)
         try:
             self._end_first_install()
             self._prune()
-        except DilocoError as error:  # the commit stands
-            self._stored = None
+        except DilocoError as error:
+            self._is_swept = False
             logger.warning("old rounds could not be removed yet: %s", error.message)
 
-    def _watch(self, record: RoundRecord, logs: Sequence[FragmentLog]) -> None:
+    def _watch(self, tip: Cut) -> None:
         """Lists the files whose existence the next commit checks, to notice a removed store.
 
         They are this record, all checkpoints, and the log of the fragment that is merged next.
         """
-        following = logs[(record.global_step + 1) % len(logs)].entries if logs else ()
-        watched = (*(log.checkpoint for log in logs), *following)
-        self._written = (self._record_path(record), *map(self._paths.file, watched))
+        logs = tip.held
+        following = logs[(tip.record.global_step + 1) % len(logs)].files[1:] if logs else ()
+        watched = (*(log.files[0] for log in logs), *following)
+        self._written = (self._record_path(tip.record), *map(self._log.path, watched))
 
-    def _envelope(
-        self, record: RoundRecord, logs: Sequence[FragmentLog], num_shards: int, *, forced: bool
-    ) -> Envelope:
+    def _envelope(self, record: RoundRecord, num_shards: int, *, forced: bool) -> Envelope:
         return Envelope(
-            record=record,
-            logs=tuple(logs),
-            durability=self._durability,
-            forced=forced,
-            num_shards=num_shards,
+            record=record, durability=self._durability, forced=forced, num_shards=num_shards
         )
 
     # -- changing the number of shards ------------------------------------------------------------
@@ -542,7 +602,7 @@ class DiskStore:
         Raises:
             DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``. The store holds either record whole.
         """
-        self._replace_tip(self._envelope(record, (), num_shards, forced=True))
+        self._replace_tip(self._envelope(record, num_shards, forced=True))
 
     def move_from_shards(self, read: Callable[[int], FragmentState]) -> None:
         """Rewrites the newest record for a store without shards. ``read`` returns a fragment.
@@ -550,22 +610,35 @@ class DiskStore:
         Raises:
             DilocoError: as `move_to_shards` and ``read``.
         """
-        record = self.cut().record
-        logs = []
-        for fragment in range(len(record.versions)):
-            log, parts = checkpoint_of(checkpoint_id(record, fragment), read(fragment), record)
-            self._files.write(log.checkpoint, parts, sync=True)
-            logs.append(log)
+        self._take_in(self.cut().stored, read)
+
+    def _take_in(self, newest: Envelope, read: Callable[[int], FragmentState]) -> None:
+        """Moves the newest record's fragments into the log, from wherever ``read`` finds them.
+
+        The one step that counts is the atomic replacement of the record. Before it, the new
+        checkpoints have no effect, so an interrupted move just starts again.
+        """
+        self._replace_tip(self._checkpoint_all(newest, read))
+
+    def _checkpoint_all(self, stored: Envelope, read: Callable[[int], FragmentState]) -> Envelope:
+        """Checkpoints a round's fragments, one at a time. Returns the round as the log holds it."""
+        versions = []
+        for fragment, version in enumerate(stored.record.versions):
+            with storage_errors(self._root):
+                state = read(fragment)
+            self._log.append(RangeFile.of(WHOLE, fragment, version), state, None)
+            versions.append(dataclasses.replace(version, digest=state.digest()))
             self._count_loaded()
-        self._replace_tip(self._envelope(record, logs, 1, forced=True))
+            del state  # before the next one is read
+        record = dataclasses.replace(stored.record, versions=tuple(versions))
+        return Envelope(record=record, durability=stored.durability, forced=True)
 
     def _replace_tip(self, envelope: Envelope) -> None:
-        path = self._record_path(envelope.record)
-        write_durably(path, encode_record(envelope))
-        self._kept = [envelope]
+        write_durably(self._record_path(envelope.record), encode_record(envelope))
+        self._kept = [tip := self._hold(envelope)]
         self._unsynced = set()
-        self._logs.start(envelope)
-        self._sweep({path, *self._fragment_paths(envelope)}, keeps_terms=True)
+        self._sweep(keeps_terms=True)
+        self._log.discard(self._log.paths().keys() - {x for log in tip.held for x in log.files})
         self._discard([directory / RESTORING_FILE for _, directory in self._paths.terms()])
 
     def snapshot_to_load(self) -> SnapshotRanges | None:
@@ -583,7 +656,9 @@ class DiskStore:
             self._discard([record.path])
             sync_path(record.path.parent)
         self._discard([directory / RESTORING_FILE for _, directory in self._paths.terms()])
-        self._sweep(set(), keeps_terms=True)
+        self._kept = []
+        self._sweep(keeps_terms=True)
+        self._log.discard(self._log.paths())
         self._loaded = False
 
     def _point_to_snapshot(self, term: int, restored: Envelope) -> None:
@@ -596,7 +671,7 @@ class DiskStore:
     def fallback_records(self) -> list[RoundRecord]:
         """Returns the records that a power cut may have set the shards back to, newest first."""
         tip = self._tip
-        if tip is None or self.holds_fragments or tip.durability == "disk":
+        if tip is None or self.holds_fragments or tip.stored.durability == "disk":
             return []
         # The first record of a term repeats the versions of the one before.
         distinct = {x.record.versions: x.record for x in self._kept}
@@ -629,8 +704,7 @@ class DiskStore:
             DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``, ``STORE_REMOVED``; the old set stays.
         """
         self._check_there()
-        write_durably(self._paths.buffers, *buffers.file_parts())
-        self.originals[self._paths.buffers] = buffers.file_parts()
+        self.originals.write(self._paths.buffers, *buffers.file_parts())
 
     def _discard_buffers(self) -> None:
         self.originals.pop(self._paths.buffers, None)
@@ -672,8 +746,7 @@ class DiskStore:
             write_durably(self.snapshots.positions_path(snapshot), data)
             return
         self._check_there()
-        write_durably(self._paths.positions, data)
-        self.originals[self._paths.positions] = (data,)
+        self.originals.write(self._paths.positions, data)
 
     # -- curves -----------------------------------------------------------------------------------
 
@@ -711,14 +784,10 @@ class DiskStore:
         Raises:
             DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``; nothing of it counts then.
         """
-        record = cut.record
         read_run(self._paths, self._run_id)  # Damage would look like another run's snapshots.
-        envelope = self._envelope(record, cut.logs, cut.num_shards, forced=True)
-        self.snapshots.pin(SnapshotName(record.term, record.global_step), envelope)
+        self.snapshots.pin(cut)
 
-    def restore_snapshot(
-        self, name: SnapshotName
-    ) -> tuple[RoundRecord, Mapping[int, FragmentState]]:
+    def restore_snapshot(self, name: SnapshotName) -> RoundRecord:
         """Resumes from the cut of a snapshot, in place of ``load``.
 
         It takes effect with ``begin_term``; until then nothing has changed. The discarded rounds
@@ -734,48 +803,46 @@ class DiskStore:
         try:
             self.check()
         except DilocoError as error:
-            if error.reason not in {Reason.STORE_CORRUPT, Reason.STORE_LOST}:
+            if error.reason not in DAMAGE:
                 raise
             logger.warning("the rounds after snapshot %s are damaged: %s", name, error.message)
-        self.snapshots.put_back(name, envelope)
-        self._read_run()  # An empty store has just received the snapshot's description.
+        self.snapshots.put_back_run(name)
+        self._read_run()
+        if envelope.num_shards == 1:
+            envelope = self._checkpoint_all(envelope, fragments.read)
         self._kept = [kept for kept in self._kept if kept.record != envelope.record]
-        self._kept.append(envelope)
-        self._logs.start(envelope)
+        self._kept.append(self._hold(envelope))
         self._loaded = self._gone_back = True
         self._restored_buffers = buffers
-        return envelope.record, fragments
+        return envelope.record
 
     # -- damage -----------------------------------------------------------------------------------
 
     def checks(self) -> Iterator[Check]:
         """Yields the checks of all files that a restart needs, for a `Scrubber`."""
         for tip in self._kept[-1:] if self._loaded else ():
-            yield from (partial(self._check_fragment, x) for x in range(len(tip.logs)))
+            yield from (partial(self._check_fragment, x) for x in range(len(tip.held)))
             yield self._check_record
-            yield from (partial(self._check_original, path) for path in list(self.originals))
+            yield from self.originals.checks()
 
     def _check_fragment(self, fragment: int) -> Damage | None:
-        try:
-            for tip in self._kept[-1:]:
-                for log in tip.logs[fragment : fragment + 1]:
-                    check_log(log, self._files.open)
-        except UnusableFileError as error:
-            problem = f"{self._paths.file(error.file)} {error.problem}"
-            return Damage(problem, partial(self._repair_fragment, error.file))
+        for tip in self._kept[-1:]:
+            target = tip.target(fragment)
+            state = self._states.get(target)
+            if damage := self._log.check(target, state, lambda: self.cut().target(fragment)):
+                return Damage(damage.problem, partial(self._repair_fragment, fragment, damage))
         return None
 
-    def _repair_fragment(self, file: FileId) -> bool:
-        """Replaces a fragment's whole log by a checkpoint, since old entries are not in memory."""
-        if (tip := self._tip) is None or not any(file in log.files for log in tip.logs):
-            return False
+    def _repair_fragment(self, fragment: int, damage: Damage) -> bool:
         self._lock.check()
-        if (state := self._states.get(file.fragment)) is None:
-            raise DilocoError(Reason.STORE_CORRUPT, "its fragment is being replaced in memory")
-        self._thread.submit(lambda: None).result()  # It may be writing the same checkpoint.
-        logs = self._logs.write_checkpoint(file.fragment, state)
-        self._unsynced.difference_update(map(self._paths.file, tip.logs[file.fragment].files))
-        self._rewrite_tip(logs)
+        if not (self._loaded and damage.repair()):
+            return False
+        # The next commit must not look for the file that the repair has made needless.
+        tip = self.cut()
+        held = list(tip.held)
+        held[fragment] = self._log.hold(tip.target(fragment))
+        self._kept[-1] = dataclasses.replace(tip, held=tuple(held))
+        self._watch(self._kept[-1])
         return True
 
     def _check_record(self) -> Damage | None:
@@ -784,35 +851,15 @@ class DiskStore:
             try:
                 decode_record(read_if_exists(path) or b"")
             except DilocoError:
-                return Damage(f"{path} is damaged or missing", partial(self._repair_record, tip))
+                repair = partial(self._repair_record, tip.stored)
+                return Damage(f"{path} is damaged or missing", repair)
         return None
 
     def _repair_record(self, damaged: Envelope) -> bool:
-        if damaged is not self._tip or not self._loaded:
+        if not self._loaded or damaged is not self.cut().stored:
             return False
         self._lock.check()
-        self._rewrite_tip(damaged.logs)
-        return True
-
-    def _rewrite_tip(self, logs: Sequence[FragmentLog]) -> None:
-        """Stores the newest record again. It is as durable as before, and so are the files."""
-        envelope = dataclasses.replace(self._kept[-1], logs=tuple(logs))
-        write_durably(self._record_path(envelope.record), encode_record(envelope))
-        self._kept[-1] = envelope
-        self._logs.replace(envelope)
-        self._watch(envelope.record, logs)
-
-    def _check_original(self, path: Path) -> Damage | None:
-        with contextlib.suppress(OSError), path.open("rb") as content:
-            if holds(content, *self.originals.get(path, ())):
-                return None
-        return Damage(f"{path} is damaged or missing", partial(self._repair_original, path))
-
-    def _repair_original(self, path: Path) -> bool:
-        if path not in self.originals or self._check_original(path) is None:
-            return False
-        self._lock.check()
-        write_durably(path, *self.originals[path])
+        write_durably(self._record_path(damaged.record), encode_record(damaged))
         return True
 
     # -- writing, in parts ------------------------------------------------------------------------
@@ -828,13 +875,11 @@ class DiskStore:
 
     def sync(self) -> None:
         """Syncs the newest record and its files. Raises DilocoError STORAGE_FAILED."""
-        if self._kept:
-            newest = self._kept[-1]
-            self._sync_files({self._record_path(newest.record), *self._fragment_paths(newest)})
+        self._sync(self._kept[-1:])
 
-    def _sync_files(self, paths: set[Path]) -> None:
-        """Syncs any of these files that have not been synced yet."""
-        due = paths & self._unsynced
+    def _sync(self, cuts: Sequence[Cut]) -> None:
+        self._log.writer.sync()
+        due = self._unsynced & {self._record_path(cut.record) for cut in cuts}
         sync_all(due)
         self._unsynced -= due
 
@@ -844,13 +889,14 @@ class DiskStore:
             with storage_errors(path):
                 path.unlink(missing_ok=True)
 
-    def _undo(self, written: list[Path]) -> None:
-        """Removes the files of a failed commit if it can; the next commit does the rest."""
-        self._stored = None
+    def _undo(self, record: Path, added: Sequence[RangeFile]) -> None:
+        """Removes the files of a failed commit if it can; later commits do the rest."""
+        self._is_swept = False
         with contextlib.suppress(DilocoError):  # the caller reports the first error
-            self._files.wait_for_entries()
+            self._log.writer.wait()
         try:
-            self._discard(written)
+            self._discard([record])
+            self._log.discard(added)
         except DilocoError as error:
             logger.warning(
                 "the files of a failed round could not be removed yet: %s", error.message
@@ -861,7 +907,7 @@ class DiskStore:
         self._term = None
         self._loaded = False
         self._thread.shutdown()  # a checkpoint must not be written without the lock
-        self._files.close()
+        self._log.writer.close()
         self._lock.release()
 
     # -- retention --------------------------------------------------------------------------------
@@ -869,7 +915,7 @@ class DiskStore:
     def _prune(self) -> None:
         """Removes old records, then the files that nothing needs any more."""
         tip = self._kept[-1].record
-        counted = sum(envelope.record.term == tip.term for envelope in self._kept)
+        counted = sum(cut.record.term == tip.term for cut in self._kept)
         num_rounds = self._keep_rounds
         if self._durability != "disk":
             if not self.holds_fragments:
@@ -877,47 +923,51 @@ class DiskStore:
             if counted < 2 * num_rounds:
                 return
         is_settled = tip.global_step - self._term_began_at > self._num_retained * len(tip.versions)
-        before = self._kept
-        self._kept = newest_of(before, 1 if is_settled else self._keep_terms, num_rounds)
-        records = {self._record_path(envelope.record) for envelope in self._kept}
-        needed = self._logs.needed([envelope.logs for envelope in self._kept])
+        dropped, freed = self._keep_newest(1 if is_settled else self._keep_terms, num_rounds)
+        # A power cut must leave the kept records whole before anything older goes.
         if self._unsynced:
-            self._sync_files(records | set(map(self._paths.file, needed)))
+            self._sync(self._kept)
             self._unsynced.clear()
-        unneeded = ((self._stored or set()) | self._logs.created) - needed
-        dropped = [x.record for x in before if self._record_path(x.record) not in records]
-        terms = {file.term for file in unneeded} | {record.term for record in dropped}
         # Listing the directories is slow, and needed only after a load, a failure or a failover.
-        if self._stored is None or terms - {tip.term}:
-            self._sweep(records | set(map(self._paths.file, needed)))
+        if self._is_swept and all(record.term == tip.term for record in dropped):
+            self._discard([self._record_path(record) for record in dropped])
         else:
-            # Paths are removed in reverse order, so that no record outlives its files.
-            self._discard_soon([*map(self._paths.file, unneeded), *map(self._record_path, dropped)])
-        self._stored = needed
-        self._logs.created = set()
+            self._sweep()
+            self._is_swept = True
+            freed = set(range(len(self.cut().held)))
+        for fragment in sorted(freed):
+            self._log.prune(self.cut().target(fragment), self._num_retained, self.log_limit)
 
-    def _discard_soon(self, paths: list[Path]) -> None:
-        """Removes files. Freeing blocks can wait for the disk, so a large run defers it."""
+    def _keep_newest(self, num_terms: int, num_rounds: int) -> tuple[list[RoundRecord], set[int]]:
+        """Keeps only the last records of each of the newest terms.
 
-        def discard() -> None:
-            try:
-                self._discard(paths)
-            except DilocoError as error:
-                self._stored = None
-                logger.warning("old rounds could not be removed yet: %s", error.message)
+        Returns:
+            The other records, and the fragments of which they held older files.
+        """
+        before = self._kept
+        terms = sorted({cut.record.term for cut in before})[-num_terms:]
+        self._kept = [
+            cut
+            for term in terms
+            for cut in [x for x in before if x.record.term == term][-num_rounds:]
+        ]
+        dropped = [(cut, later) for cut, later in pairwise(before) if cut not in self._kept]
+        freed = {
+            fragment
+            for cut, later in dropped
+            for fragment, (old, new) in enumerate(zip(cut.held, later.held, strict=False))
+            if old is not new
+        }
+        return [cut.record for cut, _ in dropped], freed
 
-        if paths and any(log.num_bytes >= _LARGE_BYTES for log in self._kept[-1].logs):
-            self._background(discard)
-        else:
-            self._discard(paths)
-
-    def _sweep(self, needed: set[Path], *, keeps_terms: bool = False) -> None:
-        """Removes all other records and fragments, and the directories that this empties."""
+    def _sweep(self, *, keeps_terms: bool = False) -> None:
+        """Removes all but the kept records, and the directories of terms that this empties."""
+        kept = {self._record_path(cut.record) for cut in self._kept}
         for term, directory in self._paths.terms():
             for path in self._paths.content(directory):
-                if path not in needed:
+                if path not in kept:
                     self._discard([path])
-            if not keeps_terms and term != self._kept[-1].record.term and not listing(directory):
+            if not keeps_terms and term != self.cut().record.term and not listing(directory):
                 with storage_errors(directory):
                     directory.rmdir()
 
@@ -928,9 +978,6 @@ class DiskStore:
 
     def _record_path(self, record: RoundRecord) -> Path:
         return self._paths.record(record.term, record.global_step)
-
-    def _fragment_paths(self, envelope: Envelope) -> set[Path]:
-        return {self._paths.file(file) for log in envelope.logs for file in log.files}
 
 
 def _read_buffers(path: Path) -> BufferSet | None:

@@ -5,17 +5,12 @@ Each is an object with a ``checksum``: SHA-256 of the canonical JSON of the rest
 
 from __future__ import annotations
 
+import msgspec
+
 from decoupled_diloco.storage.records import Durability as Durability  # noqa: PLC0414
 from decoupled_diloco.storage.records import StoredRound, corrupt, require_keys
 from decoupled_diloco.storage.snapshots import SnapshotName
-from decoupled_diloco.storage.store_format import (
-    LOG_FORMAT,
-    SHARDED_FORMAT,
-    SHARDED_SNAPSHOT_FORMAT,
-    STORE_FORMAT,
-    seal,
-    unseal,
-)
+from decoupled_diloco.storage.store_format import RECORD_FORMAT, STORE_FORMAT, seal, unseal
 from decoupled_diloco.values.canonical import Encoded
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.records import RoundRecord
@@ -49,18 +44,18 @@ def decode_run(data: bytes) -> tuple[str, RunDescription]:
     return run_id, description
 
 
-def encode_record(envelope: Envelope, *, is_snapshot: bool = False) -> bytes:
+def encode_record(envelope: Envelope) -> bytes:
     """Returns the bytes of a record file."""
-    content: dict[str, object] = {
+    content = {
+        "format": RECORD_FORMAT,
         "record": Encoded(record_to_json(envelope.record)),
         "durability": envelope.durability,
         "forced": envelope.forced,
+        "num_shards": envelope.num_shards,
     }
-    if envelope.num_shards > 1:
-        number = SHARDED_SNAPSHOT_FORMAT if is_snapshot else SHARDED_FORMAT
-        return seal({**content, "format": number, "num_shards": envelope.num_shards})
-    files = [log.to_json() for log in envelope.logs]
-    return seal({**content, "format": LOG_FORMAT, "files": files})
+    if envelope.named_files:  # A branch has copied a snapshot, and its files keep their names.
+        content["files"] = msgspec.to_builtins(envelope.named_files)
+    return seal(content)
 
 
 def decode_record(data: bytes) -> Envelope:

@@ -17,8 +17,8 @@ from synchronizer_server.store.volume import Pause, volume_of
 
 TEMPORARY_SUFFIX: Final = ".tmp"
 
-Originals = dict[Path, tuple[bytes, ...]]
-"""The parts of small files, as they were last written or read, from which they can be repaired."""
+FileContents = dict[Path, tuple[bytes, ...]]
+"""The parts of small files, by their paths."""
 
 
 @contextlib.contextmanager

@@ -13,7 +13,7 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.counts import MAX_COUNT
 from synchronizer_server.store.files import (
-    Originals,
+    FileContents,
     make_directory,
     read_if_exists,
     write_durably,
@@ -60,7 +60,7 @@ class StoreIdentity:
         root: Path,
         *,
         defers_sync: bool = False,
-        originals: Originals | None = None,
+        originals: FileContents | None = None,
         boot: str | None = None,
     ) -> None:
         self._originals = {} if originals is None else originals

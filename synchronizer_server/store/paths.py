@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.storage import presence
+from decoupled_diloco.storage import presence, records
 from decoupled_diloco.storage import store_format as names
-from decoupled_diloco.storage.fragment_log import FileId
+from decoupled_diloco.storage.named_files import NAMED_FILE
+from decoupled_diloco.storage.range_files import RangeFile
 from decoupled_diloco.storage.records import RecordFile, list_records
 from synchronizer_server.store.files import TEMPORARY_SUFFIX, storage_errors
 
@@ -29,6 +29,7 @@ class StorePaths:
     Attributes:
         root: directory of the store.
         directory: the group's directory.
+        log: the folder of the checkpoints and log entries.
         run: file of the run's description.
         buffers: file of the model's persistent buffers.
         positions: file of the data shards' positions.
@@ -41,6 +42,7 @@ class StorePaths:
     def __init__(self, root: Path, group: int, snapshots: Path | None = None) -> None:
         self.root = root
         self.directory = root / names.group_name(group)
+        self.log = self.directory / names.LOG_FOLDER
         self.run = root / names.RUN_FILE
         self.buffers = self.directory / names.BUFFERS_FILE
         self.positions = self.directory / names.POSITIONS_FILE
@@ -49,7 +51,6 @@ class StorePaths:
         self.unfinished = self.directory / "first-install"
         self.snapshots = snapshots or root / SNAPSHOTS
         # Every commit asks for the same paths, and building one is slow.
-        self._file = lru_cache(maxsize=4096)(partial(_file_in, self.directory))
         self._record = lru_cache(maxsize=256)(partial(_record_in, self.directory))
 
     def term(self, term: int) -> Path:
@@ -59,10 +60,6 @@ class StorePaths:
     def record(self, term: int, global_step: int) -> Path:
         """File of a round record."""
         return self._record(term, global_step)
-
-    def file(self, file: FileId) -> Path:
-        """Path of a checkpoint or a log entry."""
-        return self._file(file)
 
     def terms(self) -> list[tuple[int, Path]]:
         """Terms that have a directory, ascending."""
@@ -79,17 +76,16 @@ class StorePaths:
 
     def newest(self) -> tuple[int, int]:
         """Term and global step of the newest record file; (0, 0) if there is none, or no store."""
-        records = self.records()
-        return records[-1][:2] if records else (0, 0)
+        found = self.records()
+        return found[-1][:2] if found else (0, 0)
 
-    def fragments(self) -> list[tuple[int, Path]]:
-        """Global step and path of every checkpoint and log entry."""
-        return [
-            (int(match[2]), path)
-            for _, directory in self.terms()
-            for path in listing(directory)
-            if (match := _match_fragment_file(path.name)) is not None
-        ]
+    def has_merged(self) -> bool:
+        """Whether it has a checkpoint or a log entry beyond global step 0."""
+        files = (RangeFile.parse(path.name) for path in records.listing(self.log))
+        paths = (path for _, directory in self.terms() for path in listing(directory))
+        named = (NAMED_FILE.fullmatch(path.name) for path in paths)
+        is_logged = any(file and file.position.global_step for file in files)
+        return is_logged or any(match and int(match[1]) for match in named)
 
     def temporary(self) -> Iterator[Path]:
         """Files that a crash left half-written."""
@@ -104,13 +100,9 @@ class StorePaths:
                     yield path
 
     def content(self, directory: Path) -> list[Path]:
-        """Records, then fragments of one term: the files that retention may remove, in order."""
+        """The files of one term that retention may remove. Records come before what they name."""
         ours = [path for path in listing(directory) if _is_content(path.name)]
         return sorted(ours, key=lambda path: names.RECORD_NAME.fullmatch(path.name) is None)
-
-
-def _file_in(directory: Path, file: FileId) -> Path:
-    return directory.joinpath(names.term_name(file.term), file.name)
 
 
 def _record_in(directory: Path, term: int, global_step: int) -> Path:
@@ -127,9 +119,5 @@ def listing(directory: Path) -> list[Path]:
         return sorted(directory.iterdir())
 
 
-def _match_fragment_file(name: str) -> re.Match[str] | None:
-    return names.FRAGMENT_NAME.fullmatch(name) or names.ENTRY_NAME.fullmatch(name)
-
-
 def _is_content(name: str) -> bool:
-    return bool(names.RECORD_NAME.fullmatch(name) or _match_fragment_file(name))
+    return bool(names.RECORD_NAME.fullmatch(name) or NAMED_FILE.fullmatch(name))

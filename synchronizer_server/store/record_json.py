@@ -68,7 +68,7 @@ class _Data(NamedTuple):
 
 _TermEnds = tuple[tuple[Count, Count], ...]
 
-_PLAIN_FIELDS: Final = form_of_fields(RoundRecord, "data", "extensions", "leases")
+_PLAIN_FIELDS: Final = form_of_fields(RoundRecord, "data", "extensions")
 _PLACES: Final = form_of(Mapping[str, PackedPlaces])
 _DETAILS: Final = {key: form_of(hint) for key, hint in get_type_hints(DataSource).items()}
 

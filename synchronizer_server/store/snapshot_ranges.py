@@ -1,7 +1,7 @@
-"""The model in a snapshot of a run with shards: one checkpoint per range, beside the record.
+"""The model in a snapshot: the files of a log, beside the record.
 
-The files have the names and the format of a shard's store. They can be read into the ranges of any
-other number of shards, or into whole fragments.
+Shards write one checkpoint for each range. These can be read into the ranges of any other number of
+shards, or into whole fragments.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Range, Share, ranges_of
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.range_files import Position, RangeFile, apply_file, using
+from decoupled_diloco.storage.range_files import RangeFile, RangeFiles, apply_file, using
 from decoupled_diloco.storage.snapshots import MANIFEST
 from decoupled_diloco.storage.store_format import (
     RUN_FILE,
@@ -65,8 +65,7 @@ class SnapshotRanges:
 
     def file(self, shard: int, fragment: int, version: Version) -> RangeFile:
         """Returns the checkpoint of a range."""
-        share = Share(shard, self.num_shards)
-        return RangeFile(share, fragment, Position.of(version), is_entry=False)
+        return RangeFile.of(Share(shard, self.num_shards), fragment, version)
 
     # -- finding the folder -----------------------------------------------------------------------
 
@@ -123,7 +122,7 @@ class SnapshotRanges:
         source = io.BytesIO(objects.read(path)) if isinstance(path, Url) else path
         with (
             storage_errors(Path(file.name)),
-            using(file),
+            using(file.name),
             source.open("rb") if isinstance(source, Path) else source as content,
         ):
             state = apply_file(file, content, None).state
@@ -132,28 +131,38 @@ class SnapshotRanges:
         return state
 
     def verify(self, envelope: Envelope, pinned: Path) -> None:
-        """Raises STORE_LOST or STORE_CORRUPT for a range. A snapshot without shards passes.
+        """Raises STORE_LOST or STORE_CORRUPT for a file of the model.
 
         Objects are not downloaded for this. Their checksums are compared when they are read.
 
         Args:
             envelope: the snapshot's record.
-            pinned: a local folder with the snapshot's description of the run.
+            pinned: a local folder with the files that the synchronizer wrote itself.
         """
+        versions = list(enumerate(envelope.record.versions))
         if envelope.num_shards == 1:
+            _check_files(pinned, [self.file(0, *version) for version in versions])
             return
         described: Any = decode_run(read_if_exists(pinned / RUN_FILE) or b"")[1]["layout"]
         layout = described_layout(described)
-        uploaded = objects.sizes(self.folder) if isinstance(self.folder, Url) else {}
-        for fragment, version in enumerate(envelope.record.versions):
-            for part in ranges_of(layout, fragment, self.num_shards):
-                file = self.file(part.shard, fragment, version)
-                with storage_errors(Path(file.name)), using(file):
-                    if isinstance(path := self.folder / file.name, Path):
-                        with path.open("rb") as content:
-                            check_range_file(file, content)
-                    elif file.name not in uploaded:
-                        raise FileNotFoundError(file.name)
+        targets = [
+            self.file(part.shard, fragment, version)
+            for fragment, version in versions
+            for part in ranges_of(layout, fragment, self.num_shards)
+        ]
+        if isinstance(self.folder, Path):
+            _check_files(self.folder, targets)
+        elif missing := {target.name for target in targets} - objects.sizes(self.folder).keys():
+            raise DilocoError(Reason.STORE_LOST, f"{min(missing)} is missing")
+
+
+def _check_files(folder: Path, targets: Sequence[RangeFile]) -> None:
+    with storage_errors(folder):
+        files = RangeFiles(folder, folder.iterdir())
+        for target in targets:
+            for file in files.leading_to(target):
+                with files.reading(file) as content:
+                    check_range_file(file, content)
 
 
 def _marker(token: str) -> str:

@@ -1,9 +1,7 @@
 """Snapshots on disk: hard links to a record's files, and a manifest that is written last.
 
     PATH/snapshots/TERM.STEP/round-0000000123.json            the record of the cut
-    PATH/snapshots/TERM.STEP/fragment-0003-0000000099.safetensors
-    PATH/snapshots/TERM.STEP/gradient-0003-0000000123.bin
-    PATH/snapshots/TERM.STEP/shard-1-of-4.fragment-0003.*     with shards, instead of those two
+    PATH/snapshots/TERM.STEP/shard-0-of-1.fragment-0003.*     checkpoints and log entries
     PATH/snapshots/TERM.STEP/run.json                         the run's description
     PATH/snapshots/TERM.STEP/buffers.bin                      the model's buffers, if it has any
     PATH/snapshots/TERM.STEP/positions.json                   the position of each data shard
@@ -29,17 +27,16 @@ import dataclasses
 import errno
 import logging
 import shlex
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
-from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.discard_marks import MARK_SUFFIX, read_marks, remove_mark
-from decoupled_diloco.storage.fragment_log import FileId, UnusableFileError
 from decoupled_diloco.storage.records import read_file
 from decoupled_diloco.storage.run_identity import check_own, is_foreign, uid_at
 from decoupled_diloco.storage.snapshots import (
@@ -59,7 +56,7 @@ from decoupled_diloco.storage.store_format import (
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import snapshot_missing
-from synchronizer_server.store.checking import check_log
+from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.envelope import (
     Envelope,
     decode_manifest,
@@ -77,8 +74,6 @@ from synchronizer_server.store.files import (
     write_blocks,
     write_durably,
 )
-from synchronizer_server.store.lineage import StoredFragments
-from synchronizer_server.store.logs import Cut
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import StorePaths, listing
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
@@ -119,25 +114,29 @@ class DiskSnapshots:
         for manifest in self.complete():
             check_own(self._directory(manifest.name), run_uid)
 
-    def pin(self, name: SnapshotName, envelope: Envelope) -> None:
-        """Links a record and its files into a snapshot, and syncs them.
+    def pin(self, cut: Cut) -> None:
+        """Links a record and its files into the snapshot that is named after it, and syncs them.
 
         Raises:
             DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``, or as `check_owner`.
         """
         self.check_owner()
+        name = SnapshotName(cut.record.term, cut.record.global_step)
         directory = self._directory(name)
         make_directory(directory)
         remove_mark(directory, name.line)  # A store's backup may repeat a name.
         # First, because the buffers may be replaced while the fragments are copied.
         if presence.exists(self._paths.buffers):
             _link(self._paths.buffers, directory / BUFFERS_FILE)
-        for file in _files_of(envelope):
-            _link(self._paths.file(file), directory / file.name)
-            reach(FaultPoint.MID_SNAPSHOT)
+        for fragment in range(len(cut.held)):
+            # Held anew, because a checkpoint may have shortened the log since the commit.
+            held = cut.log.hold(cut.target(fragment))
+            for file in held.files:
+                _link(cut.log.path(file), directory / file.name)
+                reach(FaultPoint.MID_SNAPSHOT)
         # With the run's description, a snapshot can be exported without its store.
         _link(self._paths.run, directory / RUN_FILE)
-        record = encode_record(envelope, is_snapshot=True)
+        record = encode_record(dataclasses.replace(cut.stored, forced=True))
         write_durably(directory / record_name(name.global_step), record)
 
     def keep(self, manifest: Manifest, keep: int) -> None:
@@ -212,14 +211,7 @@ class DiskSnapshots:
         # First, because a leader that shares the folder removes the incomplete snapshots in it.
         write_durably(directory / _NEVER_PRUNE, b"delete this folder once you do not need it\n")
         if not self._is_complete(name):
-            envelope = Envelope(
-                record=cut.record,
-                logs=cut.logs,
-                durability="disk",
-                forced=True,
-                num_shards=cut.num_shards,
-            )
-            self.pin(name, envelope)
+            self.pin(cut)
             for path in filter(presence.exists, (self._paths.positions, self._paths.curves)):
                 _link(path, directory / path.name)
             sync_path(directory)
@@ -288,7 +280,7 @@ class DiskSnapshots:
         found = (manifest_in(folder, read_if_exists(folder / MANIFEST)) for folder in folders)
         return [manifest for manifest in found if manifest is not None]
 
-    def read(self, name: SnapshotName, run_id: str) -> tuple[Envelope, Mapping[int, FragmentState]]:
+    def read(self, name: SnapshotName, run_id: str) -> tuple[Envelope, StoredCut]:
         """Reads the cut of a complete snapshot, every byte checked.
 
         Raises:
@@ -311,14 +303,20 @@ class DiskSnapshots:
                 raise DilocoError(
                     Reason.STORE_CORRUPT, f"{path} holds a record that does not match its name"
                 )
-            self.ranges(name, envelope.num_shards).verify(envelope, directory)
-            return envelope, StoredFragments(envelope, lambda file: directory / file.name).checked()
+            with storage_errors(directory):
+                fragments = StoredCut(directory, envelope)
+                if envelope.num_shards > 1:
+                    self.ranges(name, envelope.num_shards).verify(envelope, directory)
+                else:
+                    for fragment in range(len(record.versions)):
+                        fragments.read(fragment)
         except DilocoError as error:
             raise DilocoError(
                 error.reason,
                 f"snapshot {name} cannot be used ({error.message}); take another one",
                 snapshot=name,
             ) from error
+        return envelope, fragments
 
     def mark_unused(self, name: SnapshotName) -> None:
         """Lets the learners resume from their checkpoints in a snapshot once more."""
@@ -338,25 +336,11 @@ class DiskSnapshots:
         """Returns the path of the run's curves in a snapshot. The file may not exist."""
         return self._directory(name) / CURVES_FILE
 
-    def put_back(self, name: SnapshotName, envelope: Envelope) -> None:
-        """Links the files of a snapshot's record back into the store.
-
-        Raises:
-            DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``.
-        """
-        directory = self._directory(name)
-        touched: set[Path] = set()
-        if not presence.exists(self._paths.run):  # The store was lost, and this one is empty.
-            _link(directory / RUN_FILE, self._paths.run)
-            touched.add(self._paths.root)
-        for file in _files_of(envelope):
-            target = self._paths.file(file)
-            if target.parent not in touched:
-                make_directory(target.parent)
-            _link(directory / target.name, target)
-            touched.add(target.parent)
-        for parent in sorted(touched):
-            sync_path(parent)
+    def put_back_run(self, name: SnapshotName) -> None:
+        """Gives an empty store a snapshot's description. Raises DISK_FULL or STORAGE_FAILED."""
+        if not presence.exists(self._paths.run):
+            _link(self._directory(name) / RUN_FILE, self._paths.run)
+            sync_path(self._paths.root)
 
     def _directory(self, name: SnapshotName) -> Path:
         return self._paths.snapshots / str(name)
@@ -427,11 +411,6 @@ def check_written(pinned: Path, folder: Path | Url) -> None:
         read_file(pinned / RUN_FILE, decode_run)
     if (buffers := read_if_exists(pinned / BUFFERS_FILE)) is not None:
         BufferSet.from_file(buffers, pinned / BUFFERS_FILE)
-    try:
-        for log in envelope.logs:
-            check_log(log, lambda file: (pinned / file.name).open("rb"))
-    except UnusableFileError as error:
-        raise DilocoError(error.reason, f"{error.file.name} {error.problem}") from error
     SnapshotRanges(folder, envelope.num_shards).verify(envelope, pinned)
 
 
@@ -443,14 +422,10 @@ def _record_path(pinned: Path) -> Path:
     return pinned / record_name(SnapshotName.parse(pinned.name).global_step)
 
 
-def _files_of(envelope: Envelope) -> Iterator[FileId]:
-    return (file for log in envelope.logs for file in log.files)
-
-
 def _link(source: Path, target: Path) -> None:
     """Gives a file a second name, durably, and replaces any file of that name.
 
-    The replacement is atomic, because the store's newest record may name the target too.
+    The replacement is atomic, because a complete snapshot may have that name already.
     """
     with storage_errors(target):
         sync_path(source)  # with durability async it may not be on the disk yet

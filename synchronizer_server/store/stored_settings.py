@@ -26,7 +26,7 @@ from synchronizer_server.compat.stores import required_settings
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.envelope import decode_record
-from synchronizer_server.store.files import Originals, read_if_exists, sync_path, write_atomic
+from synchronizer_server.store.files import FileContents, read_if_exists, sync_path, write_atomic
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.run_file import read_run
 from synchronizer_server.store.run_layout import is_lengthened, layout_from, recipe_values
@@ -147,7 +147,7 @@ def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = N
     layout_from(description, settings)
 
 
-def record_settings(store: Path, settings: RunSettings) -> Originals:
+def record_settings(store: Path, settings: RunSettings) -> FileContents:
     """Writes the `STORED` settings where they differ, and returns the file.
 
     The caller holds the store's lock.

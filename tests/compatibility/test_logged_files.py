@@ -18,7 +18,7 @@ from tests.compatibility import stored
 from tests.compatibility.record_logs import LOGGED, vector_digests
 from tests.compatibility.versions import TODAY
 from tests.support.learner.published_kit import tied_model
-from tests.support.synchronizer.store_scenario import RUN
+from tests.support.synchronizer.store_scenario import RUN, states_in
 
 READINGS = json.loads((LOGGED / "readings.json").read_text())
 
@@ -29,7 +29,8 @@ def test_store_and_snapshot_replay_to_the_same_states(tmp_path):
     assert {len(load_file(file)) for file in checkpoints} == {1, 3}, "fresh and full checkpoints"
     with contextlib.closing(DiskStore(path, RUN)) as store:
         (manifest,) = store.snapshots.complete()
-        loaded = {"store": store.load(), "snapshot": store.restore_snapshot(manifest.name)}
+        loaded = {"store": store.load()}
+        loaded["snapshot"] = store.restore_snapshot(manifest.name), states_in(store)
     for name, (record, states) in loaded.items():
         assert record.global_step == READINGS[name]["global_step"]
         assert vector_digests(states) == READINGS[name]["vectors"]

@@ -164,10 +164,8 @@ def test_resume_with_a_conflicting_setting_changes_nothing(
 @pytest.mark.fresh_processes  # A forked synchronizer may fail before the others handle signals.
 def test_a_damaged_store_is_refused_and_left_alone(fleet: Fleet) -> None:
     """One flipped byte in the newest fragment: which file, what to do, and nothing is written."""
-    terms = sorted((fleet.files.store / "group-000").glob("term-*"))
-    newest = max(
-        terms[-1].glob("fragment-*.safetensors"), key=lambda path: path.stem.rpartition("-")[2]
-    )
+    checkpoints = fleet.files.store.glob("group-000/log/*.checkpoint")
+    newest = max(checkpoints, key=lambda path: path.stem.rpartition("-")[2])
     content = bytearray(newest.read_bytes())
     content[-1] ^= 1
     newest.write_bytes(content)

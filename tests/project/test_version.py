@@ -18,9 +18,9 @@ def test_version_is_above_every_release():
     assert Version(VERSION) > max(map(Version, RELEASES))
 
 
-def test_chart_images_and_overlays_have_the_version():
+def test_the_chart_and_the_images_have_the_version():
     files = versioned_files()
-    assert {"Dockerfile", "Chart.yaml", "kustomization.yaml"} <= {path.name for path in files}
+    assert {"Dockerfile", "Chart.yaml"} <= {path.name for path in files}
     for path, content in files.items():
         assert path.read_text() == content, f"{path}: run `make manifests`"
     chart = yaml.safe_load((ROOT / "k8s/chart/Chart.yaml").read_text())

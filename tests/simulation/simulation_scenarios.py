@@ -433,6 +433,10 @@ def a_standby_takes_over_after_it_failed_to_write_a_round(seed):
         assert not fleet.converge()
 
 
+def checkpoint_steps(synchronizer):
+    return [held.files[0].position.global_step for held in synchronizer.store.cut().held]
+
+
 def a_checkpoint_fails_on_a_full_disk(seed):
     """Later checkpoints must shorten the logs again."""
     with directed_fleet(seed) as fleet:
@@ -445,9 +449,7 @@ def a_checkpoint_fails_on_a_full_disk(seed):
         leader.on_point = fill_disk
         fleet.until(lambda: leader.on_point is None)
         _, failed_at = fleet.tip_of(leader)
-        fleet.until(
-            lambda: any(x.checkpoint.global_step > failed_at for x in leader.store.cut().logs)
-        )
+        fleet.until(lambda: max(checkpoint_steps(leader)) > failed_at)
         assert not fleet.converge()
 
 
@@ -515,8 +517,8 @@ def a_standby_returns_after_checkpoints_replaced_its_versions(seed):
         _, held = fleet.tip_of(standby)
 
         def has_gap():
-            logs = leader.store.cut().logs
-            return any(x.entries and x.checkpoint.global_step > held for x in logs)
+            logs = [log.files for log in leader.store.cut().held]
+            return any(files[1:] and files[0].position.global_step > held for files in logs)
 
         fleet.until(has_gap)
         fleet.environment.is_training = False
@@ -530,9 +532,9 @@ def a_cut_stays_in_use_for_many_rounds(seed):
     with directed_fleet(seed, retained_updates=1) as fleet:
         leader, _ = fleet.until_healthy()
         cut = leader.store.cut()
-        fleet.until(lambda: leader.store.cut().logs[0].checkpoint != cut.logs[0].checkpoint)
+        fleet.until(lambda: leader.store.cut().held[0].files[0] != cut.held[0].files[0])
         fleet.publish_rounds(2 * fleet.settings.num_fragments)
-        states = {fragment: cut.state(fragment) for fragment in range(len(cut.logs))}
+        states = {fragment: cut.state(fragment) for fragment in range(len(cut.held))}
         fleet.oracle.lineages.check_states(cut.record.versions, states)
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from decoupled_diloco.codecs import chunk_messages
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.fragment_files import read_entry
 from decoupled_diloco.v1.replication_pb2 import ReplicateResponse
 from synchronizer_server.replication.messages import encode_entry, record_message
 from synchronizer_server.replication.staging import RecordStager
@@ -42,7 +43,8 @@ def test_a_mutated_log_entry_never_yields_a_wrong_state(codec_up):
         leader, _ = fleet.until_healthy()
         cut, claim = leader.store.cut(), leader.engine.deps.claim
         fragment, states = cut.record.fragment, fleet.oracle.lineages.states
-        entry = cut.entry(cut.logs[fragment].entries[-1])
+        with cut.log.reading(cut.held[fragment].files[-1]) as content:
+            entry = read_entry(content)
     announced = record_message(claim, cut.record, 1)
     encoded = encode_entry(fragment, entry)
     messages = [announced, encoded.header, *chunk_messages(ReplicateResponse, encoded.payload)]

@@ -21,6 +21,7 @@ from torch import nn
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Share, ranges_of
 from decoupled_diloco.storage import objects, records
+from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.range_files import Position, RangeFile, encode_checkpoint
 from decoupled_diloco.values.urls import Url
 from learner_client import Learner, load_published
@@ -172,11 +173,11 @@ def test_snapshot_of_range_files_exports_and_names_a_missing_one(run, tmp_path, 
     (record,) = snapshot.glob("round-*")
     cut = decode_record(record.read_bytes())
     for fragment, version in enumerate(cut.record.versions):
-        state = cut.replay(fragment, lambda file: snapshot / file.name)
+        state = StoredCut(snapshot, cut).read(fragment)
         (part,) = ranges_of(layout, fragment, 2)  # Each fragment is smaller than a slab.
         file = RangeFile(Share(part.shard, 2), fragment, Position.of(version), is_entry=False)
         (snapshot / file.name).write_bytes(b"".join(encode_checkpoint(file, state)))
-    record.write_bytes(encode_record(dataclasses.replace(cut, logs=(), num_shards=2)))
+    record.write_bytes(encode_record(dataclasses.replace(cut, num_shards=2)))
     assert exported(f"{scheme}{snapshot}", tmp_path / "out") == bits(run.model.state_dict())
     (snapshot / file.name).unlink()
     with fails(Reason.STORE_LOST, file.name):
@@ -203,7 +204,7 @@ def test_rounds_removed_after_opening_do_not_matter(run, tmp_path):
     assert bits(load_file(tmp_path / "out/model.safetensors")) == expected
 
 
-@pytest.mark.parametrize("suffix", ["0005.json", ".safetensors", "0005.bin"])
+@pytest.mark.parametrize("suffix", ["0005.json", ".checkpoint", "0005.entry"])
 def test_rounds_removed_before_opening_give_the_newer_cut(run, tmp_path, monkeypatch, suffix):
     plain_open = records.open_file
 
@@ -218,7 +219,7 @@ def test_rounds_removed_before_opening_give_the_newer_cut(run, tmp_path, monkeyp
     assert bits(model.state_dict()) == bits(run.model.state_dict())
 
 
-@pytest.mark.parametrize("pattern", ["gradient-*0005.bin", "round-*0005.json"])
+@pytest.mark.parametrize("pattern", ["*0005.entry", "round-*0005.json"])
 @pytest.mark.parametrize("durability", ["disk", "async"])
 def test_damaged_round_is_passed_over_only_where_it_was_not_forced(tmp_path, durability, pattern):
     run = StoredRun(tmp_path, tied_model(), durability=durability).advance(4)

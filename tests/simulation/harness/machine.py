@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.range_files import RangeFile
-from decoupled_diloco.storage.store_format import ENTRY_NAME, FRAGMENT_NAME, RECORD_NAME, TERM_NAME
+from decoupled_diloco.storage.store_format import RECORD_NAME
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.files import TEMPORARY_SUFFIX
 from synchronizer_server.store.volume import Pause
@@ -24,8 +24,6 @@ T = TypeVar("T")
 
 CHECKPOINT_EVERY: Final = (1, 2, 2, 3, 5)
 """Small, because a simulation merges each fragment only a few times."""
-
-_KINDS: Final = {"record": RECORD_NAME, "entry": ENTRY_NAME, "checkpoint": FRAGMENT_NAME}
 
 
 class Machine(Process):
@@ -202,10 +200,9 @@ class Disk(MemoryVolume):
 def kind_of(path: Path) -> str:
     """Returns ``record``, ``entry`` or ``checkpoint`` for a file of a round, and else ``file``."""
     name = path.name.removesuffix(TEMPORARY_SUFFIX)
-    if not TERM_NAME.fullmatch(path.parts[-2]):
-        file = RangeFile.parse(name)
-        return "file" if file is None else "entry" if file.is_entry else "checkpoint"
-    return next((kind for kind, pattern in _KINDS.items() if pattern.fullmatch(name)), "file")
+    if (file := RangeFile.parse(name)) is not None:
+        return "entry" if file.is_entry else "checkpoint"
+    return "record" if RECORD_NAME.fullmatch(name) else "file"
 
 
 class SimulatedRunner(Runner):

@@ -24,7 +24,7 @@ from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
 from decoupled_diloco.recipes import CLASSIC, WIDE_OPTIMIZERS
 from decoupled_diloco.rpc.wire import incarnation_from, version_from
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.fragment_log import FragmentLog
+from decoupled_diloco.storage.fragment_files import read_entry
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Incarnation, Version
@@ -40,7 +40,7 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
 from synchronizer_server.merge.units import Granularity, units_of
 from synchronizer_server.store import Durability
-from synchronizer_server.store.logs import Cut
+from synchronizer_server.store.cut import Cut
 from tests.simulation.harness.lease_store import LeaseStore
 from tests.simulation.harness.lineages import Key, Lineages, Stretch
 from tests.simulation.harness.merge_oracle import check_flattening, check_round, unit_sizes
@@ -323,17 +323,14 @@ class Oracle:
         else:
             tips[store_id] = newest
 
-    def on_logs_changed(self, before: Sequence[FragmentLog], cut: Cut) -> None:
+    def on_checkpoint(self, cut: Cut, fragment: int) -> None:
         """Checks that a log which starts from a new checkpoint replays to the right bits."""
-        for fragment, (old, new) in enumerate(zip(before, cut.logs, strict=False)):
-            if new.checkpoint == old.checkpoint:
-                continue
-            try:
-                state = cut.state(fragment)
-            except DilocoError as error:  # the store's caller would take it for a failed write
-                raise AssertionError(f"a log does not replay: {error}") from error
-            self.lineages.check_states(cut.record.versions, {fragment: state})
-            self._counts["checkpoints"] += 1
+        try:
+            state = cut.state(fragment)
+        except DilocoError as error:  # the store's caller would take it for a failed write
+            raise AssertionError(f"a log does not replay: {error}") from error
+        self.lineages.check_states(cut.record.versions, {fragment: state})
+        self._counts["checkpoints"] += 1
 
     def on_committed(self, store_id: str, cut: Cut, states: Mapping[int, FragmentState]) -> None:
         """Checks that a leader's record holds the merge of exactly the accepted pushes."""
@@ -409,9 +406,11 @@ class Oracle:
             rule=self._adam(version.global_step, accepted),
         )
         if cut.num_shards == 1:  # otherwise `ShardOracle` replays the shards' logs
-            entries = cut.logs[fragment].entries
-            assert entries, f"{version} is not logged"
-            entry = cut.entry(entries[-1])
+            target = cut.target(fragment)
+            file = target.entry_at(target.position)
+            assert file in cut.log, f"{version} is not logged"
+            with cut.log.reading(file) as content:
+                entry = read_entry(content)
             assert (entry.base, entry.result) == (base, version), f"{version} is not logged last"
             is_same = bytes(entry.step.gradient) == bytes(step.gradient)
             assert is_same, f"{version} logs another merge"

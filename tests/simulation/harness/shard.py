@@ -12,10 +12,9 @@ from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import shard_pb2_grpc, synchronizer_pb2_grpc
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.shard import RangeService, ShardService
-from synchronizer_server.shards.folder import ShardFolder
 from synchronizer_server.shards.ranges import Ranges, Workers
 from synchronizer_server.shards.session import Shard
-from synchronizer_server.shards.store import RangeStore
+from synchronizer_server.shards.store import ShardStore
 from tests.simulation.harness.environment import Environment
 from tests.simulation.harness.machine import CHECKPOINT_EVERY, Disk, Machine, SimulatedRunner
 from tests.simulation.harness.rpc import Server
@@ -49,22 +48,22 @@ class SimulatedShard(Machine):
     async def main(self) -> None:
         """Wires a shard, as `synchronizer_server.node.shard.ShardProcess` does."""
         await self.wait_for_disk()
-        self.disk.unmount()
-        folder = ShardFolder(self.disk.root)
-        self.disk.mount()
         environment = self.environment
         loop = self.loop
         tensors = SimulatedRunner(loop, environment)
         store, reads, background = (self.disk_runner() for _ in range(3))
+        self.disk.unmount()
+        every = environment.rng.choice(CHECKPOINT_EVERY)
+        files = ShardStore(self.disk.root, background.submit, every)
+        self.disk.mount()
         self._shard = shard = _ObservedShard(
             self,
-            RangeStore(folder),
+            files,
             Workers(
                 tensors=tensors,
                 store=store,
                 reads=reads,
                 snapshots=reads,
-                background=background.submit,
             ),
         )
         server: Any = Server(loop)
@@ -80,7 +79,7 @@ class SimulatedShard(Machine):
 class _ObservedShard(Shard):
     """Shows the oracle what it reports, between the fault points ``prepared`` and ``loaded``."""
 
-    def __init__(self, process: SimulatedShard, store: RangeStore, workers: Workers) -> None:
+    def __init__(self, process: SimulatedShard, store: ShardStore, workers: Workers) -> None:
         environment = process.environment
         self._loop = process.loop
         self._volume = process.volumes[-1]
@@ -90,7 +89,6 @@ class _ObservedShard(Shard):
             workers,
             dial=environment.rpc.open_channel,
             measure=pb.ShardInfo,
-            checkpoint_every=environment.rng.choice(CHECKPOINT_EVERY),
         )
 
     async def control(

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.layout import Layout, Range, Share, ranges_of
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.wire import held_from
-from decoupled_diloco.storage.range_files import Position, RangeFile
+from decoupled_diloco.storage.range_files import RangeFile, RangeFiles, apply_file, using
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.shards.folder import ShardFolder
-from synchronizer_server.shards.store import RangeStore
 from tests.simulation.harness.lineages import Lineages, bits_of
 from tests.simulation.harness.memory_volume import MemoryVolume
 
@@ -39,7 +38,7 @@ class ShardVolume:
         self.verified: dict[int, set[Version]] = {}
 
 
-class _KeptFiles(ShardFolder):
+class _KeptFiles(RangeFiles):
     """The files of a volume, or those that are sure to survive a power cut. It takes no lock."""
 
     def __init__(self, volume: MemoryVolume, *, only_synced: bool) -> None:
@@ -49,14 +48,19 @@ class _KeptFiles(ShardFolder):
             if only_synced
             else {x.name: x.read_bytes() for x in root.iterdir()}
         )
+        super().__init__(root, [root / name for name in self._contents])
 
-    def names(self) -> list[str]:
-        return list(self._contents)
+    @contextmanager
+    def reading(self, file: RangeFile) -> Iterator[io.BytesIO]:
+        with using(file.name):
+            yield io.BytesIO(self._contents[file.name])
 
-    def open(self, name: str) -> io.BytesIO:
-        if name not in self._contents:
-            raise FileNotFoundError(name)
-        return io.BytesIO(self._contents[name])
+    def rebuild(self, target: RangeFile) -> FragmentState:
+        rebuilt = None
+        for file in self.leading_to(target):
+            with self.reading(file) as content:
+                rebuilt = apply_file(file, content, rebuilt)
+        return rebuilt.state
 
 
 Volumes = Sequence[ShardVolume]
@@ -166,15 +170,11 @@ class ShardOracle:
         """Returns whether a new process would rebuild its range of a state from a volume."""
         verified = volume.verified.setdefault(fragment, set())
         if version not in verified:
-            file = RangeFile(share, fragment, Position.of(version), is_entry=False)
+            file = RangeFile.of(share, fragment, version)
             part = share.range_of(self._layout, fragment)
             assert part is not None, "the shard holds a range of this fragment"
             try:
-                rebuilt = (
-                    RangeStore(_KeptFiles(volume.files, only_synced=self._are_synced))
-                    .rebuild(file)
-                    .state
-                )
+                rebuilt = _KeptFiles(volume.files, only_synced=self._are_synced).rebuild(file)
             except DilocoError:
                 return False
             if bits_of(rebuilt) != bits_of(state.within(part.start, part.stop)):

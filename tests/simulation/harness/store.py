@@ -10,14 +10,15 @@ from functools import partial
 from pathlib import Path
 
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.storage.range_files import RangeFile
 from decoupled_diloco.storage.snapshots import SnapshotName
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import NO_ENTRIES, Entries, RunDescription
+from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_record
 from synchronizer_server.store.identity import Flags, StoreIdentity
 from synchronizer_server.store.lineage import load_lineage
-from synchronizer_server.store.logs import Cut
 from synchronizer_server.store.paths import StorePaths, listing
 from tests.simulation.harness.lineages import Key
 from tests.simulation.harness.machine import CHECKPOINT_EVERY, Disk, Machine, kind_of
@@ -66,7 +67,7 @@ class StoreDisk(Disk):
         self.check(self._check_survivors)
 
     def _fragment_files(self) -> set[Path]:
-        return {path for _, path in self.paths.fragments()}
+        return set(listing(self.paths.log))
 
     def _check_survivors(self) -> None:
         environment = self.machine.environment
@@ -94,6 +95,7 @@ class SimulatedStore(DiskStore):
         self._rng = rng = disk.rng
         self._checkpoints: list[Callable[[], None]] = []
         self._cuts_in_use: weakref.WeakSet[Cut] = weakref.WeakSet()
+        self._bases: dict[int, RangeFile] = {}
         self._incoming: Mapping[int, FragmentState] = {}
         environment = disk.machine.environment
         settings = environment.settings
@@ -131,13 +133,13 @@ class SimulatedStore(DiskStore):
         self._cuts_in_use.add(cut)
         return cut
 
-    def restore_snapshot(
-        self, name: SnapshotName
-    ) -> tuple[RoundRecord, Mapping[int, FragmentState]]:
+    def restore_snapshot(self, name: SnapshotName) -> RoundRecord:
         """See `DiskStore`."""
-        restored = super().restore_snapshot(name)
-        self._oracle.on_snapshot_restored(self._disk.store_id, *restored)
-        return restored
+        record = super().restore_snapshot(name)
+        cut = self.cut()
+        states = {fragment: cut.state(fragment) for fragment in range(len(cut.held))}
+        self._oracle.on_snapshot_restored(self._disk.store_id, record, states)
+        return record
 
     def open_run(self, description: RunDescription) -> RunDescription:
         """See `DiskStore`."""
@@ -199,7 +201,7 @@ class SimulatedStore(DiskStore):
         store_id = self._disk.store_id
         stored = decode_record(self._disk.read(path))
         record = stored.record
-        cut = Cut(record, stored.logs, self._files, stored.num_shards)
+        cut = self._hold(stored)
         if self._term is None:
             self._check_rescued(oracle.must_rescue(store_id, record))
             oracle.on_installed(store_id, record, self._incoming)
@@ -207,7 +209,10 @@ class SimulatedStore(DiskStore):
             oracle.on_committed(store_id, cut, self._incoming)
         else:
             oracle.on_term_begun(store_id, self._process_id, record.term, record)
-        oracle.on_logs_changed(() if self._tip is None else self._tip.logs, cut)
+        for fragment, held in enumerate(cut.held):
+            if self._bases.get(fragment, held.files[0]) != held.files[0]:
+                oracle.on_checkpoint(cut, fragment)
+            self._bases[fragment] = held.files[0]
         if self._checkpoints and self._rng.random() < 0.3:
             self._finish_checkpoint(self._checkpoints[0])
 
@@ -230,14 +235,17 @@ class SimulatedStore(DiskStore):
         disk = self._disk
         if not disk.is_in_use or (tip := self._tip) is None:
             return
-        files = [disk.paths.run, self._record_path(tip.record), *self._fragment_paths(tip)]
-        in_use = {x for cut in self._cuts_in_use for log in cut.logs for x in log.files}
-        missing = [x for x in (*files, *map(disk.paths.file, in_use)) if not disk.exists(x)]
+        files = [disk.paths.run, self._record_path(tip.record), *self._paths_of(tip)]
+        in_use = {path for cut in self._cuts_in_use for path in self._paths_of(cut)}
+        missing = [path for path in (*files, *in_use) if not disk.exists(path)]
         assert not missing, f"a record names the missing {min(missing)}"
-        if self._durability == "disk" or tip.forced or is_flushed:
+        if self._durability == "disk" or tip.stored.forced or is_flushed:
             unsynced = [x for x in files if not disk.is_durable(x)]
             assert not unsynced, f"a durable record relies on the unsynced {min(unsynced)}"
             self._oracle.on_synced(disk.store_id)
+
+    def _paths_of(self, cut: Cut) -> list[Path]:
+        return [self._paths.log / file.name for held in cut.held for file in held.files]
 
     def _begin_checkpoint(self, job: Callable[[], None]) -> None:
         if self._rng.random() < 0.15:  # before the commit that began it has pruned

@@ -35,10 +35,10 @@ from learner_client.sync.push_messages import encode
 from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.node.shard import ShardProcess
 from synchronizer_server.settings import ServerSettings
-from synchronizer_server.shards.folder import ShardFolder
 from synchronizer_server.shards.session import Shard
-from synchronizer_server.shards.store import RangeStore
+from synchronizer_server.shards.store import ShardStore
 from synchronizer_server.shards.transfer import Outgoing
+from synchronizer_server.store.range_log import RangeLog
 from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.fuzz.batches import Counts, FaultError
 from tests.support.fuzz.calls import HUNG, OK, exchange, path_of, patiently
@@ -46,6 +46,7 @@ from tests.support.fuzz.mutate import Mutator, decoded
 from tests.support.rpcs import RPCS
 from tests.support.run_settings import run_settings
 from tests.support.synchronizer.fake_learner import chunk_at
+from tests.support.synchronizer.store_faults import at_once
 
 SHARD_METHODS: Final = {
     x.name: x for x in RPCS if x.containing_service.name in {"ShardService", "SynchronizerService"}
@@ -311,8 +312,8 @@ class Target:
         mutates_squares: bool = False,
     ) -> None:
         """Runs one session. Raises FaultError."""
-        folder = ShardFolder(MemoryVolume().root)
-        self.shard.store, self.shard.ranges = RangeStore(folder), None
+        store = ShardStore(MemoryVolume().root, at_once, checkpoint_every=2)
+        self.shard.store, self.shard.ranges = store, None
         try:
             await session.play(steps, mutated, mutates_squares=mutates_squares)
             await until(lambda: self.shard.session is None)
@@ -320,15 +321,15 @@ class Target:
             raise FaultError("a command got no result, or the session did not end") from None
         if wrong := [x for x in session.codes if x[1] in {HUNG, str(Reason.INTERNAL)}]:
             raise FaultError(f"calls ended with {wrong}")
-        await self.shard.workers.store.submit(lambda: _check_files(folder))
+        await self.shard.workers.store.submit(lambda: _check_files(store.log))
 
 
-def _check_files(folder: ShardFolder) -> None:
-    store = RangeStore(folder)
-    for file in filter(None, map(RangeFile.parse, folder.names())):
+def _check_files(log: RangeLog) -> None:
+    log.reload()
+    for file in log.paths():
         try:
             if not file.is_entry:
-                store.rebuild(file)
+                log.rebuild(file)
         except DilocoError as error:
             if error.reason is not Reason.STORE_LOST:  # else it has just been pruned
                 raise FaultError(error.message) from error

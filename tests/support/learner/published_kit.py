@@ -24,9 +24,9 @@ from learner_client import ModuleParameters
 from learner_client.model.saved_forms import export_names_of
 from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.store import DiskStore, Manifest
-from synchronizer_server.store.logs import at_once
 from tests.support.synchronizer import store_scenario
 from tests.support.synchronizer.fake_learner import LoopbackLeader, make_settings
+from tests.support.synchronizer.store_faults import at_once
 
 
 def tied_model(seed: int = 0, dtype: torch.dtype = torch.float32) -> nn.Module:

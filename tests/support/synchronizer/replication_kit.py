@@ -27,7 +27,7 @@ from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.raw_chunks import serialize
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
-from decoupled_diloco.storage.fragment_log import FileId
+from decoupled_diloco.storage.range_files import RangeFile
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from decoupled_diloco.values.versions import Version
@@ -110,7 +110,7 @@ class Lineage:
             run_id=SETTINGS.run_id, group=0, term=term, global_step=0, fragment=None,
             versions=tuple(Version(term, 0, s.digest()) for s in self.states.values()),
             contributions=(), dropped=(), incarnations={}, shards={"a": 0}, local_steps={"a": 3},
-            quorum=1, leases=(), num_tokens_merged=0, tokens_merged_by_learner={},
+            quorum=1, num_tokens_merged=0, tokens_merged_by_learner={},
             layout_fingerprint=LAYOUT.fingerprint,
         )  # fmt: skip
         self._open_store(**options)
@@ -118,7 +118,7 @@ class Lineage:
     def _open_store(self, **options: Any) -> None:
         self._store = store_with(self, StoreInMemory(**options))
 
-    def files(self) -> dict[FileId, Path]:
+    def files(self) -> dict[RangeFile, Path]:
         """Returns the checkpoints and log entries of its store."""
         return self._store.files()
 
@@ -161,9 +161,11 @@ class Lineage:
         return self._persist(dict(self.states), {})
 
     def whole(self) -> Persisted:
-        cut = dataclasses.replace(self._store.cut(), record=self.record)
-        is_same = cut.record == self._store.cut().record
-        return Persisted(cut=self._store.cut() if is_same else cut, fragments=dict(self.states))
+        cut = self._store.cut()
+        if cut.record != self.record:
+            stored = dataclasses.replace(cut.stored, record=self.record)
+            cut = dataclasses.replace(cut, stored=stored)
+        return Persisted(cut=cut, fragments=dict(self.states))
 
 
 def bits(fragments: Mapping[int, FragmentState]) -> dict[int, dict[str, bytes]]:

@@ -12,9 +12,13 @@ import pytest
 from decoupled_diloco.errors import Reason
 from synchronizer_server.store import DiskStore
 from synchronizer_server.store.envelope import Durability
-from synchronizer_server.store.logs import at_once
 from tests.support.messages import raises
 from tests.support.synchronizer.store_scenario import RUN
+
+
+def at_once(job) -> None:
+    """Runs a store's background job without a thread."""
+    job()
 
 
 class Crash(BaseException):

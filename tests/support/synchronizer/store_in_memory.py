@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
-from decoupled_diloco.storage.fragment_log import FileId
+from decoupled_diloco.storage.range_files import RangeFile
 from synchronizer_server.store import DiskStore
-from synchronizer_server.store.logs import at_once
 from tests.simulation.harness.memory_volume import MemoryVolume
+from tests.support.synchronizer.store_faults import at_once
 
 
 class StoreInMemory(DiskStore):
@@ -27,18 +27,12 @@ class StoreInMemory(DiskStore):
         super().close()
         self._open()
 
-    def files(self) -> dict[FileId, Path]:
+    def files(self) -> dict[RangeFile, Path]:
         """Returns the checkpoints and log entries on its volume."""
-        return {_file_at(path): path for _, path in self._paths.fragments()}
+        return {RangeFile.parse(path.name): path for path in self._paths.log.iterdir()}
 
     def damage(self, fragment: int) -> None:
         """Empties all files of a fragment."""
         for file, path in self.files().items():
             if file.fragment == fragment:
                 self.volume.plant(path, b"")
-
-
-def _file_at(path: Path) -> FileId:
-    kind, fragment, global_step = path.stem.split("-")
-    term = path.parent.name.removeprefix("term-")
-    return FileId(int(term), int(fragment), int(global_step), is_entry=kind == "gradient")

@@ -10,6 +10,7 @@ import numpy as np
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
+from decoupled_diloco.storage.range_files import WHOLE, Position, RangeFile
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.records import ContributionRecord, DropRecord, RoundRecord
@@ -80,7 +81,6 @@ def seed(term: int = 1) -> tuple[RoundRecord, Fragments]:
         shards={"a": 0},
         local_steps={"a": 7},
         quorum=1,
-        leases=(),
         num_tokens_merged=0,
         tokens_merged_by_learner={},
         layout_fingerprint="f" * 64,
@@ -187,3 +187,26 @@ def assert_holds(store: DiskStore, record: RoundRecord) -> None:
 
 def name_of(record: RoundRecord) -> SnapshotName:
     return SnapshotName(record.term, record.global_step)
+
+
+def entry_name(global_step: int, term: int = 1) -> str:
+    """The name of the log entry of a round."""
+    return RangeFile(WHOLE, global_step % len(SIZES), Position(term, global_step), True).name
+
+
+def seed_name(fragment: int) -> str:
+    """The name of a fragment's first checkpoint."""
+    return RangeFile(WHOLE, fragment, Position(1, 0), False).name
+
+
+def logs_of(store: DiskStore) -> list[list[int]]:
+    """By fragment, the global steps of the checkpoint and the entries that a restart would read."""
+    cut = store.cut()
+    logs = (cut.log.leading_to(cut.target(fragment)) for fragment in range(len(cut.held)))
+    return [[file.position.global_step for file in files] for files in logs]
+
+
+def states_in(store: DiskStore) -> Fragments:
+    """The fragments of a store's newest cut, from its log."""
+    cut = store.cut()
+    return {fragment: cut.state(fragment) for fragment in range(len(cut.held))}

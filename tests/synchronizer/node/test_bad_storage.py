@@ -28,7 +28,7 @@ LONG_LOGS = {"checkpoint_every": 1000}
 BUFFERS = BufferSet(global_step=0, payload=b"buffers" * 9, digest=digest_of(b"buffers" * 9))
 OF_ALL = ("run.json", "settings.json", "group-000/buffers.bin", "group-000/*/round-*")
 KINDS = {
-    1: (*OF_ALL, "group-000/*/gradient-*", "group-000/*/fragment-0001-*"),
+    1: (*OF_ALL, "group-000/log/*.entry", "group-000/log/*fragment-0001*.checkpoint"),
     2: (
         *(*OF_ALL, "identity.json", "shards/0/shard.json", "shards/1/shard.store-id"),
         *("shards/0/*.entry", "shards/1/*fragment-0001*.checkpoint"),

@@ -319,7 +319,7 @@ def test_a_killed_run_resumes_completes_and_detects_damage(
         second.send_signal(signal.SIGTERM)
         assert second.wait() == 0
 
-    for path in (tmp_path / "store").rglob("*.safetensors"):
+    for path in (tmp_path / "store").rglob("*.checkpoint"):
         data = bytearray(path.read_bytes())
         data[-1] ^= 1
         path.write_bytes(bytes(data))

@@ -12,10 +12,10 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.health import check_serving
 from decoupled_diloco.rpc.rotating import RotatingConnection
 from decoupled_diloco.security.credentials import PLAINTEXT
-from decoupled_diloco.storage.fragment_log import FragmentLog
+from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.v1.admin_pb2 import GetStatusRequest
 from diloco_fleet.local.plan import free_ports
-from synchronizer_server.shards.store import RangeStore
+from synchronizer_server.store.range_log import RangeLog
 from tests.support.synchronizer import shard_kit
 from tests.support.synchronizer.fake_learner import PATIENCE_S
 from tests.support.synchronizer.redis_server import running_redis
@@ -32,7 +32,7 @@ async def loading(path, monkeypatch, num_shards, **settings):
     async with shard_kit.scripted(path, num_shards, RUN) as fleet:
         await fleet.round()
     reads = threading.Semaphore(0)
-    reader, name = (RangeStore, "rebuild") if num_shards > 1 else (FragmentLog, "replay")
+    reader, name = (RangeLog, "rebuild") if num_shards > 1 else (StoredCut, "read")
     read = getattr(reader, name)
 
     def read_when_allowed(*arguments):

@@ -224,7 +224,7 @@ def test_files_of_the_first_release_are_read_and_written_byte_for_byte(
 def test_record_of_the_first_release_loses_nothing_in_todays_format() -> None:
     data = (BEFORE / "record.json").read_bytes()
     envelope = decode_record(data)
-    assert [log.checksum for log in envelope.logs] == [
+    assert [files.sha256 for files in envelope.named_files] == [
         x["sha256"] for x in json.loads(data)["files"]
     ]
     assert decode_record(encode_record(envelope)) == envelope

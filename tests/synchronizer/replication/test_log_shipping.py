@@ -19,7 +19,6 @@ from synchronizer_server.replication.outbox import Outbox
 from synchronizer_server.replication.progress import ProgressReporter
 from synchronizer_server.replication.shipping import Shipper
 from synchronizer_server.replication.staging import RecordStager
-from synchronizer_server.replication.trail import LogTrail
 from tests.simulation.harness.machine import kind_of
 from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.synchronizer.inline_runner import InlineRunner
@@ -136,7 +135,7 @@ async def test_catch_up_is_complete_although_the_leader_goes_on_and_prunes(is_em
     lineage.round(3)
     shipped, run = lineage.fork(), stream_of(lineage)[0]
     shipment = Outbox("standby-1", held, behind=True).take(lineage.whole().cut)
-    shipper = Shipper(claim_of(1), InlineRunner(), lineage.whole, set(), trail=LogTrail())
+    shipper = Shipper(claim_of(1), InlineRunner(), lineage.whole, set())
     messages = shipper.messages(shipment)
     sent, files = [await anext(messages)], set(lineage.files())
     lineage.round(30)
@@ -145,7 +144,7 @@ async def test_catch_up_is_complete_although_the_leader_goes_on_and_prunes(is_em
     async with serve(Scripted([run, *sent])) as address, standby.following(address):
         await standby.has(shipped)
     del shipment
-    lineage.round()
+    lineage.round(3)
     assert not files & set(lineage.files()), "only the shipment kept them"
 
 
@@ -185,7 +184,9 @@ async def test_leader_with_a_damaged_log_sends_the_state_from_memory(global_step
     lineage = without_checkpoints()
     standby = Standby(store_with(lineage))
     lineage.round(6)
-    (entry,) = (path for x, path in lineage.files().items() if x.global_step == global_step)
+    (entry,) = (
+        path for x, path in lineage.files().items() if x.position.global_step == global_step
+    )
     entry.unlink()
     async with leading(lineage) as led, standby.following(led.address):
         await standby.has(lineage)

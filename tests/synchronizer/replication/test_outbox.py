@@ -166,12 +166,16 @@ def test_second_catch_up_waits_until_the_first_is_acknowledged() -> None:
     assert outbox.take(lineage.whole().cut).cut.record == lineage.record
 
 
+def in_shards(cut):
+    return replace(cut, stored=replace(cut.stored, num_shards=2))
+
+
 def test_standby_with_shards_gets_no_record_during_a_catch_up() -> None:
     """Such a record has no tensors, so it would arrive at once and be stale when its turn comes."""
     lineage, outbox = Lineage(), Outbox("standby-1", {}, behind=True)
-    first = outbox.take(replace(lineage.whole().cut, num_shards=2))
+    first = outbox.take(in_shards(lineage.whole().cut))
     following = lineage.round()
-    newest = replace(following.cut, num_shards=2)
+    newest = in_shards(following.cut)
     outbox.offer(replace(following, cut=newest))
     assert outbox.take(newest) is None
     outbox.acked(ack_of(first.cut.record))

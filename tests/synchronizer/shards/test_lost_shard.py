@@ -7,7 +7,7 @@ import pytest
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.shards.folder import ShardFolder
+from synchronizer_server.store import files
 from tests.support.synchronizer.fake_learner import DROPPED, PATIENCE_S
 from tests.support.synchronizer.shard_kit import (
     NUM_FRAGMENTS,
@@ -67,14 +67,14 @@ async def test_training_goes_on_and_no_learner_is_pulled_while_a_shard_is_down(t
 
 
 async def test_full_disk_pauses_merging_until_there_is_room(tmp_path, monkeypatch):
-    write, full = ShardFolder.write, []
+    write, full = files.write_blocks, []
 
-    def limited(volume, name, parts):
-        if volume._path in full:
+    def limited(path, *arguments, **options):
+        if path.parent in full:
             raise DilocoError(Reason.DISK_FULL, "no room")
-        write(volume, name, parts)
+        write(path, *arguments, **options)
 
-    monkeypatch.setattr(ShardFolder, "write", limited)
+    monkeypatch.setattr(files, "write_blocks", limited)
     async with scripted(tmp_path / "store", 2) as fleet:
         replica = fleet.replica
         full.append(replica.store_of(1))

@@ -10,8 +10,8 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.range_files import RangeFile
 from synchronizer_server.shards.ranges import Ranges
-from synchronizer_server.shards.store import RangeStore
-from synchronizer_server.store.log_policy import MAX_UNSYNCED_ROUNDS
+from synchronizer_server.shards.store import ShardStore
+from synchronizer_server.store.range_log import MAX_UNSYNCED_ROUNDS
 from tests.support.synchronizer.fake_learner import PATIENCE_S
 from tests.support.synchronizer.shard_kit import resumed, scripted, settings_for
 
@@ -24,7 +24,7 @@ PERIOD = MAX_UNSYNCED_ROUNDS + 1
 def unsynced(fleet):
     """Returns the log entries of shard 1 that a power cut may take, by their round."""
     process, _ = fleet.replica.shards[1]
-    paths = process.shard.store._folder._unsynced
+    paths = process.shard.store.log.writer._unsynced
     return {RangeFile.parse(x.name).position.global_step: x for x in paths}
 
 
@@ -83,13 +83,13 @@ async def test_shards_take_the_next_outer_step_while_they_log_a_round(tmp_path, 
         stepped.append(merged.update.result.global_step)
         return real(ranges, fragment, merged)
 
-    def write(*arguments, real=RangeStore.write):
+    def write(*arguments, real=ShardStore.append):
         is_disk_free.wait(2 * PATIENCE_S)
         real(*arguments)
 
     async with scripted(tmp_path, 2, settings_for(overlap=2)) as fleet:
         monkeypatch.setattr(Ranges, "prepare", prepare)
-        monkeypatch.setattr(RangeStore, "write", write)
+        monkeypatch.setattr(ShardStore, "append", write)
         pushes = []
         try:
             for _ in range(2):

@@ -43,7 +43,7 @@ async def test_second_moment_of_cgad_moves_to_shards_and_back(tmp_path):
 async def test_number_of_shards_changes_between_starts(tmp_path):
     for num_shards in (1, 3, 2, 1, 4):
         found = await resumed(tmp_path / "store", num_shards, 1)
-        has_own_files = any((tmp_path / "store").glob("group-000/*/fragment-*"))
+        has_own_files = any((tmp_path / "store").glob("group-000/log/*"))
         assert has_own_files == (num_shards == 1)
     assert {file.share.num_shards for file in files_in(tmp_path / "store")} == {4}
     assert found == await resumed(tmp_path / "plain", 1, 5)

@@ -11,7 +11,7 @@ import pytest
 from decoupled_diloco.errors import Reason
 from tests.support.messages import log_lines
 from tests.support.synchronizer.store_faults import Crash, failing, logged, open_disk, refused
-from tests.support.synchronizer.store_scenario import assert_holds, begin, rounds
+from tests.support.synchronizer.store_scenario import assert_holds, begin, entry_name, rounds
 
 
 @pytest.mark.parametrize("torn", ["record", "record empty", "entry", "entry missing"])
@@ -26,8 +26,8 @@ def test_async_falls_back_over_torn_rounds_and_names_them(
     store.close()
     for record in made[-count:]:
         t = record.global_step
-        name = "round-*" if torn.startswith("record") else "gradient-*-*"
-        (file,) = tmp_path.rglob(f"{name}{t:010d}.*")
+        name = f"round-{t:010d}.json" if torn.startswith("record") else entry_name(t)
+        (file,) = tmp_path.rglob(name)
         if torn == "entry missing":
             file.unlink()
         else:
@@ -68,7 +68,7 @@ def test_async_never_falls_back_past_the_start_of_a_term(tmp_path: Path) -> None
     store.close()
     store = open_disk(tmp_path, "async", keep_rounds=4)
     begin(store)
-    (file,) = tmp_path.rglob("gradient-*-0000000003.bin")
+    (file,) = tmp_path.rglob(entry_name(3))
     os.truncate(file, file.stat().st_size // 2)
     refused(store, Reason.STORE_CORRUPT, file)
     store.close()
@@ -87,7 +87,7 @@ def test_failover_syncs_the_unsynced_files_of_an_async_term(
     store.close()
     name = log.index(f"name round-{record.global_step:010d}.json")
     for step in range(1, 6):
-        assert f"fsync gradient-{step % 3:04d}-{step:010d}.bin" in log[:name]
+        assert f"fsync {entry_name(step)}" in log[:name]
 
 
 def test_async_forces_nothing_out_in_most_rounds_and_what_it_keeps_before_it_removes(
@@ -112,7 +112,7 @@ def test_async_never_falls_back_into_an_earlier_term(tmp_path: Path) -> None:
     rounds(store, begin(store), 8)
     assert not (tmp_path / "group-000/term-00000002/round-0000000003.json").exists()
     assert (tmp_path / "group-000/term-00000001/round-0000000003.json").exists()
-    (file,) = tmp_path.rglob("gradient-*-0000000004.bin")
+    (file,) = tmp_path.rglob(entry_name(4, term=2))
     os.truncate(file, 10)
     refused(store, Reason.STORE_CORRUPT, file)
     store.close()

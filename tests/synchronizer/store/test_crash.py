@@ -22,6 +22,7 @@ from tests.support.synchronizer.store_scenario import (
     assert_holds,
     begin,
     commit,
+    entry_name,
     following,
     rounds,
     seed,
@@ -151,11 +152,11 @@ def test_a_record_gets_its_name_only_after_everything_it_names_is_on_the_disk(
     with logged(monkeypatch) as log:
         commit(store, record)
     store.close()
-    entry, round_record = "gradient-0001-0000000001.bin", "round-0000000001.json"
+    entry, round_record = entry_name(1), "round-0000000001.json"
     assert log == [
         f"fsync {entry}.tmp",
         f"name {entry}",
-        "fsync term-00000001",
+        "fsync log",
         f"fsync {round_record}.tmp",
         f"name {round_record}",
         "fsync term-00000001",
@@ -211,7 +212,7 @@ def test_a_limit_on_file_sizes_is_a_full_disk(tmp_path: Path) -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))
     try:
         with pytest.raises(
-            DilocoError, match=r"no room for \d{3} bytes at .*gradient-0001"
+            DilocoError, match=r"no room for \d{3} bytes at .*0001\.entry"
         ) as caught:
             commit(store, record)
     finally:

@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import random
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.storage.fragment_files import checksum_of, encode_checkpoint
+from decoupled_diloco.storage.range_files import RangeFile, encode_checkpoint
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store.envelope import decode_record, encode_record
 from tests.support.synchronizer.store_faults import open_disk, refused
 from tests.support.synchronizer.store_scenario import (
     DESCRIPTION,
-    RUN,
     assert_holds,
     begin,
+    entry_name,
     rounds,
+    seed_name,
     tensors_of,
 )
 
@@ -35,13 +34,8 @@ def closed_store(tmp_path: Path) -> tuple[Path, RoundRecord]:
 
 def files_of_the_cut(path: Path) -> list[Path]:
     newest = max(path.rglob("round-*.json"))
-    terms = path / "group-000"
-    return [
-        newest,
-        terms / "term-00000001" / "fragment-0000-0000000000.safetensors",
-        terms / "term-00000001" / "gradient-0001-0000000001.bin",
-        terms / "term-00000002" / "gradient-0002-0000000002.bin",
-    ]
+    log = path / "group-000/log"
+    return [newest, log / seed_name(0), log / entry_name(1), log / entry_name(2, term=2)]
 
 
 @pytest.mark.parametrize("index", range(4))
@@ -128,14 +122,10 @@ def test_a_damaged_or_missing_description_is_refused(
 def test_a_published_copy_that_is_not_its_version_is_refused(
     closed_store: tuple[Path, RoundRecord],
 ) -> None:
-    """File and record agree with each other, and both are wrong."""
+    """The file agrees with its own checksum, and both are wrong."""
     path, _ = closed_store
-    newest, file, *_ = files_of_the_cut(path)
-    envelope = decode_record(newest.read_bytes())
-    data = b"".join(encode_checkpoint(tensors_of(0, 9, 9), RUN, 0, envelope.record.versions[0]))
-    file.write_bytes(data)
-    log = replace(envelope.logs[0], num_bytes=len(data), checksum=checksum_of([data]))
-    newest.write_bytes(encode_record(replace(envelope, logs=(log, *envelope.logs[1:]))))
+    _, file, *_ = files_of_the_cut(path)
+    file.write_bytes(b"".join(encode_checkpoint(RangeFile.parse(file.name), tensors_of(0, 9, 9))))
     store = open_disk(path)
     refused(store, Reason.STORE_CORRUPT, file)
     store.close()
@@ -156,7 +146,7 @@ def test_damage_in_an_older_record_stops_nothing(
 def test_intact_entry_of_another_round_is_refused(tmp_path: Path) -> None:
     store = open_disk(tmp_path)
     rounds(store, begin(store), 9)
-    first, second, _ = sorted(tmp_path.rglob("gradient-0002-*"))
+    first, second, _ = sorted(tmp_path.rglob("*fragment-0002.*.entry"))
     second.write_bytes(first.read_bytes())
     refused(store, Reason.STORE_CORRUPT, second)
     store.close()

@@ -25,9 +25,11 @@ from tests.support.synchronizer.store_scenario import (
     begin,
     commit,
     entries_of,
+    entry_name,
     following,
     rounds,
     seed,
+    seed_name,
     state_of,
     takeover,
 )
@@ -42,11 +44,10 @@ def test_files_of_an_older_term_are_never_replaced(tmp_path: Path) -> None:
     store = open_disk(tmp_path)
     shared = rounds(store, begin(store), 4)
     rounds(store, shared, 1)
-    term_1 = tmp_path / "group-000" / "term-00000001"
-    before = files_below(term_1)
+    before = files_below(tmp_path)
     record = following(takeover(shared, 2))[0]
     follow(store, record)
-    after = files_below(term_1)
+    after = {x: data for x, data in files_below(tmp_path).items() if "term-00000001" in str(x)}
     assert set(after) <= set(before)
     assert all(before[file] == after[file] for file in after)
     assert_holds(store, record)
@@ -220,8 +221,8 @@ def test_forced_round_syncs_every_file_that_it_names(
         commit(store, record, force=True)
     named = log.index("name round-0000000003.json")
     forced = [line.removeprefix("fsync ").removesuffix(".tmp") for line in log[:named]]
-    for fragment, t in ((0, 3), (1, 1), (2, 2)):
-        assert f"gradient-{fragment:04d}-{t:010d}.bin" in forced
+    for t in (1, 2, 3):
+        assert entry_name(t) in forced
     assert "round-0000000003.json" in forced
     assert log[-1] == "fsync term-00000001"
     with logged(monkeypatch) as log:
@@ -240,11 +241,10 @@ def test_a_forced_round_is_never_passed_over(tmp_path: Path) -> None:
         path = tmp_path / str(force)
         store = open_disk(path, durability="standby", keep_rounds=8)
         before = rounds(store, begin(store), 2)
-        after, fragments = following(before)
+        after, _ = following(before)
         commit(store, after, force=force)
         store.close()
-        (p,) = fragments
-        next(path.rglob(f"gradient-{p:04d}-0000000003.bin")).write_bytes(b"")
+        next(path.rglob(entry_name(3))).write_bytes(b"")
         store = open_disk(path, durability="standby")
         if force:
             assert reason_of(store.load) is Reason.STORE_CORRUPT
@@ -288,7 +288,7 @@ def take_the_terms(path: Path) -> None:
 
 
 def take_a_fragment(path: Path) -> None:
-    max(path.rglob("fragment-0001-*.safetensors")).unlink()
+    max(path.rglob(seed_name(1))).unlink()
 
 
 def put_a_copy_in_its_place(path: Path) -> None:

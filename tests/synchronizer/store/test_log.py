@@ -1,4 +1,4 @@
-"""Both stores keep a fragment as a checkpoint and a log, and replay it bit for bit."""
+"""A store keeps a fragment as a checkpoint and a log, and replays it bit for bit."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from dataclasses import replace
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.fragment_files import read_entry
+from decoupled_diloco.storage.range_files import Position
 from synchronizer_server.store import DiskStore
-from synchronizer_server.store.logs import at_once
-from tests.support.synchronizer.store_faults import open_disk
+from tests.support.synchronizer.store_faults import at_once, open_disk
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.support.synchronizer.store_lineage import follow, reason_of
 from tests.support.synchronizer.store_scenario import (
@@ -22,6 +23,7 @@ from tests.support.synchronizer.store_scenario import (
     bits,
     entries_of,
     following,
+    logs_of,
     rounds,
     state_of,
 )
@@ -40,7 +42,7 @@ def make(request, tmp_path):
             store = StoreInMemory(RUN, **options)
             return store, lambda: {file.name for file in store.files()}
         stores.append(open_disk(tmp_path, request.param, **options))
-        return stores[-1], lambda: {path.name for path in tmp_path.rglob("*-????-*")}
+        return stores[-1], lambda: {path.name for path in tmp_path.rglob("shard-*")}
 
     yield make
     for store in stores:
@@ -48,7 +50,7 @@ def make(request, tmp_path):
 
 
 def checkpoints(store):
-    return [log.checkpoint.global_step for log in store.cut().logs]
+    return [log[0] for log in logs_of(store)]
 
 
 @pytest.mark.each_value
@@ -63,20 +65,20 @@ def test_replay_is_bit_exact_while_codecs_and_optimizers_change(make, every):
     assert_holds(store, record)
 
 
-def test_fragments_take_turns_and_the_next_record_adopts_each_checkpoint(make):
+def test_fragments_take_turns_and_each_checkpoint_counts_at_once(make):
     store, _ = make()
     record, adopted = begin(store), []
     for _ in range(48):
         before = checkpoints(store)
         record = rounds(store, record, 1)
         new = set(checkpoints(store)) - set(before)
-        assert new <= {record.global_step - 1}
+        assert new <= {record.global_step}
         adopted += new
     assert max(Counter(step // NUM_FRAGMENTS for step in adopted).values()) == 1
     for fragment in range(NUM_FRAGMENTS):
         own = [step for step in adopted if step % NUM_FRAGMENTS == fragment]
         assert len(own) >= 3
-        assert own == list(range(own[0], 48, 4 * NUM_FRAGMENTS))
+        assert own == list(range(own[0], 49, 4 * NUM_FRAGMENTS))
 
 
 @pytest.mark.each_value
@@ -86,25 +88,25 @@ def test_logs_and_files_stay_bounded(make, num_retained):
     record = begin(store)
     for _ in range(90):
         record = rounds(store, record, 1)
-        assert max(len(log.entries) for log in store.cut().logs) <= 4
-        kinds = Counter(name.partition("-")[0] for name in names())
-        assert kinds["fragment"] <= 2 * NUM_FRAGMENTS
-        assert kinds["gradient"] <= (4 + num_retained + 1) * NUM_FRAGMENTS
+        assert max(len(log) - 1 for log in logs_of(store)) <= 4
+        kinds = Counter(name.rpartition(".")[2] for name in names())
+        assert kinds["checkpoint"] <= 2 * NUM_FRAGMENTS
+        assert kinds["entry"] <= (4 + num_retained + 1) * NUM_FRAGMENTS
 
 
 def test_large_files_are_removed_in_the_background(tmp_path, monkeypatch):
-    monkeypatch.setattr("synchronizer_server.store.disk._LARGE_BYTES", 0)
+    monkeypatch.setattr("synchronizer_server.store.range_log._LARGE_BYTES", 0)
     jobs = []
     store = open_disk(tmp_path, "disk", background=jobs.append, checkpoint_every=2, num_retained=0)
     record, num_removed = begin(store), 0
     for _ in range(30):
-        before = set(tmp_path.rglob("*-????-*"))
+        before = set(tmp_path.rglob("shard-*"))
         record = rounds(store, record, 1)
-        committed = set(tmp_path.rglob("*-????-*"))
+        committed = set(tmp_path.rglob("shard-*"))
         assert before <= committed
         while jobs:
             jobs.pop(0)()
-        num_removed += len(committed - set(tmp_path.rglob("*-????-*")))
+        num_removed += len(committed - set(tmp_path.rglob("shard-*")))
     assert num_removed >= 20
     assert_holds(store, record)
     store.close()
@@ -118,8 +120,7 @@ def test_slow_checkpoint_delays_no_commit_and_keeps_the_entries_after_it(make):
     (job,) = jobs  # one at a time
     job()
     record = rounds(store, record, 1)
-    log = store.cut().logs[2]
-    assert [file.global_step for file in log.files] == list(range(8, 31, NUM_FRAGMENTS))
+    assert logs_of(store)[2] == list(range(8, 31, NUM_FRAGMENTS))
     for job in iter(lambda: jobs.pop(1) if jobs[1:] else None, None):  # the overdue ones follow
         job()
         record = rounds(store, record, 1)
@@ -136,25 +137,22 @@ def test_checkpoint_of_an_abandoned_history_is_not_adopted(make):
     follow(store, other)
     jobs.pop()()
     record = rounds(store, begin(store), 1)
-    assert store.cut().logs[2].checkpoint.term == 2
+    assert store.cut().held[2].files[0].position.term == 2
     record = rounds(store, record, 24)
     assert jobs, "checkpoints continue"
-    assert "gradient-0002-0000000008.bin" not in names()
+    assert not [name for name in names() if "term-00000001.step-0000000008" in name]
     assert_holds(store, record)
 
 
 def test_checkpoints_continue_after_an_unexpected_error(monkeypatch, caplog):
     store = StoreInMemory(RUN, checkpoint_every=4)
-    files = store._files
-    record, write = begin(store), files.write
+    record = begin(store)
 
-    def write_only_entries(file, parts, *, sync):
-        if not file.is_entry:
-            raise MemoryError
-        write(file, parts, sync=sync)
+    def out_of_memory(file, parts):
+        raise MemoryError
 
     with monkeypatch.context() as patch:
-        patch.setattr(files, "write", write_only_entries)
+        patch.setattr(store._log.writer, "write_in_background", out_of_memory)
         record = rounds(store, record, 15)
     assert "was not checkpointed" in caplog.text
     record = rounds(store, record, 4)
@@ -172,7 +170,7 @@ def test_entry_that_does_not_start_from_the_stored_version_is_replaced_by_its_st
     assert_holds(store, record)
 
 
-def test_state_at_rebuilds_the_retained_versions_and_no_others(make):
+def test_state_at_rebuilds_the_retained_versions_and_none_before_their_checkpoint(make):
     store, _ = make()
     made = [begin(store)]
     for _ in range(12):
@@ -181,22 +179,23 @@ def test_state_at_rebuilds_the_retained_versions_and_no_others(make):
             for record in made[-3:]:
                 version, state = record.versions[fragment], state_of(record)[fragment]
                 assert bits({0: store.state_at(fragment, version)}) == bits({0: state})
-        for record in made[:-3]:
+        for record in made[: -3 - 4]:  # There is a checkpoint in every fourth sync.
             with pytest.raises(DilocoError, match="STALE_BASE"):
                 store.state_at(2, record.versions[2])
 
 
-def test_version_that_is_removed_while_it_is_read_is_stale_and_not_lost(monkeypatch):
+def test_version_that_is_outdated_while_it_is_read_keeps_its_files(monkeypatch):
     store = StoreInMemory(RUN, checkpoint_every=2, num_retained=1)
-    files = store._files
     record = rounds(store, begin(store), 3)
 
-    def open_late(file):
+    def read_late(file):
         monkeypatch.undo()
         rounds(store, record, 30)
-        return files.open(file)
+        return store._log.reading(file)
 
-    monkeypatch.setattr(files, "open", open_late)
+    monkeypatch.setattr(store._log, "reading", read_late)
+    assert bits({2: store.state_at(2, record.versions[2])})[2] == bits(state_of(record))[2]
+    rounds(store, store.cut().record, NUM_FRAGMENTS)
     assert reason_of(lambda: store.state_at(2, record.versions[2])) is Reason.STALE_BASE
 
 
@@ -204,7 +203,7 @@ def test_cut_keeps_its_files_until_it_is_dropped(make):
     store, names = make()
     record = rounds(store, begin(store), 10)
     cut = store.cut()
-    pinned = {file.name for log in cut.logs for file in log.files}
+    pinned = {file.name for log in cut.held for file in log.files}
     newest = rounds(store, record, 40)
     assert bits({p: cut.state(p) for p in range(NUM_FRAGMENTS)}) == bits(state_of(record))
     del cut
@@ -216,13 +215,15 @@ def test_cut_offers_the_entries_that_a_standby_lacks(make):
     store, _ = make(checkpoint_every=1000)
     held = rounds(store, begin(store), 3)
     record = rounds(store, held, 6)
-    cut, version, state = store.cut(), held.versions[2], state_of(held)[2]
-    for file in cut.entries_since(2, version, 10_000):
-        state = cut.entry(file).apply(state)
+    log, target, state = store.cut().log, store.cut().target(2), state_of(held)[2]
+    start = Position.of(held.versions[2])
+    for file in log.entries_since(target, start, 10_000).files:
+        with log.reading(file) as content:
+            state = read_entry(content).apply(state)
     assert bits({2: state}) == bits({2: state_of(record)[2]})
-    assert not cut.entries_since(2, version, 10), "too large"
-    assert not cut.entries_since(2, replace(version, term=7), 10_000), "another history"
-    assert not cut.entries_since(2, record.versions[2], 10_000), "nothing is missing"
+    assert not log.entries_since(target, start, 10), "too large"
+    assert not log.entries_since(target, start._replace(term=7), 10_000), "another history"
+    assert not log.entries_since(target, target.position, 10_000), "nothing is missing"
 
 
 @pytest.mark.parametrize("durability", ["disk", "async"])

@@ -17,8 +17,11 @@ from tests.support.synchronizer.store_scenario import (
     assert_holds,
     begin,
     commit,
+    entry_name,
     following,
+    logs_of,
     rounds,
+    seed_name,
 )
 
 OPTIONS = {"keep_rounds": 1, "checkpoint_every": 2, "num_retained": 0}
@@ -35,7 +38,7 @@ def assert_continues(path, durability, allowed):
     record = rounds(store, begin(store), 3, logged=False)
     assert_holds(store, record)
     store.close()
-    assert not list(path.glob("*/term-00000001/*"))
+    assert not [*path.glob("*/term-00000001/*"), *path.glob("*/log/*.term-00000001.*")]
 
 
 @pytest.mark.each_value
@@ -58,7 +61,7 @@ def test_crash_at_any_file_operation_keeps_every_published_round(
             break
         assert_continues(tmp_path / str(at), durability, (published, pending))
     assert at > NUM_ROUNDS
-    assert not list((tmp_path / str(at)).rglob("fragment-0002-0000000000.*")), "it was replaced"
+    assert not list((tmp_path / str(at)).rglob(seed_name(2))), "it was replaced"
 
 
 @pytest.mark.each_value
@@ -103,7 +106,7 @@ def test_disk_too_full_for_checkpoints_still_commits_and_catches_up(tmp_path, ca
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)
         assert not list(tmp_path.rglob("*.tmp"))
     assert "so its log grows: DISK_FULL" in caplog.text
-    assert [log.checkpoint.global_step for log in store.cut().logs] == [15, 13, 14]
+    assert [log[0] for log in logs_of(store)] == [15, 16, 14]
     assert_holds(store, record)
     store.close()
 
@@ -114,7 +117,7 @@ def test_log_tail_is_passed_over_only_where_it_was_not_forced(tmp_path, durabili
     store = open_disk(tmp_path, durability, keep_rounds=4)
     before = rounds(store, begin(store), 4)
     rounds(store, before, 1)
-    (file,) = tmp_path.rglob("gradient-*-0000000005.bin")
+    (file,) = tmp_path.rglob(entry_name(5))
     file.unlink() if damage == "missing" else os.truncate(file, file.stat().st_size - 1)
     if durability == "disk":
         refused(store, Reason.STORE_LOST if damage == "missing" else Reason.STORE_CORRUPT, file)
@@ -151,7 +154,7 @@ def test_power_cut_after_any_round_loses_no_more_than_the_durability_allows(
                 continue
             store.flush()
         copy = shutil.copytree(root, tmp_path / str(step))
-        for path in root.glob("*/term-*/*"):
+        for path in (*root.glob("*/term-*/*"), *root.glob("*/log/*")):
             if str(path) not in durable:
                 os.truncate(copy / path.relative_to(root), 0)
         assert_continues(copy, durability, made[-1 - most_lost :])

@@ -13,13 +13,14 @@ from pathlib import Path
 import pytest
 
 from decoupled_diloco.storage import presence
+from decoupled_diloco.storage.range_files import RangeFile
 from decoupled_diloco.storage.snapshots import SnapshotName
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.shards.folder import ShardFolder
+from synchronizer_server.shards.store import ShardStore
 from synchronizer_server.store import DiskStore, Manifest
 from synchronizer_server.store.positions import Positions
 from tests.simulation.harness.memory_volume import MemoryVolume
-from tests.support.synchronizer.store_faults import Crash, open_disk
+from tests.support.synchronizer.store_faults import Crash, at_once, open_disk
 from tests.support.synchronizer.store_lineage import differing
 from tests.support.synchronizer.store_scenario import (
     DESCRIPTION,
@@ -31,7 +32,9 @@ from tests.support.synchronizer.store_scenario import (
     following,
     rounds,
     seed,
+    seed_name,
     state_of,
+    states_in,
     takeover,
 )
 from tests.support.tiers import for_release
@@ -86,7 +89,7 @@ class Life:
             self._lead(store, self.begun[-1], term=4, num_rounds=2)
             self._take_snapshot(store)
             self._lead(store, self.begun[-1], term=5, num_rounds=9)
-            self._lead(store, store.restore_snapshot(self.snapshot)[0], term=6, num_rounds=5)
+            self._lead(store, store.restore_snapshot(self.snapshot), term=6, num_rounds=5)
 
     @contextlib.contextmanager
     def _storing(self, record: RoundRecord):
@@ -149,8 +152,8 @@ def test_a_power_cut_before_any_sync_takes_no_more_than_the_durability_allows(
             assert life.snapshot is None or max(names) >= life.snapshot
             assert_holds(store, rounds(store, begin(store), 5))
             for name in names:
-                record, fragments = store.restore_snapshot(name)
-                assert bits(fragments) == bits(state_of(record))
+                record = store.restore_snapshot(name)
+                assert bits(states_in(store)) == bits(state_of(record))
     assert nth > 100
 
 
@@ -181,12 +184,13 @@ def test_a_restart_syncs_the_positions_that_its_predecessor_had_only_named() -> 
 
 def test_a_restarted_shard_syncs_the_file_that_its_predecessor_had_only_named() -> None:
     volume = DyingVolume()
-    folder = ShardFolder(volume.root / "shard")
+    store = ShardStore(volume.root / "shard", at_once, 2)
+    file = RangeFile.parse(seed_name(0))
     volume.nth = 2
     with pytest.raises(Crash):
-        folder.write("seed", [b"weights"])
-    assert ShardFolder(volume.root / "shard").names() == ["seed"]
-    assert volume.is_durable(volume.root / "shard/seed")
+        store.write(file, b"weights", None)
+    assert list(ShardStore(volume.root / "shard", at_once, 2).log.paths()) == [file]
+    assert volume.is_durable(volume.root / "shard" / file.name)
 
 
 def test_a_store_writes_the_same_files_in_memory_as_on_a_disk(tmp_path: Path) -> None:

@@ -133,7 +133,7 @@ def test_an_empty_store_is_restored(run, url, tmp_path, is_remote):
 
 def test_a_damaged_object_is_named_and_not_restored(run, url, tmp_path):
     folder = url / upload(run, url)
-    damaged = folder / min(objects.sizes(folder))
+    damaged = folder / max(objects.sizes(folder))
     objects.write(damaged, [objects.read(damaged)[:-1]])
     with pytest.raises(DilocoError, match=f"STORE_CORRUPT.*{damaged}"):
         load_published(tied_model(), str(folder))

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from synchronizer_server.store.disk import DiskStore
-from synchronizer_server.store.logs import at_once
 from synchronizer_server.store.scrubbing import Scrubber
 from tests.support.synchronizer.inline_runner import InlineRunner
+from tests.support.synchronizer.store_faults import at_once
 from tests.support.synchronizer.store_scenario import RUN, assert_holds, begin, rounds
 
 pytestmark = pytest.mark.asyncio
@@ -37,7 +37,7 @@ def truncate(path):
 async def test_a_store_whose_every_file_is_spoiled_is_whole_again(tmp_path, spoil, durability):
     with opened(tmp_path, durability=durability, checkpoint_every=3) as store:
         record = rounds(store, begin(store), 8)
-        for path in [tmp_path / "run.json", *tmp_path.glob("group-000/term-*/*")]:
+        for path in [tmp_path / "run.json", *tmp_path.glob("group-000/*/*")]:
             spoil(path)
         assert all("was repaired" in x for x in await findings(store.checks))
         assert await findings(store.checks) == [""]
@@ -58,7 +58,7 @@ async def test_an_intact_store_is_not_written(tmp_path):
 async def test_a_file_that_commits_have_outdated_since_its_check_is_no_finding(tmp_path):
     with opened(tmp_path, checkpoint_every=2) as store:
         record = rounds(store, begin(store), 1)
-        truncate(max(tmp_path.rglob("gradient-*")))
+        truncate(max(tmp_path.rglob("*.entry")))
         (damage,) = filter(None, (check() for check in store.checks()))
         rounds(store, record, 12)
         before = contents(tmp_path)
@@ -70,6 +70,6 @@ async def test_damage_is_reported_even_if_no_state_in_memory_can_repair_it(tmp_p
     with opened(tmp_path) as store:
         rounds(store, begin(store), 1)
         store.load()  # Its result is dropped, and the store holds no state by itself.
-        truncate(max(tmp_path.rglob("gradient-*")))
+        truncate(max(tmp_path.rglob("*.entry")))
         (finding,) = await findings(store.checks)
         assert "could not be repaired" in finding

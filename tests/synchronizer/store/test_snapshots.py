@@ -27,6 +27,7 @@ from tests.support.synchronizer.store_scenario import (
     name_of,
     rounds,
     state_of,
+    states_in,
     takeover,
 )
 
@@ -61,8 +62,8 @@ def names(store: DiskStore) -> list[SnapshotName]:
 
 def restore_snapshot(store: DiskStore, name: SnapshotName) -> RoundRecord:
     """Restores a snapshot under a new term, as a resume does."""
-    record, fragments = store.restore_snapshot(name)
-    assert bits(fragments) == bits(state_of(record))
+    record = store.restore_snapshot(name)
+    assert bits(states_in(store)) == bits(state_of(record))
     taken_over = takeover(record, 1 + store.highest_term())
     store.begin_term(taken_over.term, taken_over)
     return taken_over
@@ -189,7 +190,7 @@ def test_without_hard_links_checkpoints_and_logs_are_copied(
     refuse_links(monkeypatch, code)
     name = snapshot(store, cut)
     copies = list((tmp_path / "snapshots" / str(name)).iterdir())
-    assert {path.suffix for path in copies} == {".json", ".safetensors", ".bin"}
+    assert {path.suffix for path in copies} == {".json", ".checkpoint", ".entry"}
     assert {path.stat().st_nlink for path in copies} == {1}
     rounds(store, cut, 40)
     assert_holds(store, rounds(store, restore_snapshot(store, name), 40))
@@ -200,13 +201,12 @@ def test_without_hard_links_checkpoints_and_logs_are_copied(
 def test_full_disk_while_a_snapshot_is_copied_back_keeps_the_newest_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The snapshot and the newest record name the same checkpoints and log entries."""
-    refuse_links(monkeypatch)
+    """The snapshot and the newest record build on the same versions."""
     store = open_disk(tmp_path)
     cut = rounds(store, begin(store), 2)
     name = snapshot(store, cut)
     newest = rounds(store, cut, 2)
-    for at in range(1, 6):
+    for at in range(1, 1 + len(cut.versions)):
         with (
             failing(monkeypatch, "replace", at, OSError(errno.ENOSPC, "full"), after=False),
             pytest.raises(DilocoError, match="DISK_FULL"),
@@ -228,7 +228,7 @@ def test_cut_is_pinned_long_after_its_round(reopen: Reopen) -> None:
 
 
 @pytest.mark.parametrize("damage", ["flip", "cut", "lose"])
-@pytest.mark.parametrize("kind", ["round", "fragment", "gradient", MANIFEST])
+@pytest.mark.parametrize("kind", ["round", "checkpoint", "entry", MANIFEST])
 def test_damaged_snapshot_is_refused_and_the_store_continues(
     tmp_path: Path, kind: str, damage: str
 ) -> None:
@@ -237,7 +237,7 @@ def test_damaged_snapshot_is_refused_and_the_store_continues(
     name = snapshot(store, cut)
     newest = rounds(store, cut, 9)
     directory = tmp_path / "snapshots" / str(name)
-    path = next(p for p in sorted(directory.iterdir()) if p.name.startswith(kind))
+    path = next(p for p in sorted(directory.iterdir()) if kind in p.name)
     content = bytearray(path.read_bytes())
     path.unlink()
     if damage == "flip":
@@ -250,8 +250,8 @@ def test_damaged_snapshot_is_refused_and_the_store_continues(
         store.restore_snapshot(name)
     expected = {
         "round": {Reason.STORE_CORRUPT},
-        "fragment": {Reason.STORE_CORRUPT, Reason.STORE_LOST},
-        "gradient": {Reason.STORE_CORRUPT, Reason.STORE_LOST},
+        "checkpoint": {Reason.STORE_CORRUPT, Reason.STORE_LOST},
+        "entry": {Reason.STORE_CORRUPT, Reason.STORE_LOST},
         MANIFEST: {Reason.SNAPSHOT_NOT_FOUND},
     }
     assert caught.value.reason in expected[kind]
@@ -317,7 +317,7 @@ def test_a_crash_at_any_file_operation_leaves_the_complete_ones_before_or_after(
         left = {p.name for p in (path / "snapshots").iterdir()}
         assert left == {str(name) for name in there}, "leftovers are cleaned at the start"
         for name in there:
-            assert store.restore_snapshot(name)[0].global_step == name.global_step
+            assert store.restore_snapshot(name).global_step == name.global_step
         store.load()
         begin(store)
         assert record.global_step == second.global_step
@@ -356,7 +356,7 @@ def test_a_full_disk_fails_the_snapshot_and_nothing_else(
     assert failures > 0
 
 
-@pytest.mark.parametrize("operation", ["replace", "fsync", "link", "mkdir"])
+@pytest.mark.parametrize("operation", ["replace", "fsync", "unlink", "mkdir"])
 def test_crash_during_restore_leaves_the_newest_round_or_the_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, operation: str
 ) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import multiprocessing
 import multiprocessing.synchronize
 import threading
@@ -14,7 +13,9 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.storage.range_files import WHOLE, RangeFile
 from synchronizer_server.store import DiskStore
+from synchronizer_server.store.envelope import decode_record
 from tests.support.synchronizer.store_reopen import Reopen, reopening
 from tests.support.synchronizer.store_scenario import (
     DENORMAL,
@@ -191,10 +192,10 @@ def test_the_layout_on_disk_is_the_documented_one(tmp_path: Path) -> None:
         "group-000/lock",
         "group-000/term-00000001/round-0000000000.json",
         "group-000/term-00000001/round-0000000001.json",
-        "group-000/term-00000001/fragment-0000-0000000000.safetensors",
-        "group-000/term-00000001/fragment-0001-0000000000.safetensors",
-        "group-000/term-00000001/fragment-0002-0000000000.safetensors",
-        "group-000/term-00000001/gradient-0001-0000000001.bin",
+        "group-000/log/shard-0-of-1.fragment-0000.term-00000001.step-0000000000.checkpoint",
+        "group-000/log/shard-0-of-1.fragment-0001.term-00000001.step-0000000000.checkpoint",
+        "group-000/log/shard-0-of-1.fragment-0002.term-00000001.step-0000000000.checkpoint",
+        "group-000/log/shard-0-of-1.fragment-0001.term-00000001.step-0000000001.entry",
     }
     store.close()
 
@@ -209,9 +210,9 @@ def test_retention_keeps_the_last_records_and_every_file_they_name(
     assert [int(p.stem[6:]) for p in kept] == list(range(21 - keep_rounds, 21))
     named = set()
     for path in kept:
-        for fragment, ref in enumerate(json.loads(path.read_text())["files"]):
-            named.add(f"fragment-{fragment:04d}-{ref['global_step']:010d}.safetensors")
-    assert {p.name for p in tmp_path.rglob("*.safetensors")} == named
+        versions = decode_record(path.read_bytes()).record.versions
+        named.update(RangeFile.of(WHOLE, *version).name for version in enumerate(versions))
+    assert {p.name for p in tmp_path.glob("group-000/log/*")} == named
     store.close()
     store = open_disk(tmp_path, keep_rounds=keep_rounds)
     assert_holds(store, record)

@@ -37,7 +37,7 @@ def write_ahead(store, record, **changes):
     [(fragment, entry)] = entries_of(record).items()
     unknown = replace(entry.result, digest=bytes(32))
     store.write_ahead(fragment, replace(entry, result=unknown, **changes))
-    wait(store._files._drafts.values())
+    wait(store._log.writer._drafts.values())
     return record
 
 
@@ -85,7 +85,7 @@ def test_full_disk_is_reported_by_the_commit_which_can_be_repeated(store, tmp_pa
 def test_record_is_synced_beside_its_entry_but_named_after_it(fails, store, tmp_path, monkeypatch):
     record = write_ahead(store, begin(store))
     records, is_awaited, seen = set(tmp_path.rglob("round-*")), threading.Event(), []
-    finish, wait_for_entries = files.Draft.finish, store._files.wait_for_entries
+    finish, wait_for_entries = files.Draft.finish, store._log.writer.wait
 
     def late(draft, header):
         assert is_awaited.wait(30)
@@ -99,7 +99,7 @@ def test_record_is_synced_beside_its_entry_but_named_after_it(fails, store, tmp_
         wait_for_entries()
 
     monkeypatch.setattr(files.Draft, "finish", late)
-    monkeypatch.setattr(store._files, "wait_for_entries", waiting)
+    monkeypatch.setattr(store._log.writer, "wait", waiting)
     if fails:
         with pytest.raises(DilocoError, match="no room"):
             commit(store, record)
