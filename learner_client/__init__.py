@@ -23,8 +23,7 @@ if TYPE_CHECKING:
         load_training_state,
         save_training_state,
     )
-    from learner_client.core.connection import Change, State
-    from learner_client.core.leadership import Move
+    from learner_client.core.connection import State
     from learner_client.data.leased_data import DataStatus, LeasedData
     from learner_client.data.order import epoch_order
     from learner_client.errors import DilocoError, Reason, UsageError
@@ -38,11 +37,9 @@ if TYPE_CHECKING:
     from learner_client.monitoring.overhead import Overhead
     from learner_client.monitoring.status import LearnerStatus
     from learner_client.published.loading import load_published
-    from learner_client.transport.run_info import fetch_settings, wait_for_settings
-    from learner_client.transport.runtime import Runtime
+    from learner_client.transport.run_info import wait_for_settings
 
 __all__ = [
-    "Change",
     "DataStatus",
     "DilocoError",
     "Evaluator",
@@ -53,7 +50,6 @@ __all__ = [
     "LearnerStatus",
     "LeasedData",
     "ModuleParameters",
-    "Move",
     "OptimizerState",
     "Overhead",
     "Parameters",
@@ -61,7 +57,6 @@ __all__ = [
     "PublishedCopy",
     "Reason",
     "RunSettings",
-    "Runtime",
     "SavedLearner",
     "Security",
     "SnapshotDirectory",
@@ -71,7 +66,6 @@ __all__ = [
     "Version",
     "default_placement",
     "epoch_order",
-    "fetch_settings",
     "load_published",
     "load_training_state",
     "save_training_state",
@@ -83,8 +77,7 @@ _HOMES = {
     "decoupled_diloco.security.credentials": ("Security",),
     "decoupled_diloco.settings": ("RunSettings",),
     "decoupled_diloco.values.versions": ("Version",),
-    "learner_client.core.connection": ("Change", "State"),
-    "learner_client.core.leadership": ("Move",),
+    "learner_client.core.connection": ("State",),
     "learner_client.data.leased_data": ("DataStatus", "LeasedData"),
     "learner_client.data.order": ("epoch_order",),
     "learner_client.errors": ("DilocoError", "Reason", "UsageError"),
@@ -97,7 +90,7 @@ _HOMES = {
     "learner_client.model.parameters": ("ModuleParameters", "Parameters"),
     "learner_client.model.placement": ("FlatRange", "Placement", "default_placement"),
     "learner_client.published.loading": ("load_published",),
-    "learner_client.transport.run_info": ("fetch_settings", "wait_for_settings"),
+    "learner_client.transport.run_info": ("wait_for_settings",),
     "learner_client.transport.runtime": ("Runtime",),
     "learner_client.checkpoint.snapshots": ("SnapshotDirectory",),
     "learner_client.monitoring.status": ("LearnerStatus",),

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Literal, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -22,9 +22,6 @@ from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.checkpoint.training_state import SavedLearner, TrainingState
-from learner_client.config.settings import ClientSettings
-from learner_client.core.connection import Change
-from learner_client.core.leadership import Move
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.record import EncodedPosition
 from learner_client.model.checks import check_single_process
@@ -46,8 +43,6 @@ from learner_client.services.script import ScriptWarning
 from learner_client.services.undeclared_copies import check_undeclared_copies
 from learner_client.session import Session, View
 from learner_client.state.view import grant_of
-from learner_client.transport.base import Transport
-from learner_client.transport.runtime import Runtime
 
 T = TypeVar("T")
 
@@ -132,13 +127,6 @@ class Learner(Participant):
             default, 0, uses several only if the round trip takes 20 ms or longer.
         metrics_address: ``host:port`` on which to serve Prometheus metrics while entered.
         journal: a file to which one JSON line is appended per inner step, for reports.
-        environ: variables to read the defaults from, instead of ``os.environ``, or the settings
-            that a command has read from them.
-        on_change: called on every state change, from either the training or background thread.
-        on_move: called from the background thread when the learner switches synchronizers.
-        transport: factory for a custom transport, used instead of ``address``.
-        connect: factory that opens a custom transport to a given address, instead of gRPC.
-        runtime: clock, random generator and threading; replaced in deterministic tests.
         snapshots: directory or URL for this learner's checkpoints in fleet snapshots.
         training_state: returns the state for a snapshot (see `TrainingState.capture`), instead of
             the one that the learner collects. It is called inside ``step``.
@@ -185,14 +173,9 @@ class Learner(Participant):
         connections: int | None = None,
         metrics_address: str | None = None,
         journal: str | Path | LearnerJournal | None = None,
-        environ: Mapping[str, str] | ClientSettings | None = None,
-        on_change: Callable[[Change], None] | None = None,
-        on_move: Callable[[Move], None] | None = None,
-        transport: Callable[[], Transport] | None = None,
-        connect: Callable[[str], Transport] | None = None,
-        runtime: Runtime | None = None,
         snapshots: SnapshotDirectory | str | Path | Url | None = None,
         training_state: Callable[[SavedLearner], TrainingState] | None = None,
+        **private: Any,  # noqa: ANN401 - see LearnerOptions
     ) -> None:
         checked = checked_parameters(model, is_asked=bool(check_updates))
         if checked is not None and checked.check_updates is not None:
@@ -222,12 +205,7 @@ class Learner(Participant):
             connections=connections,
             metrics_address=metrics_address,
             journal=journal,
-            environ=environ,
-            on_change=on_change,
-            on_move=on_move,
-            transport=transport,
-            connect=connect,
-            runtime=runtime,
+            **private,
         )
         hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
         copies = optimizer_options(inner_state, hooks, weight_copies)

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import Security
@@ -18,8 +18,6 @@ from learner_client.checkpoint.stateful import Stateful
 from learner_client.config.automatic import select
 from learner_client.config.environment import ScriptSettings, read_environment
 from learner_client.config.settings import ClientSettings, check_connections
-from learner_client.core.connection import Change
-from learner_client.core.leadership import Move
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.sync.local import local_settings
 from learner_client.transport.base import Transport
@@ -40,6 +38,13 @@ class LearnerOptions:
         client: the settings, in which the arguments on checkpoints have replaced the variables.
         is_local: whether the learner trains alone.
         behaviors: the names of the services and guesses that are on.
+
+    The arguments that begin with an underscore are private to this project and its tests:
+
+    - ``_environ``: the variables, instead of ``os.environ``, or settings that were read from them.
+    - ``_transport``: creates the one transport that replaces ``address``.
+    - ``_connect``: opens a transport to an address, instead of gRPC.
+    - ``_runtime``: the clock, random generator and threading of the background work.
 
     Raises:
         UsageError: an argument or a variable is invalid.
@@ -69,12 +74,15 @@ class LearnerOptions:
     connections: int | None = None
     metrics_address: str | None = None
     journal: str | Path | LearnerJournal | None = None
-    environ: Mapping[str, str] | ClientSettings | None = None
-    on_change: Callable[[Change], None] | None = None
-    on_move: Callable[[Move], None] | None = None
-    transport: Callable[[], Transport] | None = None
-    connect: Callable[[str], Transport] | None = None
-    runtime: Runtime | None = None
+    _environ: Mapping[str, str] | ClientSettings | None = None
+    _transport: Callable[[], Transport] | None = None
+    _connect: Callable[[str], Transport] | None = None
+    _runtime: Runtime | None = None
+    environ: Any = None  # These five are about to go; use the ones above.
+    transport: Any = None
+    connect: Any = None
+    runtime: Any = None
+    on_change: Any = None
     client: ScriptSettings = field(init=False)
     is_local: bool = field(init=False)
     behaviors: frozenset[str] = field(init=False)
@@ -82,8 +90,11 @@ class LearnerOptions:
     def __post_init__(self) -> None:
         self.settings = local_settings(self.mode, self.settings)
         self.is_local = self.settings is not None
-        self.environ = os.environ if self.environ is None else self.environ
-        self.client = client = self._read_settings(self.environ)
+        for name in ("environ", "transport", "connect", "runtime"):
+            if getattr(self, f"_{name}") is None:
+                setattr(self, f"_{name}", getattr(self, name))
+        self._environ = os.environ if self._environ is None else self._environ
+        self.client = client = self._read_settings(self._environ)
         self.frozen_weights = self.frozen_weights or client.frozen_mode(self.learner_id)
         if self.learner_id == "":
             raise UsageError(Reason.CONFIG_INVALID, "learner_id is empty; give a stable name")

@@ -65,7 +65,7 @@ class Components:
         divergence: asks for a restore after NaN steps.
         buffers: shares the persistent buffers.
         states: saves and restores the training state.
-        monitor: the journal, the metrics endpoint and the script's callbacks.
+        monitor: the journal, the metrics endpoint and the progress lines.
         metrics: the Prometheus collector.
         search: finds the leader; None in local mode.
         model: the parameters, if they implement `KnowsModel`; otherwise None.
@@ -90,7 +90,7 @@ class Components:
     ) -> None:
         client = options.client
         address = options.address
-        if not (options.is_local or options.transport):
+        if not (options.is_local or options._transport):
             address = address or client.required("address")
         name = options.learner_id or client.required("learner_id")
         security = options.load_security()
@@ -107,12 +107,10 @@ class Components:
             },
             fingerprints=dict(options.fingerprints or {}),
         )
-        self.monitor = Monitor(
-            options.journal, options.metrics_address, options.on_change, options.on_move
-        )
+        self.monitor = Monitor(options.journal, options.metrics_address)
         self.exchange = exchange = Exchange(
             name,
-            on_change=self.monitor.on_change,
+            on_change=options.on_change or self.monitor.on_change,
             is_divided=isinstance(parameters, DividedModel),
             idle_seconds=process.idle_seconds,
             is_paused=process.is_paused,
@@ -152,16 +150,16 @@ class Components:
                 learner_id=self._identity.learner_id,
                 run_id=self._identity.run_id,
                 security=security,
-                transport=options.transport,
-                connect=options.connect,
-                runtime=options.runtime,
+                transport=options._transport,
+                connect=options._connect,
+                runtime=options._runtime,
                 on_move=self.monitor.on_move,
                 connections=options.connections or 0,
             )
 
     def open_worker(self) -> tuple[Worker | LocalRun, contextlib.ExitStack]:
         """Returns the unstarted background work, and a stack that ends the monitoring."""
-        environ = self._options.environ
+        environ = self._options._environ
         if isinstance(environ, Mapping) and fault_points.VARIABLE in environ:
             fault_points.arm(environ)  # For `diloco chaos run`.
         with contextlib.ExitStack() as opened:
@@ -190,7 +188,7 @@ class Components:
             carrier=self._carrier,
             identity=identity,
             search=self.search,
-            runtime=self._options.runtime,
+            runtime=self._options._runtime,
             states=self.states,
             buffers=self.buffers,
         )

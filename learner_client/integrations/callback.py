@@ -222,7 +222,7 @@ class LearnerCallback:
         placement = options.pop("placement", None) or placement
         if optimizers is not None and "inner_state" not in options:
             options["inner_state"] = OptimizerState(whole, optimizers, placement=placement)
-        environ = os.environ if options.get("environ") is None else options["environ"]
+        environ = options.get("_environ", os.environ)
         for name, value in {"recover": "peer", **defaults}.items():
             if options.get(name) is None and not environ.get(ENV_PREFIX + name.upper(), "").strip():
                 options[name] = value
@@ -313,7 +313,7 @@ class LearnerCallback:
         def fetch() -> int:
             run = local_settings(options.get("mode", "fleet"), options.get("settings"))
             if run is None:  # Outside local mode, only the synchronizer knows them.
-                defaults = read_environment(options.get("environ") or os.environ)
+                defaults = read_environment(options.get("_environ", os.environ))
                 run = wait_for_settings(
                     options.get("address") or defaults.required("address"),
                     timeout_s=options.get("join_timeout_s", 300.0),

@@ -42,13 +42,13 @@ _CHECK_AFTER_S: Final = 1.0
 
 def search_of(options: LearnerOptions) -> Search | None:
     """Returns how a rank connects, or None if only rank 0 can."""
-    if options.is_local or options.transport:
+    if options.is_local or options._transport:
         return None
     return lambda address: LeaderSearch(
         address,
         name="",
         security=options.load_security(),
-        connect=options.connect,
+        connect=options._connect,
         connections=options.connections or 0,  # 0 chooses the number by the link.
     )
 

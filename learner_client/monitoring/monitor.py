@@ -1,9 +1,9 @@
-"""Connects a learner to its journal, its metrics endpoint and the user's callbacks."""
+"""Connects a learner to its journal and its metrics endpoint."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from learner_client.core.connection import Change
@@ -22,18 +22,12 @@ class Monitor:
     """
 
     def __init__(
-        self,
-        journal: str | Path | LearnerJournal | None,
-        metrics_address: str | None,
-        on_change: Callable[[Change], None] | None,
-        on_move: Callable[[Move], None] | None,
+        self, journal: str | Path | LearnerJournal | None, metrics_address: str | None
     ) -> None:
         self.journal = journal if isinstance(journal, LearnerJournal) else LearnerJournal(None)
         self.progress = ProgressLines()
         self._path = Path(journal) if isinstance(journal, str | Path) else None
         self._metrics_address = metrics_address
-        self._on_change = on_change
-        self._on_move = on_move
 
     @contextlib.contextmanager
     def running(self, metrics: LearnerCollector, *, insecure: bool) -> Iterator[None]:
@@ -45,13 +39,9 @@ class Monitor:
                 yield
 
     def on_change(self, change: Change) -> None:
-        """Forwards a state change to the journal and the user's callback."""
+        """Forwards a state change to the journal that is open now."""
         self.journal.on_change(change)
-        if self._on_change is not None:
-            self._on_change(change)
 
     def on_move(self, move: Move) -> None:
-        """Forwards a switch of synchronizers to the journal and the user's callback."""
+        """Forwards a switch of synchronizers to the journal that is open now."""
         self.journal.on_move(move)
-        if self._on_move is not None:
-            self._on_move(move)

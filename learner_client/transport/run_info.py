@@ -24,17 +24,8 @@ from learner_client.transport.leaders import LeaderSearch
 _LOG = logging.getLogger(__name__)
 
 
-async def fetch_settings(transport: Transport) -> RunSettings:
-    """Returns the settings of the run that ``transport`` is connected to. It does not retry.
-
-    Raises:
-        DilocoError: the synchronizer's error, or ``UNAVAILABLE`` if it does not respond.
-    """
-    return settings_from_proto((await fetch_run(transport)).settings)
-
-
 async def fetch_run(transport: Transport) -> admin_pb2.GetRunResponse:
-    """Like `fetch_settings`, but returns the whole description of the run."""
+    """Returns the description of a run. It raises the synchronizer's error, and does not retry."""
     return await transport.get_run(run_request())
 
 

@@ -26,7 +26,7 @@ class Recording(huggingface.DilocoCallback):
     def __init__(self, declared: str = "", **options):
         run = RunSettings(num_learners=1, num_fragments=4, sync_interval=4, total_tokens=10**6)
         environ = {"DILOCO_TOKENS_PER_SAMPLE": declared}
-        super().__init__(learner_id="a", mode="local", settings=run, environ=environ, **options)
+        super().__init__(learner_id="a", mode="local", settings=run, _environ=environ, **options)
         self.tokens = []
         self.losses = []
 

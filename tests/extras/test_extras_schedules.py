@@ -293,7 +293,7 @@ def fit_tokens(declared: str) -> int:
     """Returns the steps of a run of 24 tokens. Each has 6 samples."""
     run = RunSettings(num_learners=1, num_fragments=4, sync_interval=4, total_tokens=24)
     environ = {"DILOCO_TOKENS_PER_SAMPLE": declared}
-    diloco = lightning.DilocoCallback(learner_id="a", mode="local", settings=run, environ=environ)
+    diloco = lightning.DilocoCallback(learner_id="a", mode="local", settings=run, _environ=environ)
     return len(pl_rates(diloco, lambda x: lr_scheduler.ConstantLR(x, 1.0)))
 
 

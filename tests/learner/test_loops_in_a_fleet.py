@@ -57,7 +57,7 @@ async def test_local_frozen_weights_may_differ_and_stay():
     async with (
         serving(settings=SETTINGS) as fleet,
         learner_of(fleet, "a", ours, frozen_weights="local"),
-        learner_of(fleet, "b", theirs, environ={"DILOCO_FROZEN_WEIGHTS": "local"}),
+        learner_of(fleet, "b", theirs, _environ={"DILOCO_FROZEN_WEIGHTS": "local"}),
     ):
         assert torch.equal(flat(theirs[3]), flat(ours[3]))
         assert torch.equal(flat(theirs[1]), kept)
@@ -123,7 +123,7 @@ async def test_frozen_weights_are_shared_by_default_unless_older_peers_are_possi
     passes_id, caplog
 ):
     model = partly_frozen()
-    options = {"learner_id": "a"} if passes_id else {"environ": {"DILOCO_LEARNER_ID": "a"}}
+    options = {"learner_id": "a"} if passes_id else {"_environ": {"DILOCO_LEARNER_ID": "a"}}
     async with (
         serving(settings=SETTINGS) as fleet,
         Learner(

@@ -52,7 +52,7 @@ class Launcher:
         }
 
     def learner(self, *arguments, **options):
-        return Learner(*arguments, environ=self.variables, **options)
+        return Learner(*arguments, _environ=self.variables, **options)
 
     async def reported(self, step):
         await until(

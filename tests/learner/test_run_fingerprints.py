@@ -16,7 +16,7 @@ SETTINGS = make_settings(num_learners=2, startup_wait_s=0.0)
 
 
 async def shard_of(fleet, name, fingerprints, variable=""):
-    options = {"fingerprints": fingerprints, "environ": {"DILOCO_FINGERPRINTS": variable}}
+    options = {"fingerprints": fingerprints, "_environ": {"DILOCO_FINGERPRINTS": variable}}
     async with Learner(make_model(), address=fleet.address, learner_id=name, **options) as learner:
         return learner.shard
 
@@ -91,4 +91,4 @@ def test_branch_is_not_bound_by_the_fingerprints_of_its_parent():
 def test_invalid_fingerprints_are_a_usage_error(given, variable):
     environ = {"DILOCO_FINGERPRINTS": variable}
     with pytest.raises(UsageError, match=r"(?i)^CONFIG_INVALID.*fingerprints"):
-        Learner(make_model(), mode="local", fingerprints=given, environ=environ)
+        Learner(make_model(), mode="local", fingerprints=given, _environ=environ)

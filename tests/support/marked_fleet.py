@@ -18,9 +18,10 @@ import torch
 
 from decoupled_diloco.layout import Role, TensorSpec
 from decoupled_diloco.settings import RunSettings
-from learner_client import Learner, Runtime
+from learner_client import Learner
 from learner_client.data.mixture import Mixture
 from learner_client.transport import GrpcTransport
+from learner_client.transport.runtime import Runtime
 from tests.simulation.harness.convergence import run_until
 from tests.simulation.harness.fleet import SimulatedFleet
 from tests.simulation.harness.loop import Process
@@ -127,8 +128,8 @@ class _MarkingLearner(Process):
             learner_id=self.name,
             address=fleet.environment.addresses,
             join_timeout_s=None,
-            connect=lambda address: _Link(self, address),
-            runtime=Runtime(rng=rng, has_threads=False),
+            _connect=lambda address: _Link(self, address),
+            _runtime=Runtime(rng=rng, has_threads=False),
         )
         await learner.__aenter__()
         while True:

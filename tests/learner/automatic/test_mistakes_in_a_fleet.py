@@ -80,7 +80,7 @@ def warnings_of(fleet):
     [
         ({}, []),
         ({"seed": lambda _: 1}, [("SAME_BATCHES", False)]),
-        ({"seed": lambda _: 1, "environ": {"DILOCO_CHECK_BATCHES": "false"}}, []),
+        ({"seed": lambda _: 1, "_environ": {"DILOCO_CHECK_BATCHES": "false"}}, []),
     ],
 )
 async def test_learners_with_one_seed_are_told_of_their_equal_batches(options, expected):

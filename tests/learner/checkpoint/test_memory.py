@@ -88,7 +88,7 @@ async def test_the_leader_lists_the_warning(tmp_path, monkeypatch):
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters())
     async with serving(settings=make_settings(num_learners=1)) as fleet:
-        options = {"address": fleet.address, "environ": {"DILOCO_CHECKPOINTS": str(tmp_path)}}
+        options = {"address": fleet.address, "_environ": {"DILOCO_CHECKPOINTS": str(tmp_path)}}
         async with Learner(model, optimizer, learner_id="a", tokens_per_step=1, **options):
             descend(model, optimizer)
             await until(lambda: fleet.engine.deps.warnings.counts["MEMORY_TOO_SMALL"] == 1)

@@ -36,7 +36,7 @@ CHECKS = "-stale_weights,-undone_updates,-equal_replicas"
     ],
 )
 def test_arguments_apply_after_the_variables(variables, arguments, expected):
-    behaviors = LearnerOptions(environ=variables, **arguments).behaviors
+    behaviors = LearnerOptions(_environ=variables, **arguments).behaviors
     assert (describe(behaviors), select(expected)) == (expected, behaviors)
 
 
@@ -54,7 +54,7 @@ def test_arguments_apply_after_the_variables(variables, arguments, expected):
 )
 def test_an_unknown_entry_is_refused_with_its_remedy(value, remedy):
     with pytest.raises(UsageError, match=f"^CONFIG_INVALID.*{re.escape(remedy)}"):
-        LearnerOptions(environ={}, automatic=value)
+        LearnerOptions(_environ={}, automatic=value)
 
 
 def test_a_warning_names_the_guess_and_its_switch_and_other_ranks_raise_each_reason_once():

@@ -12,7 +12,8 @@ from torch import nn
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2
-from learner_client import Runtime, State
+from learner_client import State
+from learner_client.transport.runtime import Runtime
 from tests.support.learner.learner_kit import (
     NAME,
     local_vector,
@@ -193,10 +194,10 @@ async def test_joining_waits_for_a_synchronizer_that_starts_later_and_gives_up_w
     service = ScriptedSynchronizer(make_settings(), is_away=True)
     runtime = Runtime(has_threads=False)
     with pytest.raises(DilocoError, match="away") as caught:
-        async with make_learner(service, make_model(), runtime=runtime, join_timeout_s=0.05):
+        async with make_learner(service, make_model(), _runtime=runtime, join_timeout_s=0.05):
             pass
     assert caught.value.reason is Reason.UNAVAILABLE
-    late = make_learner(service, make_model(), runtime=runtime)
+    late = make_learner(service, make_model(), _runtime=runtime)
     entering = asyncio.create_task(late.__aenter__())
     await until(lambda: late.status.reason == "UNAVAILABLE")
     service.come_back()
@@ -269,7 +270,7 @@ def test_in_a_thread_of_its_own_step_never_waits_and_exceptions_of_the_loop_prop
     model = make_model()
 
     def loop() -> None:
-        with make_learner(service, model, runtime=None) as learner:
+        with make_learner(service, model, _runtime=None) as learner:
             for _ in range(20):
                 train(model)
                 learner.step(num_tokens=1)

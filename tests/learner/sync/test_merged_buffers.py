@@ -65,7 +65,7 @@ def test_each_learner_gets_what_the_other_has_learned_in_mid_run():
         train(learner, change, lambda: len(informed) == 2)
 
     with synchronizer(quorum=2) as fleet:
-        two_learners(fleet, work, environ={"DILOCO_MERGED_BUFFERS": "0.load,*.load"})
+        two_learners(fleet, work, _environ={"DILOCO_MERGED_BUFFERS": "0.load,*.load"})
         assert Reason.STATE_NOT_MERGED not in warnings_of(fleet)
 
 

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from learner_client import Runtime
+from learner_client.transport.runtime import Runtime
 from tests.support.learner.learner_kit import NAME, make_learner, make_model, make_settings, train
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 from tests.support.scripted.environment import virtual
@@ -37,7 +37,7 @@ async def test_a_join_that_times_out_while_the_seed_is_retried_names_the_error()
     service.refuses["Push"] = DilocoError(Reason.UNAVAILABLE, CAUSE)
     runtime = Runtime(has_threads=False)
     with pytest.raises(DilocoError, match=f"seeding.*UNAVAILABLE: {CAUSE}"):
-        async with make_learner(service, make_model(), runtime=runtime, join_timeout_s=0.5):
+        async with make_learner(service, make_model(), _runtime=runtime, join_timeout_s=0.5):
             pass
 
 
@@ -59,7 +59,7 @@ async def test_undelivered_pushes_are_logged_once_until_their_fragments_arrive(r
 async def test_a_push_that_times_out_while_it_is_retried_logs_the_error(caplog):
     service = ScriptedSynchronizer(make_settings(push_floor_s=0.2, push_timeout_s=0.2))
     model = make_model()
-    async with make_learner(service, model, runtime=Runtime(has_threads=False)) as learner:
+    async with make_learner(service, model, _runtime=Runtime(has_threads=False)) as learner:
         service.refuses["Push"] = DilocoError(Reason.UNAVAILABLE, CAUSE)
         await push(service, learner, model, 1)
         assert dict(learner.status.pushes) == {"TOO_LATE": 1}

@@ -97,7 +97,7 @@ async def test_a_push_waits_for_a_copy_in_flight(monkeypatch):
 async def test_a_push_outlasts_the_timeout_until_its_round_is_over(report_after_s):
     settings = make_settings(push_floor_s=0.04, push_timeout_s=0.04, heartbeat_interval_s=0.02)
     service, model = ScriptedSynchronizer(settings), make_model()
-    async with make_learner(service, model, runtime=Runtime(has_threads=False)) as learner:
+    async with make_learner(service, model, _runtime=Runtime(has_threads=False)) as learner:
         service.hold_pushes = True
         learner._session.exchange.on_schedule(0, (1,))
         train(model)

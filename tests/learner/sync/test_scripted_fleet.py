@@ -9,7 +9,8 @@ import torch
 from torch import nn
 
 from decoupled_diloco.settings import RunSettings
-from learner_client import Learner, Runtime
+from learner_client import Learner
+from learner_client.transport.runtime import Runtime
 from synchronizer_server.core import events as ev
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.node.assembly import Resources, assemble
@@ -43,8 +44,8 @@ class Trainee:
         self.learner = Learner(
             self.model,
             learner_id=f"learner-{index}",
-            transport=lambda: InMemoryTransport(service),
-            runtime=Runtime.scripted(index),
+            _transport=lambda: InMemoryTransport(service),
+            _runtime=Runtime.scripted(index),
         )
 
     def step(self) -> None:

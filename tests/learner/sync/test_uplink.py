@@ -33,7 +33,7 @@ async def first_push_blocked(monkeypatch, report_after_s):
             yield request
 
     service, model = ScriptedSynchronizer(make_settings()), make_model()
-    async with make_learner(service, model, runtime=Runtime(has_threads=False)) as learner:
+    async with make_learner(service, model, _runtime=Runtime(has_threads=False)) as learner:
         monkeypatch.setattr(InMemoryTransport, "push", lambda self, x: push(self, gated(x)))
         train(model)
         learner.step(num_tokens=4)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -19,6 +20,7 @@ from learner_client import Learner, State, wait_for_settings
 from learner_client.config.addresses import MAX_ADDRESSES, read_addresses, usable_addresses
 from learner_client.config.settings import EvaluatorSettings, LearnerSettings
 from learner_client.model.parameters import ModuleParameters
+from learner_client.monitoring.journal import LearnerJournal
 from learner_client.sync.observer import Observer
 from learner_client.transport import GrpcTransport
 from learner_client.transport.leaders import LeaderSearch
@@ -61,7 +63,7 @@ def test_a_learner_moves_over_the_network_and_its_steps_never_wait():
             make_model(),
             address=f"{first.address},{second.address}",
             learner_id=NAME,
-            on_move=moves.append,
+            journal=Mock(LearnerJournal, on_move=moves.append),
         )
         with learner:
             assert learner.status.address == first.address

@@ -143,7 +143,7 @@ def test_connections_grow_with_the_round_trip(round_trip_s, number):
 
 
 @pytest.mark.parametrize(
-    "given", [{"connections": 9}, {"connections": "4"}, {"environ": {"DILOCO_CONNECTIONS": "-1"}}]
+    "given", [{"connections": 9}, {"connections": "4"}, {"_environ": {"DILOCO_CONNECTIONS": "-1"}}]
 )
 def test_an_invalid_number_of_connections_is_refused(given):
     with pytest.raises(UsageError, match="from 1 to 8"):
@@ -191,7 +191,7 @@ async def test_a_learner_trains_over_the_connections_that_it_is_given():
     with Proxies() as proxies:
         async with serving(settings=settings) as fleet, asyncio.timeout(2 * PATIENCE_S):
             link = proxies.link("learner", fleet.address)
-            async with Learner(model, learner_id="a", address=link.address, environ=environ) as a:
+            async with Learner(model, learner_id="a", address=link.address, _environ=environ) as a:
                 while a.global_step < 2:
                     model.weight.data += 0.01
                     a.step(num_tokens=1)

@@ -8,6 +8,7 @@ import functools
 import logging
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -20,6 +21,7 @@ from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.v1 import admin_pb2
 from learner_client import Learner, State, wait_for_settings
+from learner_client.monitoring.journal import LearnerJournal
 from learner_client.transport.grpc import GrpcTransport
 from tests.support.learner.served_synchronizer import Served, served
 from tests.support.tls_files import Authority, put
@@ -231,7 +233,7 @@ def test_certificates_change_under_load_and_nothing_is_dropped(tmp_path: Path) -
             address=running.address,
             learner_id=NAME,
             security=authority.learner(),
-            on_change=changes.append,
+            journal=Mock(LearnerJournal, on_change=changes.append),
         ) as learner,
     ):
         service = running.service

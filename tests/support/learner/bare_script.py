@@ -18,7 +18,7 @@ def bare_script(model=None, optimizers=()):
     position, session = DataPosition(), mock.Mock()
     session.view.settings.data_mode, session.view.local_step = "shards", 0
     return Script(
-        options=LearnerOptions(environ={}),
+        options=LearnerOptions(_environ={}),
         rank=0,
         model=model,
         optimizers=optimizers,

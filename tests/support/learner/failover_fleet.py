@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import random
+from unittest.mock import Mock
 
 from decoupled_diloco.errors import DilocoError, Reason
-from learner_client import Learner, Runtime
+from learner_client import Learner
+from learner_client.monitoring.journal import LearnerJournal
+from learner_client.transport.runtime import Runtime
 from tests.support.learner.learner_kit import NAME, make_model, make_settings
 from tests.support.learner.memory_transport import InMemoryTransport
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
@@ -59,9 +62,9 @@ class Cluster:
         defaults = {
             "learner_id": NAME,
             "address": [a for a in self.at if a != C],
-            "connect": self.connect,
-            "runtime": Runtime(sleep=asyncio.sleep, rng=random.Random(1), has_threads=False),
+            "_connect": self.connect,
+            "_runtime": Runtime(sleep=asyncio.sleep, rng=random.Random(1), has_threads=False),
             "join_timeout_s": 600.0,
-            "on_move": self.moves.append,
+            "journal": Mock(LearnerJournal, on_move=self.moves.append),
         }
         return Learner(self.model, **(defaults | changes))

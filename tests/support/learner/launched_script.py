@@ -31,7 +31,7 @@ class Script:
             "DILOCO_JOURNAL": str(self.journal),
         }
         self.learner = Learner(
-            self.model, self.optimizer, tokens_per_step=16, environ=variables, **options
+            self.model, self.optimizer, tokens_per_step=16, _environ=variables, **options
         )
 
     async def __aenter__(self):

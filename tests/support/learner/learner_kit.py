@@ -9,7 +9,8 @@ import torch
 from torch import nn
 
 from decoupled_diloco.settings import RunSettings
-from learner_client import Learner, Runtime
+from learner_client import Learner
+from learner_client.transport.runtime import Runtime
 from tests.support.learner.memory_transport import InMemoryTransport
 from tests.support.run_settings import run_settings
 
@@ -31,8 +32,8 @@ def make_settings(**changes) -> RunSettings:
 def make_learner(service, model, **changes) -> Learner:
     defaults = {
         "learner_id": NAME,
-        "transport": lambda: InMemoryTransport(service, service),
-        "runtime": Runtime.scripted(1),
+        "_transport": lambda: InMemoryTransport(service, service),
+        "_runtime": Runtime.scripted(1),
         "join_timeout_s": 20.0,
     }
     return Learner(model, **(defaults | changes))

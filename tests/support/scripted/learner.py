@@ -14,16 +14,19 @@ from typing import Final
 import torch
 
 from decoupled_diloco.settings import RunSettings
-from learner_client import Change, Learner, OptimizerState, Runtime
+from learner_client import Learner, OptimizerState
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.training_state import (
     SavedLearner,
     TrainingState,
     load_training_state,
 )
+from learner_client.core.connection import Change
 from learner_client.data.mixture import Mixture
+from learner_client.monitoring.journal import LearnerJournal
 from learner_client.train.model import Model, ModelConfig, build_model, token_loss
 from learner_client.transport import GrpcTransport
+from learner_client.transport.runtime import Runtime
 from tests.simulation.harness.environment import Environment
 from tests.simulation.harness.loop import Process
 from tests.simulation.harness.rpc import Channel
@@ -137,16 +140,18 @@ class ScriptedLearner(Process):
             self.model.parameters(), lr=spec.learning_rate, betas=(0.9, 0.95), fused=True
         )
         self.inner_state = OptimizerState(self.model, self._optimizer)
+        journal = LearnerJournal(None)
+        journal.on_change = self._changed
         self.learner = Learner(
             self.model,
             inner_state=self.inner_state,
             recover=spec.recover,
             learner_id=self.learner_id,
             run_id=spec.settings.run_id,
-            on_change=self._changed,
-            transport=lambda: self.line,
+            journal=journal,
+            _transport=lambda: self.line,
             # Timers are virtual: heartbeats, back-off and time-outs run as in production.
-            runtime=Runtime(
+            _runtime=Runtime(
                 sleep=asyncio.sleep,
                 rng=random.Random(f"learner {spec.seed} {index} {life}"),
                 has_threads=False,
