@@ -23,9 +23,6 @@ from decoupled_diloco.errors import DilocoError, Reason
 PROTOCOL_VERSION: Final = 3
 """The newest supported version. The one before it is also supported."""
 
-UNNEGOTIATED: Final = 1
-"""The version assumed for a peer that sends none during negotiation."""
-
 TIMEOUTS_BETWEEN_PROBES: Final = 3
 """The most lease timeouts for which a learner without updates waits to look for another leader.
 
@@ -61,18 +58,16 @@ def ours() -> ProtocolRange:
     return ProtocolRange(PROTOCOL_VERSION - 1, PROTOCOL_VERSION)
 
 
-def protocol_range(oldest: int, newest: int, *, fallback: int = 0) -> ProtocolRange:
+def protocol_range(oldest: int, newest: int) -> ProtocolRange:
     """Parses the version range that a peer sent.
 
     Args:
         oldest: its `protocol_version`.
         newest: its `newest_protocol_version`; 0 if it supports only one version.
-        fallback: the version assumed if the peer sends none; 0 if the field is required.
 
     Raises:
         DilocoError: MALFORMED where the newest is below the oldest.
     """
-    oldest = oldest or fallback
     if newest and newest < oldest:
         raise DilocoError(
             Reason.MALFORMED,
@@ -112,18 +107,8 @@ def agree(theirs: ProtocolRange, *, us: str, them: str, mine: ProtocolRange | No
 
 
 def answered(version: int, *, us: str, them: str) -> int:
-    """Returns the version that a peer has chosen.
-
-    Args:
-        version: the version in the peer's response; 0 if the peer does not negotiate.
-        us: name of this process in error messages.
-        them: name of the peer in error messages.
-
-    Raises:
-        DilocoError: PROTOCOL_MISMATCH if this process does not support it.
-    """
-    chosen = version or UNNEGOTIATED
-    return agree(ProtocolRange(chosen, chosen), us=us, them=them)
+    """Returns the version that a peer has chosen. Raises as `agree` if it was not offered."""
+    return agree(ProtocolRange(version, version), us=us, them=them)
 
 
 MAX_LOADER_RECORD_BYTES: Final = 1 << 18

@@ -26,7 +26,7 @@ _BYTES_PER_GAP: Final = 64 * 1024
 """A payload may have one gap per this many bytes, which bounds the memory that tracks them."""
 
 
-def payload_digest(payload: Payload, _protocol: int = 0) -> bytes:
+def payload_digest(payload: Payload) -> bytes:
     """Returns a payload's XXH3-128.
 
     It detects accidental corruption only. An attacker who can forge a payload can also forge its

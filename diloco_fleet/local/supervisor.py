@@ -104,7 +104,6 @@ class Supervisor:
         relays: the relay processes. The run continues without them.
         redis: the fleet's own Redis. The run continues if it dies.
         leader: returns the name of the leading synchronizer, if known.
-        clock: monotonic, seconds.
         pages: URL of each synchronizer's status page.
         gives_up: given the number of commands that still train after one has ended by itself,
             returns whether to end the run instead of waiting for them.
@@ -131,7 +130,6 @@ class Supervisor:
         relays: Sequence[ProcessSpec] = (),
         redis: ProcessSpec | None = None,
         leader: Callable[[], str | None] = lambda: None,
-        clock: Callable[[], float] = time.monotonic,
         pages: Sequence[str] = (),
         gives_up: Callable[[int], bool] = lambda _: False,
         ends_with_commands: bool = False,
@@ -160,7 +158,6 @@ class Supervisor:
         self._ends_with_commands = ends_with_commands
         self._after_training = after_training
         self._leader = leader
-        self._clock = clock
         self._started = time.time()
         self._stages: list[Stage | Task] = []
         self._num_requests = 0
@@ -170,8 +167,8 @@ class Supervisor:
         self._completed = False
         self._was_incomplete = False
         self._ended_early = False
-        self._survey_due = clock()
-        self._join_due: float | None = clock() + bounds.join_s
+        self._survey_due = time.monotonic()
+        self._join_due: float | None = time.monotonic() + bounds.join_s
 
     @property
     def processes(self) -> list[Process]:
@@ -199,7 +196,7 @@ class Supervisor:
         self._files.trained.unlink(missing_ok=True)
         try:
             for process in self.processes:
-                process.start(self._clock())
+                process.start(time.monotonic())
                 self._journal.record("spawn", process=process.name, pid=process.pid)
             self._publish()
             while self.phase is not Phase.ENDED:
@@ -213,7 +210,7 @@ class Supervisor:
 
     def _poll(self) -> None:
         """Handles exits, restarts, stop requests and shutdown stages once."""
-        now = self._clock()
+        now = time.monotonic()
         changed = False
         for process in self.processes:
             if process.poll(now):
@@ -433,7 +430,7 @@ class Supervisor:
         give_up = time.monotonic() + KILL_WAIT_S
         while time.monotonic() < give_up:
             for process in self.processes:
-                process.poll(self._clock())
+                process.poll(time.monotonic())
             if all(process.pid is None for process in self.processes):
                 return
             time.sleep(0.01)

@@ -8,6 +8,7 @@ import pytest
 
 from diloco_fleet.local.plan import free_ports
 from tests.compatibility import stored
+from tests.compatibility.mixed_fleet import MixedFleet
 from tests.compatibility.prepared_run import prepare
 from tests.compatibility.versions import TODAY
 
@@ -38,6 +39,18 @@ def test_a_learner_ends_with_the_remedy(sources, hub, learner, tmp_path):
             assert ERROR in failure_of(
                 TODAY, run, "diloco_fleet.cli", "status", "--address", address
             )
+
+
+def test_the_standby_of_a_mixed_pair_logs_the_remedy(sources, tmp_path):
+    run = prepare(sources["released"], tmp_path)
+    with contextlib.ExitStack() as stack:
+        fleet = MixedFleet(stack, run, is_scaled_out=False)
+        fleet.serve(0, sources["released"])
+        fleet.serve(1, TODAY)
+        synchronizers = [fleet.processes[f"synchronizer-{index}"] for index in range(2)]
+        fleet.wait_until(
+            lambda: any(ERROR in process.output() for process in synchronizers), "the error"
+        )
 
 
 def test_a_leader_names_its_older_shard(sources, tmp_path):
