@@ -596,7 +596,7 @@ def stored_fleet(file: Path) -> FleetSettings:
     Raises:
         UsageError: CONFIG_INVALID or CONFIG_UNKNOWN_KEY for a damaged file.
     """
-    fleet: FleetSettings = _load("fleet", _Sources({}, {}, file), {}).value
+    fleet: FleetSettings = _load("fleet", _Sources({}, {}, None, file), {}).value
     return fleet
 
 

@@ -16,7 +16,7 @@ from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.status import StatusClient
 from diloco_fleet.local.plan import make_plan
-from diloco_fleet.local.settings import FleetSettings, resolve
+from diloco_fleet.local.settings import FleetSettings, resolve, stored_fleet
 from diloco_fleet.run_files import RunFiles
 from diloco_fleet.view.live import shard_lines
 from synchronizer_server.cli import cli
@@ -92,6 +92,7 @@ def test_the_owners_in_a_run_folder_of_0_1_0_become_shards(tmp_path, flags, stor
     file.write_text(f"[fleet]\n{stored}\n")
     resolved = resolve(flags, {}, None, default_run_id="run", stored=file)
     assert resolved.fleet.value.shards == shards
+    assert flags or stored_fleet(file).shards == shards
     assert "\nowners" not in resolved.to_toml()
 
 

@@ -238,7 +238,7 @@ def test_a_store_of_a_later_format_is_not_taken_for_a_damaged_one(
     lineage = Lineage()
     store = store_with(lineage, DiskStore(tmp_path, SETTINGS.run_id, durability=durability))
     store.begin_term(2, lineage.take_over(2).record)
-    monkeypatch.setattr(record_json, "COMPATIBLE_FORMAT", RECORD_FORMAT + 1)
+    monkeypatch.setattr(record_json, "RECORD_FORMAT", RECORD_FORMAT + 1)
     newer = lineage.round()
     store.commit(newer.record, newer.fragments)
     store.close()
