@@ -187,8 +187,7 @@ def _imported(name: str) -> Any:  # noqa: ANN401 - whatever the user names
         with torch.device("cpu"):  # not the meta device, which is only for the model
             return pkgutil.resolve_name(name)
     except (Exception, SystemExit) as error:  # a script that parses the doctor's arguments exits
-        # The text after the first semicolon is shown as the remedy.
-        what = f"importing {name} raises {error!r}".replace(";", ",")
+        what = f"importing {name} raises {error!r}"
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"{what}; give --model MODULE:FUNCTION, and keep what the module runs as a script "

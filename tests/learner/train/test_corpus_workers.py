@@ -28,7 +28,9 @@ READING = Reading(tokenizer=ByteTokenizer(), text_field="text", max_bad_fraction
 PARENT = """
 import pathlib, sys
 from learner_client.train.tokens.workers import *
-from learner_client.train.tokens.worker_process import DataFile, ListedFile, Format
+from learner_client.train.sources.formats import Format
+from learner_client.train.sources.listing import ListedFile
+from learner_client.train.sources.streams import DataFile
 
 listed = ListedFile(
     file=DataFile.at(sys.argv[1]), format=Format.TEXT, source=0, holds_ids=False, layout=None
