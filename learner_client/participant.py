@@ -27,7 +27,8 @@ from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.automatic import describe
 from learner_client.core.failures import is_own_failure
 from learner_client.data.cursor import Cursor
-from learner_client.data.position import DataPosition, JoinResult
+from learner_client.data.loaded import JoinResult
+from learner_client.data.position import DataPosition
 from learner_client.data.record import EncodedPosition, combine_ranks
 from learner_client.model.checks import check_not_capturing
 from learner_client.model.derived import replacing_weights

@@ -64,5 +64,5 @@ def _load_rng(rng: Tensors, python: Any, numpy: Any, pytorch: torch.Generator) -
 
 
 def _by_key(order: DeviceOrder) -> dict[str, torch.device]:
-    """Releases before 0.5.0 saved one generator, under the key that the first device has here."""
+    """Returns each device under its key in a file, such as ``cuda`` and ``cuda.1``."""
     return {f"{x.type}.{i}" if i else x.type: x for i, x in enumerate(order.devices)}

@@ -8,7 +8,7 @@ checkpoint never mixes files of different steps.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping
 from dataclasses import replace
 from typing import Any, TypedDict, TypeVar
 
@@ -19,9 +19,8 @@ from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.outline import json_from
 from learner_client.checkpoint.resharding import Kind, Shape, TensorShard
 from learner_client.checkpoint.training_state import INDEX, TrainingState, load_training_state
-from learner_client.compat.checkpoints import LISTED_INDEX, upgrade_listed_rank
 from learner_client.compat.prefixes import NO_PREFIXES, prefixes_in
-from learner_client.core.rank_table import Column, RankTable, as_tuples
+from learner_client.core.rank_table import Column, RankTable, table_json
 from learner_client.model.boxes import Box, index_within, intersection, shape_of, whole_box
 from learner_client.model.inner_state import PREFIX, parameter_of
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
@@ -52,7 +51,7 @@ class Index(TypedDict):
 
 def checkpoint_id_of(main: TrainingState) -> str:
     """Returns the id in the names of the other ranks' files; empty for a single process."""
-    stored = main.extra.get(INDEX, main.extra.get(LISTED_INDEX))
+    stored = main.extra.get(INDEX)
     return "" if stored is None else str(json_from(stored)["token"])
 
 
@@ -61,24 +60,14 @@ def index_of(main: TrainingState) -> Index:
     if INDEX in main.extra:
         index: Index = json_from(main.extra[INDEX])
         return index
-    if LISTED_INDEX in main.extra:
-        listed = json_from(main.extra[LISTED_INDEX])
-        return _from_lists(listed["token"], [upgrade_listed_rank(x) for x in listed["ranks"]])
     boxes = {name: whole_box(tensor.shape) for name, tensor in main.model.items()}
     kinds = {key: (tuple(x.shape), "", "") for key, x in main.inner.items()}
-    return _from_lists("", [{"source": 0, "boxes": boxes, "kinds": kinds}])
-
-
-def _from_lists(token: str, ranks: Sequence[Mapping[str, Any]]) -> Index:
-    def table(rows: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
-        return RankTable.of({k: as_tuples(x) for k, x in row.items()} for row in rows).to_json()
-
     return Index(
-        token=token,
-        sources=[x["source"] for x in ranks],
-        is_partitioned=ranks[0].get("is_partitioned"),
-        boxes=table(x["boxes"] for x in ranks),
-        kinds=table(x["kinds"] for x in ranks),
+        token="",
+        sources=[0],
+        is_partitioned=None,
+        boxes=table_json([boxes]),
+        kinds=table_json([kinds]),
     )
 
 

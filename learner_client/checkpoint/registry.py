@@ -34,7 +34,7 @@ from learner_client.checkpoint import resharding
 from learner_client.checkpoint.generators import capture_rng, check_rng, restore_rng
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import CopyNeed
-from learner_client.checkpoint.outline import Tensors, flatten, unflatten
+from learner_client.checkpoint.outline import Tensors, flatten
 from learner_client.checkpoint.rank_files import ShardReader, index_of
 from learner_client.checkpoint.resharding import TensorShard
 from learner_client.checkpoint.saved_copies import SavedCopies, read_ranges
@@ -47,7 +47,7 @@ from learner_client.checkpoint.training_state import (
     tensors_of,
 )
 from learner_client.checkpoint.transfer import Incoming, IncomingTensors, OutgoingTensors
-from learner_client.compat.checkpoints import NUMBERED_GROUPS
+from learner_client.compat.checkpoints import numbered_groups_in
 from learner_client.data.position import DataPosition
 from learner_client.errors import some_of
 from learner_client.model.boxes import Box, whole_box
@@ -150,9 +150,8 @@ class Registry:
         if lost := self._groups.find_lost():
             warnings.append(
                 f"the restored optimizer state lacks the values {some_of(lost)} that the optimizer "
-                "learns in its groups, so its steps may be far too short or too long; if an "
-                "earlier release gave the state, upgrade that learner, and then start this one "
-                "again without its checkpoint"
+                "learns in its groups, so its steps may be far too short or too long; to take "
+                "a peer's state instead, start this learner again without its checkpoint"
             )
         return warnings
 
@@ -318,7 +317,7 @@ class Registry:
             learner={},
             rng=capture_rng(self._devices()),
             data={},
-            extra=extra | flatten(NUMBERED_GROUPS, self._groups.by_number()),
+            extra=extra,
         )
 
     def _copied_sizes(self, merged: Collection[str]) -> dict[str, int]:
@@ -445,8 +444,8 @@ class Registry:
                 if 0 not in local_tensor(tensor).stride() or tensor.numel() == 1:
                     write_values(tensor, values)
             self._changed |= {x.name for k, x in shards.items() if not live[k].requires_grad}
-            if not has_groups and NUMBERED_GROUPS in extra:
-                self._groups.restore_by_number(unflatten(NUMBERED_GROUPS, extra))
+            if not has_groups:
+                self._groups.restore_by_number(numbered_groups_in(extra))
             self.saved_copies.keep(ranges)
             self._finish = finish
 

@@ -30,7 +30,7 @@ from learner_client.checkpoint.files import write_slices
 from learner_client.checkpoint.generators import capture_rng, check_rng, restore_rng
 from learner_client.checkpoint.outline import Tensors, json_from
 from learner_client.checkpoint.saved_state import check_saved_state
-from learner_client.compat.checkpoints import FORMAT_KEYS, FORMAT_PREFIX
+from learner_client.compat.checkpoints import upgrade_tensors
 from learner_client.core.origin import Origin
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io
@@ -51,7 +51,7 @@ INDEX: Final = "index"
 
 _DIGEST: Final = "sha256"
 _NOTES_DIGEST: Final = "notes_sha256"
-"""The notes have their own digest, because releases up to 0.7.0 omit them from the main one."""
+"""The digest of the notes, which the main one does not cover."""
 _HEADER_BYTES: Final = 1024
 """The label is within this many bytes of a file's start. Notes may follow it."""
 _LABEL: Final = re.compile(r'"(origin|global_step)":("(?:[^"\\]|\\.)*")')
@@ -146,15 +146,11 @@ class TrainingState:
         }
         values = (self.model, self.inner, self.learner, self.rng, data, self.extra)
         parts = zip(_PARTS, values, strict=True)
-        flat: dict[str, Callable[[], torch.Tensor]] = {
+        return {
             f"{part}.{name}": partial(items.__getitem__, name)
             for part, items in parts
             for name in items
         }
-        if self.extra:
-            version = 3 if INDEX in self.extra else 2
-            flat[FORMAT_KEYS[version]] = partial(torch.tensor, [version], device="cpu")
-        return flat
 
 
 def training_state_from(state: Mapping[str, torch.Tensor]) -> TrainingState:
@@ -163,14 +159,8 @@ def training_state_from(state: Mapping[str, torch.Tensor]) -> TrainingState:
     Raises:
         UsageError: ``CONFIG_INVALID`` if it is not such a state, or has a later format.
     """
-    state = {key: value for key, value in state.items() if key not in FORMAT_KEYS.values()}
-    if later := [key for key in state if key.startswith(FORMAT_PREFIX)]:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"the training state has {later[0]}; start without it, or upgrade this learner",
-        )
     parts: dict[str, Tensors] = {part: {} for part in _PARTS}
-    for full, value in state.items():
+    for full, value in upgrade_tensors(dict(state)).items():
         part, _, name = full.partition(".")
         if part not in parts or not name:
             raise _invalid(f"{full!r} is not a known key")

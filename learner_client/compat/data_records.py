@@ -1,4 +1,4 @@
-"""Reads the data positions of all releases, and writes them so that release 0.5.0 can read them.
+"""Reads the data positions of all releases.
 
 A position is two JSON values: ``starts`` tells how each loader began its epoch, and ``places`` how
 far each has been read. Both list the loaders under the key ``marks``.
@@ -6,14 +6,13 @@ far each has been read. Both list the loaders under the key ``marks``.
 - Release 0.3.0 stored only the number of batches of the script's first loader.
 - Release 0.4.0 stored the two lists alone, without sources, trainer, run or shard.
 - Release 0.5.0 stored ``tallies`` in place of ``sources``, one for each batch size of a source.
-  Like 0.4.0, it described a loader by a text. It refuses unknown fields in ``marks``, so newer
-  fields lie beside them, in ``details``.
+  Like 0.4.0, it described a loader by a text in its mark, and had no ``details``.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
@@ -23,7 +22,7 @@ Json = dict[str, Any]
 def upgrade_record(starts: Any, places: Any, local_step: int) -> tuple[Json, Json]:  # noqa: ANN401
     """Returns the parsed ``starts`` and ``places`` of any release, with all of today's keys.
 
-    The ``details`` are merged into their ``marks``. ``sources`` is None if none were counted.
+    ``sources`` is None if none were counted.
 
     Raises:
         ValueError, TypeError, KeyError: the form is unknown.
@@ -31,30 +30,13 @@ def upgrade_record(starts: Any, places: Any, local_step: int) -> tuple[Json, Jso
     if isinstance(starts, list):
         starts = {"marks": starts, "tallies": [], "run_uid": "", "shard": None}
         places = {"marks": places, "trainer": {}}
-    epoch_starts = starts["marks"]
-    details = starts.get("details") or [None] * len(epoch_starts)
-    merged = [_merge_details(*pair) for pair in zip(epoch_starts, details, strict=True)]
+    details = starts.get("details") or [
+        {"loader": _parse_description(mark["loader"]), "batch": []} for mark in starts["marks"]
+    ]
     places = {"sources": None} | places
     if places["sources"] is None:
         places["sources"] = _convert_tallies(starts["tallies"], local_step) or None
-    return starts | {"marks": merged}, places
-
-
-def arrange_starts(epoch_starts: Iterable[tuple[Json, str]]) -> Json:
-    """Returns the stored form of epoch starts, given the fields and the loader's text of each."""
-    marks = []
-    details = []
-    for fields, description in epoch_starts:
-        older = dict(fields)
-        details.append({name: older.pop(name) for name in ("loader", "batch")})
-        marks.append(older | {"loader": description})
-    return {"marks": marks, "details": details, "tallies": []}
-
-
-def _merge_details(fields: Json, details: Json | None) -> Json:
-    if details is None:
-        return fields | {"loader": _parse_description(fields["loader"])}
-    return fields | {"loader": details["loader"], "batch": details["batch"]}
+    return starts | {"details": details}, places
 
 
 def _parse_description(text: str) -> Json:

@@ -115,3 +115,9 @@ def cells_of(columns: Sequence[Column[V]]) -> list[tuple[int, int, V]]:
 def as_tuples(items: Iterable[Any]) -> Any:  # noqa: ANN401 - any JSON value
     """Turns nested lists into nested tuples."""
     return tuple([as_tuples(x) if type(x) is list else x for x in items])
+
+
+def table_json(rows: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+    """Returns the JSON form of a `RankTable`, given each rank's values by name."""
+    as_rows = ({name: as_tuples(value) for name, value in row.items()} for row in rows)
+    return RankTable.of(as_rows).to_json()

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final, NamedTuple, Self
 
-from learner_client.compat.data_records import arrange_starts, upgrade_record
+from learner_client.compat.data_records import upgrade_record
 from learner_client.core.reports import LoaderNotes
 
 _RESTORED: Final = "restored"
@@ -186,8 +186,11 @@ class Record(NamedTuple):
             json.loads(encoded.starts), json.loads(encoded.places), local_step
         )
         positions = []
-        for fields, row in zip(starts["marks"], places["marks"], strict=True):
-            start = EpochStart(**fields | {"loader": LoaderKind(**fields["loader"])})
+        for mark, details, row in zip(
+            starts["marks"], starts["details"], places["marks"], strict=True
+        ):
+            kind = LoaderKind(**details["loader"])
+            start = EpochStart(**mark | {"loader": kind, "batch": details["batch"]})
             # A row holds the three fields of `Place`, then `most_per_step` and `fewest_per_step`.
             positions.append(LoaderPosition(start, Place(*row[:3]), *row[3:]))
         counts = places["sources"]
@@ -226,9 +229,11 @@ class RecordEncoder:
 
 
 def _encode_starts(record: Record) -> str:
-    # Release 0.5.0 must be able to read the result, and it knows a loader only by its text.
-    starts = arrange_starts((asdict(x.start), str(x.start.loader)) for x in record.positions)
-    return json.dumps(starts | {"run_uid": record.run_uid, "shard": record.shard})
+    """Divides the fields of each `EpochStart` between two lists, as the stored form requires."""
+    marks = [asdict(position.start) for position in record.positions]
+    details = [{name: mark.pop(name) for name in ("loader", "batch")} for mark in marks]
+    lists = {"marks": marks, "details": details, "tallies": []}
+    return json.dumps(lists | {"run_uid": record.run_uid, "shard": record.shard})
 
 
 def combine_ranks(local_step: int, by_rank: Sequence[EncodedPosition]) -> LoaderNotes | None:
@@ -248,7 +253,7 @@ def flag_skipped_data(places: str, at_snapshot: str) -> str:
         places: the newest `EncodedPosition.places`, which the restore keeps.
         at_snapshot: the places that the snapshot holds.
     """
-    if not places.startswith("{"):  # It is empty, or an earlier release's list without flags.
+    if not places.startswith("{"):  # A bare list, such as the empty one, has no flags.
         return places
     before = json.loads(at_snapshot) if at_snapshot.startswith("{") else {}
     return json.dumps(json.loads(places) | {_RESTORED: before.get("trainer")})

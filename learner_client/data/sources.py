@@ -235,8 +235,8 @@ class SourceCounts:
     def recorded(self, meter: SourceMeter) -> SourceCount | None:
         """Returns the count of a meter's source, or None if the source is new.
 
-        An earlier release kept one count for each batch size. The newest with the meter's
-        ``per_step`` is then preferred.
+        If the record has a count for each batch size, it prefers the newest with the meter's
+        ``per_step``.
         """
         same = [x for x in reversed(self.counts) if _is_same_source(x, meter)]
         return min(same, key=lambda count: count.per_step != meter.per_step, default=None)

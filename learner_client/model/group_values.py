@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import json
 import math
 from collections.abc import (
     Callable,
     Container,
     Iterable,
-    Iterator,
     Mapping,
     MutableMapping,
     Sequence,
@@ -29,7 +27,7 @@ from learner_client.model.optimizers import is_partitioned, layers_of, parameter
 from learner_client.model.weight_copies import has_unknown_keys
 
 GROUPS: Final = "groups"
-"""The key of the notes that lists each `SavedGroup`. It is new in release 0.8.0."""
+"""The key of the notes that lists each `SavedGroup`."""
 
 _OF_THE_SCRIPT: Final = frozenset({"params", "param_names", "lr", "initial_lr"})
 _COUNTERS: Final = ("step", "k")
@@ -122,22 +120,14 @@ class GroupValues:
 
         return restore
 
-    def by_number(self) -> dict[str, dict[str, Any]]:
-        """Returns the learned plain values as releases up to 0.7.0 keep them in a checkpoint."""
-        return {
-            number: {
-                key: group.values[key]
-                for key, value in self._learned(group).items()
-                if '{"tensor":' not in json.dumps(value)
-            }
-            for number, group in self._numbered()
-        }
-
     def restore_by_number(self, saved: Mapping[str, Mapping[str, Any]]) -> None:
-        """Loads a result of `by_number`."""
-        for number, group in self._numbered():
-            _write(group, saved.get(number, {}))
-            self._restored_keys.update(saved.get(number, ()))
+        """Loads plain values by "I.J", which is group J of the innermost optimizer I."""
+        groups = {id(group.values): group for group in self._groups()}
+        for i, layer in enumerate(each for each in self._layers() if not wrapped_by(each)):
+            for j, group in enumerate(getattr(layer, "param_groups", ())):
+                if id(group) in groups and (values := saved.get(f"{i}.{j}")):
+                    _write(groups[id(group)], values)
+                    self._restored_keys.update(values)
 
     def find_lost(self) -> list[str]:
         """Returns, once, the learned keys that the restored state lacked. Call it after a step."""
@@ -196,13 +186,6 @@ class GroupValues:
                 own = list(parameters_of(layer))
                 found[id(state)] = _Group(f"{i}", f"state {depth}", layer, state, own)
         return found.values()
-
-    def _numbered(self) -> Iterator[tuple[str, _Group]]:
-        groups = {id(group.values): group for group in self._groups()}
-        for i, layer in enumerate(x for x in self._layers() if not wrapped_by(x)):
-            for j, group in enumerate(getattr(layer, "param_groups", ())):
-                if id(group) in groups:
-                    yield f"{i}.{j}", groups[id(group)]
 
 
 def rename_parameters(

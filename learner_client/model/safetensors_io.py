@@ -34,7 +34,7 @@ Spec = tuple[str, Sequence[int], torch.dtype]
 
 
 class NotedTensors(dict[str, torch.Tensor]):
-    """Tensors by name, with notes in the metadata, which releases up to 0.7.0 ignore.
+    """Tensors by name, with notes in the metadata.
 
     Attributes:
         notes: a JSON object.

@@ -23,7 +23,6 @@ from decoupled_diloco.compat.wire import EMPTY_FETCH
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import MAX_SHARDS, Range
 from decoupled_diloco.rpc.extra_connections import (
-    ANY_STREAM,
     DIRECT,
     UNSTRIPED,
     Striping,
@@ -72,7 +71,7 @@ class _Stripings(NamedTuple):
         # If all ranges fall back on the leader at once, they share its limit on stripes. An
         # island's part may get no stripe, because the ranks have many connections anyway.
         most = max(MAX_CONNECTIONS // num_shards, 0 if is_part else 1)
-        return cls(to_shard=DIRECT, to_leader=ANY_STREAM._replace(most=most))
+        return cls(to_shard=DIRECT, to_leader=Striping(most))
 
 
 @dataclass(slots=True)

@@ -11,9 +11,10 @@ To resume, call `Reader.try_match` with a recorded position, and then `resume` o
 from __future__ import annotations
 
 import itertools
+from abc import abstractmethod
 from collections import deque
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from torch.utils.data import DataLoader
 
@@ -25,9 +26,6 @@ from learner_client.data.loaders.recognition import Candidate, Continuation, Sim
 from learner_client.data.record import EpochStart, LoaderPosition, Place
 from learner_client.data.sources import SourceMeter
 from learner_client.private_names import Warn
-
-if TYPE_CHECKING:
-    from learner_client.data.loaders.resuming import RecordedLoaders
 
 T = TypeVar("T")
 
@@ -56,7 +54,6 @@ class Reader(Cursor[T]):
 
     def __init__(
         self,
-        owner: RecordedLoaders,
         loader: Iterable[T],
         *,
         start: int | None,
@@ -65,7 +62,6 @@ class Reader(Cursor[T]):
         warn: Warn,
     ) -> None:
         super().__init__(loader)
-        self._owner = owner
         self.epochs = Epochs(loader, shuffle_seed, warn)
         self.is_self_positioned = inspection.follows_local_step(loader)
         self.meter, self._samples_per_batch = _find_meter(loader)
@@ -95,18 +91,9 @@ class Reader(Cursor[T]):
                 "WeightedRandomSampler; seed any other sampler yourself, as with learner.shard",
             )
 
-    def begin(self) -> None:
-        """See `RecordedLoaders.begin`."""
-        self._owner.begin(self)
-
+    @abstractmethod
     def next_batch(self, *, within_epoch: bool = False) -> T:
         """See `Cursor`. With ``within_epoch``, it raises StopIteration at the end of an epoch."""
-        batch: T = self._owner.take(self, within_epoch=within_epoch)
-        return batch
-
-    def close(self) -> None:
-        """See `RecordedLoaders.close`."""
-        self._owner.close(self)
 
     @property
     def is_read_by_trainer(self) -> bool:

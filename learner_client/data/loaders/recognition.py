@@ -125,7 +125,6 @@ def _may_be_same(epochs: Epochs[Any], start: EpochStart, place: Place) -> bool:
 
 def _is_divided_anew(epochs: Epochs[Any], start: EpochStart) -> bool:
     """Whether the same kind of loader serves another share, or a stream has other workers."""
-    # A record from before release 0.5.0 has no share.
     if not (start.share and start.loader.has_classes_of(epochs.kind)):
         return False
     return start.share != epochs.share or start.loader.num_workers != epochs.kind.num_workers

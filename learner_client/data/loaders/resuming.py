@@ -1,6 +1,6 @@
 """Continues a script's own loaders at their recorded positions after a restart.
 
-A *reader* wraps one loader of the script, and `DataPosition` keeps the record. A new process
+A *reader* wraps one loader of the script, and `LoadedPosition` keeps the record. A new process
 resumes as follows:
 
 1. All positions in the loaded record are *unclaimed* at first.
@@ -24,19 +24,17 @@ import sys
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from decoupled_diloco.errors import Reason
 from learner_client.compat.data_records import BareCount
+from learner_client.data.loaded import LoadedPosition
 from learner_client.data.loaders import inspection
 from learner_client.data.loaders.epochs import Epochs
 from learner_client.data.loaders.reader import MANY_STEPS, Reader
 from learner_client.data.loaders.recognition import Continuation, Similarity, is_alike
 from learner_client.data.record import LoaderPosition, Place
 from learner_client.private_names import Warn
-
-if TYPE_CHECKING:
-    from learner_client.data.position import DataPosition
 
 _LOG: Final = logging.getLogger("learner_client")
 
@@ -59,7 +57,7 @@ class RecordedLoaders:
         take: fetches each batch from its reader.
     """
 
-    def __init__(self, position: DataPosition, warn: Warn) -> None:
+    def __init__(self, position: LoadedPosition, warn: Warn) -> None:
         self.similarity: Similarity | None = None
         self.without_record: Callable[[Reader[Any]], None] | None = None
         self.take: Callable[..., Any] = Reader.take
@@ -89,7 +87,7 @@ class RecordedLoaders:
             shuffle_seed: makes each epoch's order depend only on this seed and the epoch.
             batches_per_step: as a trainer states it; None for a script's own loop.
         """
-        reader = Reader(
+        reader = _OwnedReader(
             self,
             loader,
             start=start,
@@ -178,7 +176,6 @@ class RecordedLoaders:
         """Calls `Reader.try_match`, which may start the loader, if the position is eligible."""
         if reader.start == 0 and position.is_idle:
             return False  # It may be the parent run's position, which start=0 has discarded.
-        # A record from before release 0.6.0 may have no counts.
         has_counts = self._position.loaded_record.sources is not None
         if has_counts and reader.meter and self._position.sources.recorded(reader.meter) is None:
             return False  # The reader's source is new, so the position belongs to another.
@@ -240,7 +237,7 @@ class RecordedLoaders:
     def _resume_by_count(self, readers: Sequence[Reader[Any]], saved: BareCount) -> None:
         """Continues the first loader, and others of its length, without comparing any samples.
 
-        This serves checkpoints of release 0.3.0, which counted only that loader's batches.
+        A `BareCount` describes no loader, so there is nothing to compare.
         """
         self._position.bare_count = None
         count = saved.num_batches + self._position.num_later_steps
@@ -371,6 +368,24 @@ class RecordedLoaders:
         ):
             return ". With +data_by_steps in automatic, it continues by the number of steps"
         return remedy
+
+
+class _OwnedReader(Reader[T]):
+    """A reader whose calls as a `Cursor` go through the `RecordedLoaders` that added it."""
+
+    def __init__(self, owner: RecordedLoaders, loader: Iterable[T], **options: Any) -> None:  # noqa: ANN401
+        super().__init__(loader, **options)
+        self._owner = owner
+
+    def begin(self) -> None:
+        self._owner.begin(self)
+
+    def next_batch(self, *, within_epoch: bool = False) -> T:
+        batch: T = self._owner.take(self, within_epoch=within_epoch)
+        return batch
+
+    def close(self) -> None:
+        self._owner.close(self)
 
 
 def _is_repeating(epochs: Epochs[Any], recorded: LoaderPosition) -> bool:

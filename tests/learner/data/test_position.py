@@ -22,8 +22,9 @@ from torch.utils.data import (
 
 from learner_client import UsageError, private_names
 from learner_client.automatic import guesses_among
-from learner_client.data.position import DataPosition, JoinResult
-from learner_client.data.record import EncodedPosition, EpochStart
+from learner_client.data.loaded import JoinResult
+from learner_client.data.position import DataPosition
+from learner_client.data.record import EncodedPosition, LoaderKind
 from learner_client.data.sources import SourceMeter
 from learner_client.integrations.loading import FleetBatchSampler
 from tests.support.learner.bare_script import bare_script
@@ -492,12 +493,11 @@ def test_row_numbers_are_judged_by_the_rows_that_the_collation_looks_up(look_up,
     assert next(again.batches(DataLoader(range(100), 4, collate_fn=look_up)))[0, 0] == expected
 
 
-def test_a_record_keeps_the_form_that_0_5_0_reads():
+def test_a_record_that_describes_its_loader_by_a_text_continues():
     starts, places = map(json.loads, trained(DataLoader(Stream(), 4)).position.encoded)
-    [mark] = starts["marks"]
-    assert mark.keys() == set(EpochStart.__slots__) - {"batch"}
-    assert (starts["tallies"], places["marks"]) == ([], [[0, 20, 5, 1, 1]])
-    del starts["details"], places["sources"]
+    [mark], [details] = starts["marks"], starts.pop("details")
+    mark["loader"] = str(LoaderKind(**details["loader"]))
+    del places["sources"]
     again = Process(local_step=5)
     again.position.load_from_leader(5, EncodedPosition(json.dumps(starts), json.dumps(places)))
     assert samples_of(again, DataLoader(Stream(), 4), 1) == [20, 21, 22, 23]

@@ -10,7 +10,8 @@ import pytest
 import torch
 
 from learner_client import UsageError
-from learner_client.data.position import DataPosition, JoinResult
+from learner_client.data.loaded import JoinResult
+from learner_client.data.position import DataPosition
 from learner_client.integrations.ray_data import ShardedDataset
 from tests.support.learner.learner_kit import alone, descend, make_model
 

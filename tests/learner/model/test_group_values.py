@@ -12,9 +12,8 @@ from torch.optim.lr_scheduler import OneCycleLR
 
 from decoupled_diloco.errors import Reason
 from learner_client import OptimizerState, load_training_state
-from learner_client.checkpoint.outline import unflatten
+from learner_client.checkpoint.outline import flatten
 from learner_client.checkpoint.training_state import save_training_state
-from learner_client.compat.checkpoints import NUMBERED_GROUPS
 from learner_client.model.group_values import GROUPS
 from learner_client.model.inner_state import decode_state, encode_state
 from tests.support.learner.learner_kit import NAME, alone, descend, make_model
@@ -143,9 +142,9 @@ def checkpoint(tmp_path):
     return tmp_path / f"{NAME}.safetensors"
 
 
-def test_a_checkpoint_has_and_gives_the_groups_in_the_form_of_earlier_releases(checkpoint, caplog):
+def test_a_checkpoint_gives_the_groups_in_the_form_of_earlier_releases(checkpoint, caplog):
     saved = load_training_state(checkpoint)
-    assert unflatten(NUMBERED_GROUPS, saved.extra) == {"0.0": {"step": 3}}
+    saved.extra.update(flatten("@optimizer groups", {"0.0": {"step": 3}}))
     del saved.inner.notes[GROUPS]
     save_training_state(checkpoint.with_name("earlier"), saved)
     checkpoint.with_name("earlier").replace(checkpoint)
