@@ -5,7 +5,6 @@ from __future__ import annotations
 from decoupled_diloco.config.loading import load_settings
 from decoupled_diloco.recipes import DECIDING
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.commands.prepare import _synchronizer_toml
 from diloco_fleet.local.settings import resolve
 from synchronizer_server.node.run_settings import choose_settings
 
@@ -23,7 +22,7 @@ def listing(folder, **values):
     """Returns the file that the chart and Compose give to a synchronizer."""
     file = folder / "synchronizer.toml"
     resolved = resolve({"total_global_steps": 0, **values}, {}, None, default_run_id="run")
-    file.write_text(_synchronizer_toml(resolved))
+    file.write_text(resolved.to_synchronizer_toml())
     return file
 
 

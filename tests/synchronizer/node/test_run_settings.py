@@ -18,7 +18,6 @@ from decoupled_diloco.config.loading import load_settings
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
-from diloco_fleet.commands.prepare import _synchronizer_toml
 from diloco_fleet.local.settings import resolve
 from synchronizer_server.node.restore import restore_snapshot
 from synchronizer_server.node.run_settings import SettingsAdopted, choose_settings
@@ -119,7 +118,7 @@ def test_a_stored_value_yields_to_a_given_one(stored, given, store):
 
 def test_a_value_removed_from_the_chart_or_compose_has_its_default(store, tmp_path):
     file = tmp_path / "synchronizer.toml"
-    file.write_text(_synchronizer_toml(resolve({}, {}, None, default_run_id="finished")))
+    file.write_text(resolve({}, {}, None, default_run_id="finished").to_synchronizer_toml())
     for listing in (file, *RELEASED.glob("*/finished/synchronizer.toml")):
         remember(store, total_tokens=0, loss_tolerance=0.3, branch_schedule="auto")
         expected = choose(store, listing).run
