@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from synchronizer_server.store.paths import StorePaths
+from synchronizer_server.store.stored_settings import newest_record
 from tests.compatibility.record_mixture import SOURCES, next_samples, restore, sources_in
 from tests.compatibility.versions import recorded, releases_from, unpack
 
@@ -19,9 +21,11 @@ def test_its_record_keeps_the_sources_in_its_extensions(readings, tmp_path):
 
 
 def test_latest_passes_over_its_discarded_snapshot(readings, tmp_path):
+    newest = newest_record(StorePaths(tmp_path / "store", 0))
     result = restore(tmp_path, "latest")
     assert str(result.manifest.name) == readings["kept"]
-    assert list(map(str, result.discarded)) == [readings["discarded"]]
+    given_up = f"{newest.term}.{newest.global_step}"  # This restore has kept it as a snapshot.
+    assert list(map(str, result.discarded)) == [readings["discarded"], given_up]
 
 
 def test_its_discarded_snapshot_is_restored_by_name(readings, tmp_path):
