@@ -1,5 +1,10 @@
 """The leader's side of replication: decides when a persisted round may be published.
 
+One `ReplicationCore` serves one term. The driver calls `begin` once the store has begun the term,
+and serves it when `begun` is True. Each round then passes through `on_persisted` and waits for its
+`Release`, one round at a time. A standby passes through `on_connected`, catches up with `on_acked`,
+enters the in-sync set once it owes nothing, and leaves it when it is overdue or after `on_lost`.
+
 A store in the in-sync set may take over automatically, so it must have every round before any
 learner sees that round. To publish without a store's acknowledgement, the leader first removes that
 store from the set in the lease store.
@@ -116,7 +121,6 @@ class ReplicationCore:
     Attributes:
         mode: ``off``, ``one`` or ``one-or-degrade``.
         store_id: id of our own store, which is always in sync.
-        expects_standby: True if a standby is configured or has ever connected.
         ack_timeout_s: time without an acknowledgement or progress after which a standby leaves the
             in-sync set.
         drops_slow: whether a standby that slows the rounds leaves that set too.
@@ -137,7 +141,6 @@ class ReplicationCore:
 
     mode: str
     store_id: str
-    expects_standby: bool
     ack_timeout_s: float
     drops_slow: bool = False
     round_s: float = 0.0
@@ -181,7 +184,6 @@ class ReplicationCore:
 
     def on_connected(self, standby_id: str, *, lease_held: bool, now: float) -> list[Effect]:
         """Registers a standby whose stream opened and that is now catching up."""
-        self.expects_standby = True
         pace = self.standbys[standby_id].pace if standby_id in self.standbys else StandbyPace()
         pace.stop_waiting()
         self._forget_lost()
@@ -433,7 +435,7 @@ class ReplicationCore:
 
     def _may_begin(self, since: float, now: float) -> bool:
         is_confirmed = self._stored_in_sync is not None or self.is_forced
-        if is_confirmed or self.mode == "off" or not self.expects_standby:
+        if is_confirmed or self.mode == "off":
             return True
         return self.mode == "one-or-degrade" and now >= since + self.ack_timeout_s
 
@@ -484,7 +486,7 @@ class ReplicationCore:
 
     def _why_held(self, missing: list[str], *, acked: bool, lease_held: bool) -> Hold | None:
         """Returns why the round cannot be published safely, or None if it can."""
-        if self.mode == "off" or not self.expects_standby:
+        if self.mode == "off":
             return None
         if missing:
             names = ", ".join(missing)

@@ -55,7 +55,6 @@ class Replicas:
         self.core = ReplicationCore(
             mode=settings.replication,
             store_id=store_id,
-            expects_standby=True,
             ack_timeout_s=settings.lease_timeout_s,
             drops_slow=drops_slow,
             position=-1,

@@ -18,9 +18,9 @@ ACK_S = 4.0
 ME, S = "me", "standby"
 
 
-def make(mode: str = "one", *, expects_standby: bool = True, position: int = 10) -> ReplicationCore:
+def make(mode: str = "one", *, position: int = 10) -> ReplicationCore:
     return ReplicationCore(
-        mode=mode, store_id=ME, expects_standby=expects_standby, ack_timeout_s=ACK_S,
+        mode=mode, store_id=ME, ack_timeout_s=ACK_S,
         position=position, published=position,
     )  # fmt: skip
 
@@ -125,13 +125,6 @@ def test_without_standby_and_without_lease_it_pauses_until_the_lease_is_back():
     effects = core.on_persisted(11, lease_held=False, now=1.0)
     assert [e.reason for e in effects if isinstance(e, Hold)] == ["lease"]
     assert released(core.advance(lease_held=True, now=9.0)) == [Release(11, True, False)]
-
-
-def test_a_run_without_standbys_never_waits():
-    core = make(expects_standby=False)
-    core.begin(lease_held=False, now=0.0)
-    assert core.begun
-    assert released(core.on_persisted(11, lease_held=False, now=0.0)) == [Release(11, True, False)]
 
 
 def test_mode_off_publishes_at_once_and_counts_unsafe_rounds():

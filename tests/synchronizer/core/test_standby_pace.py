@@ -33,7 +33,7 @@ class Hub:
         self._acks = deque()
         self._is_waiting = False
         self.core = ReplicationCore(
-            mode=mode, store_id=ME, expects_standby=True, ack_timeout_s=TIMEOUT_S, position=100,
+            mode=mode, store_id=ME, ack_timeout_s=TIMEOUT_S, position=100,
             published=100, round_s=ROUND_S, drops_slow=drops_slow,
         )  # fmt: skip
         self._call(self.core.begin)

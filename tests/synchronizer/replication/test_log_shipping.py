@@ -245,7 +245,7 @@ async def test_progress_reports_keep_a_busy_standby_in_sync(
 ):
     """A record of 100 MB may take ten seconds, although the timeout is one."""
     core = ReplicationCore(
-        mode="one", store_id="leader", expects_standby=True, ack_timeout_s=1.0, position=0,
+        mode="one", store_id="leader", ack_timeout_s=1.0, position=0,
         published=0,
     )  # fmt: skip
     core.begin(lease_held=True, now=0.0)
