@@ -16,13 +16,14 @@ from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.kernels import Floats
 from decoupled_diloco.layout import Fragment, Layout, TensorSpec
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from learner_client import Learner, Runtime
+from learner_client import Learner
 from learner_client.core.learner_core import PullRequest, Stamp
 from learner_client.data.leased_data import LeasedData
 from learner_client.model.captures import HostCapture, PushWork
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Update
 from learner_client.transport.grpc import GrpcTransport
+from learner_client.transport.runtime import Runtime
 from tests.simulation.harness.environment import Environment, observe
 from tests.simulation.harness.lineages import Stretch
 from tests.simulation.harness.loop import Process
@@ -133,9 +134,9 @@ class SimulatedLearner(Process):
             address=self.environment.addresses,
             run_id=self.environment.settings.run_id,
             join_timeout_s=None,
-            environ={"DILOCO_SITE": self.site} if self.site else None,
-            connect=lambda address: _Transport(self, address),
-            runtime=Runtime(rng=self._rng, has_threads=False),
+            _environ={"DILOCO_SITE": self.site} if self.site else None,
+            _connect=lambda address: _Transport(self, address),
+            _runtime=Runtime(rng=self._rng, has_threads=False),
             **options,
         )
 

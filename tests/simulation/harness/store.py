@@ -56,7 +56,8 @@ class StoreDisk(Disk):
 
     def on_changed(self, path: Path) -> None:
         """See `Disk`."""
-        if self.on_record is not None and kind_of(path) == "record" and self.exists(path):
+        is_round = kind_of(path) == "record" and self.paths.snapshots.name not in path.parts
+        if self.on_record is not None and is_round and self.exists(path):
             self.on_record(path)
 
     def cut_power(self, rng: random.Random) -> None:
@@ -226,8 +227,10 @@ class SimulatedStore(DiskStore):
         files = listing(self._disk.paths.snapshots / str(name))
         unsynced = [path for path in files if not self._disk.is_durable(path)]
         assert not unsynced, f"snapshot {name} relies on the unsynced {min(unsynced)}"
-        envelope, states = self.snapshots.read(name, self._run_id)
-        self._oracle.lineages.check_states(envelope.record.versions, states)
+        envelope, stored = self.snapshots.read(name, self._run_id)
+        versions = envelope.record.versions
+        states = {fragment: stored.read(fragment) for fragment in range(len(versions))}
+        self._oracle.lineages.check_states(versions, states)
         self._machine.environment.counts["rescues"] += 1
 
     def _check_kept(self, *, is_flushed: bool = False) -> None:

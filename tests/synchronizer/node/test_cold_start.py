@@ -64,7 +64,7 @@ class Hub:
 
     def train(self, num_rounds):
         model = new_model()
-        with Learner(model, address=self.addresses, learner_id="site", environ={}) as learner:
+        with Learner(model, address=self.addresses, learner_id="site", _environ={}) as learner:
             goal = learner.global_step + num_rounds
 
             def step():
