@@ -79,7 +79,7 @@ class Trainer:
             join_timeout_s=settings.join_timeout_s,
             journal=self._journal,
             # This loop does its own pacing.
-            environ=replace(settings, checkpoints=settings.checkpoints or in_run, pace=0, slow=1),
+            _environ=replace(settings, checkpoints=settings.checkpoints or in_run, pace=0, slow=1),
         )
         with learner, self._trackers(learner) as trackers:
             self._train(learner, trackers)
