@@ -32,7 +32,7 @@ _SECTIONS: Final[Mapping[str, Mapping[str, str]]] = {
         "drain": "Ask a learner to finish its step and leave.",
         "quorum": "Show or set the minimum quorum of a running fleet.",
         "rollback": "Undo the last update of one fragment.",
-        "promote": "Force a failover when the leader and Redis are both down.",
+        "promote": "Make a synchronizer lead that waits for a lost peer or Redis.",
     },
     "Test and investigate": {
         "chaos": "Inject faults into a fleet and check that it recovers.",

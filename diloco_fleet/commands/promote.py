@@ -1,4 +1,4 @@
-"""``diloco promote``: forces a failover when the leader and Redis are both down."""
+"""``diloco promote``: makes a synchronizer lead that waits for a lost peer or Redis."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from diloco_fleet.admin.target import fleet_address, target_options
 
 
 @click.command()
-@click.option("--lost-hub", is_flag=True, help="confirm that the leader and Redis are down")
+@click.option("--lost-hub", is_flag=True, help="confirm that the leader will not return")
 @click.option("--yes", is_flag=True, help="do not ask for confirmation")
 @click.option(
     "--timeout", "timeout_s", type=SecondsRange(min=0.0), default=60.0, show_default=True,
@@ -29,11 +29,12 @@ from diloco_fleet.admin.target import fleet_address, target_options
 @target_options
 @security_options
 def command(lost_hub: bool, yes: bool, timeout_s: float, **fleet: object) -> None:
-    """Force a failover when the leader and Redis are both down.
+    """Make a synchronizer lead that waits for a lost peer or Redis.
 
     The hub is the place that has the leader and Redis. A standby that reaches either of them needs
     no help. A standby that reaches neither cannot distinguish an outage from a network partition,
-    so it waits for this command.
+    so it waits for this command. A synchronizer that has just started, or whose Redis has
+    restarted, also waits until every peer has answered.
 
     Name the standby with --address. It resumes from its last complete round, in a term higher than
     any the old leader can reach. The forced promotion survives restarts and lasts until Redis
@@ -69,6 +70,8 @@ def describe(address: str, cut: admin_pb2.PromoteResponse) -> list[str]:
     """Describes where a forced promotion would resume and what it could discard."""
     if cut.in_sync:
         missing = "it was in sync at its last leader contact"
+    elif not cut.HasField("silent_seconds"):
+        missing = "it has seen no leader since it started, so it may lack published rounds"
     else:
         missing = "it lacks published rounds and was NOT in sync at its last leader contact"
     silent = f", {cut.silent_seconds:.0f} s ago" if cut.HasField("silent_seconds") else ""
@@ -78,9 +81,10 @@ def describe(address: str, cut: admin_pb2.PromoteResponse) -> list[str]:
         f"{missing}{silent}",
         f"tokens merged up to that step: {tokens}",
         "if the hub is only partitioned, every round that its leader merges after global step "
-        f"{cut.global_step} will be discarded. When the partition heals, the old leader becomes a "
-        "standby, and its learners lose their training on the fragments merged here meanwhile",
-        "until Redis answers again, new rounds are stored only on this synchronizer",
+        f"{cut.global_step} will be discarded; the old leader keeps them as a snapshot. When the "
+        "partition heals, it becomes a standby, and its learners lose their training on the "
+        "fragments merged here meanwhile",
+        "until a standby is in sync again, new rounds are stored only on this synchronizer",
     ]
 
 
@@ -96,7 +100,7 @@ def _confirm(*, yes: bool) -> None:
         raise UsageError(
             Reason.CONFIG_CONFLICT, "cannot ask for confirmation without a terminal; give --yes"
         )
-    if not click.confirm("Are the leader and Redis down, and should this standby lead?"):
+    if not click.confirm("Is the leader gone, and should this synchronizer lead?"):
         raise UsageError(Reason.CONFIG_INVALID, "promotion cancelled; nothing was changed")
 
 
