@@ -321,12 +321,10 @@ def the_winner_loses_the_lease_store_before_it_writes_in_sync(seed):
     """The former leader still counts as in sync, so no round may be published without it."""
     with directed_fleet(seed, lease_timeout_s=4.0) as fleet:
         leader, standby = fleet.until_healthy()
-
-        def partition(name):
-            if name == "begin_term:after":
-                fleet.partition([standby], [fleet.lease_store])
-
-        standby.on_point = partition
+        # Learners can still join, so that a round is ready while the lease lasts.
+        fleet.lease_store.extra_delay_s = lambda caller, command: (
+            FOREVER_S if caller is standby and command in {"renew", "set_in_sync"} else 0.0
+        )
         leader.kill()
         fleet.wait(10.0)
         assert not fleet.converge()
