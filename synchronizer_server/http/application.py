@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from importlib import resources
 from pathlib import PurePath
 from typing import Final
@@ -14,7 +15,8 @@ from aiohttp import web
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import Address, is_local_name, is_loopback
-from synchronizer_server.http.feed import GZIP_HEADER, Feed, Throttled, pack
+from synchronizer_server.http.facts import Sources
+from synchronizer_server.http.feed import GZIP_HEADER, Feed, pack, sample_frame, sample_metrics
 
 logger = logging.getLogger(__name__)
 
@@ -72,35 +74,28 @@ class Pages:
     """Handles HTTP requests.
 
     Args:
-        feed: supplies the status frames.
-        metrics: supplies the body and content type for a scrape.
+        sources: the sources of the page's data.
         address: the listening address. On loopback, requests for other host names are refused,
             which prevents DNS rebinding.
         is_serving: returns False once the process is stopping.
-        why_not_ready: see `ProcessView`.
-        store_hang: see `ProcessView`.
         on_stream: called with a request that becomes an event stream.
         limits: limits on clients.
     """
 
     def __init__(
         self,
-        feed: Feed,
-        metrics: Throttled[tuple[bytes, str]],
+        sources: Sources,
         address: Address,
         *,
         is_serving: Callable[[], bool],
-        why_not_ready: Callable[[], str],
-        store_hang: Callable[[], str],
         on_stream: Callable[[web.Request], None],
-        limits: Limits = DEFAULT_LIMITS,
+        limits: Limits,
     ) -> None:
-        self._feed = feed
-        self._metrics = metrics
+        self.frames = Feed(partial(sample_frame, sources), limits.pause_s)
+        self._metrics = Feed(partial(sample_metrics, sources), limits.pause_s)
+        self._view = sources.view
         self._is_local = is_loopback(address)
         self._is_serving = is_serving
-        self._why_not_ready = why_not_ready
-        self._store_hang = store_hang
         self.on_stream = on_stream
         self._limits = limits
         self._failure = ""
@@ -158,13 +153,15 @@ class Pages:
             logger.error("the status page failed to answer a request", exc_info=error)
 
     async def _status(self, _: web.Request) -> web.Response:
-        seen = await self._feed.newest()
+        seen = await self.frames.newest()
         if seen is None:
             raise web.HTTPServiceUnavailable(text="the synchronizer is stopping")
         return web.Response(body=seen.body, content_type="application/json")
 
     async def _scrape(self, _: web.Request) -> web.Response:
-        body, content_type = await self._metrics.get()
+        exposition = await self._metrics.newest()
+        assert exposition is not None, "only the frames' feed is closed"
+        body, content_type = exposition
         return web.Response(body=body, headers={"Content-Type": content_type})
 
     async def _health(self, request: web.Request) -> web.Response:
@@ -173,11 +170,11 @@ class Pages:
         Liveness probes ask the plain route, and a restart would not mend the disk.
         """
         checks_store = "store" in request.query.getall("check", ())
-        return self._answer_probe(self._store_hang() if checks_store else "")
+        return self._answer_probe(self._view.store_hang() if checks_store else "")
 
     async def _readiness(self, _: web.Request) -> web.Response:
         """Reports ready if this process leads or can take over. Rolling restarts rely on it."""
-        return self._answer_probe(self._store_hang() or self._why_not_ready())
+        return self._answer_probe(self._view.store_hang() or self._view.why_not_ready())
 
     def _answer_probe(self, problem: str) -> web.Response:
         problem = problem if self._is_serving() else "stopping"
@@ -216,9 +213,8 @@ class Pages:
     ) -> None:
         first = b"retry: %d\n\n" % (_RETRY_S * 1000)
         await response.write(GZIP_HEADER + pack(first) if is_packed else first)
-        number = 0
-        while (seen := await self._feed.after(number)) is not None:
-            number = seen.number
+        seen = None
+        while (seen := await self.frames.after(seen)) is not None:
             data = seen.packed if is_packed else seen.event
             limit_s = max(self._limits.slow_s, len(data) / self._limits.slow_bytes_per_s)
             try:

@@ -14,7 +14,6 @@ from aiohttp import web
 from decoupled_diloco.rpc.channel import Address, not_bound, parse_address, require_secure
 from synchronizer_server.http.application import DEFAULT_LIMITS, Limits, Pages
 from synchronizer_server.http.facts import Sources
-from synchronizer_server.http.feed import Feed, Throttled
 
 logger = logging.getLogger(__name__)
 
@@ -59,14 +58,10 @@ class StatusPage:
         self._limits = limits
         self._socket = _listen(parse_address(address))
         self.address = Address(*self._socket.getsockname()[:2])
-        self.feed = Feed(sources, pause_s=limits.pause_s)
         self.pages = Pages(
-            self.feed,
-            Throttled(sources.metrics, limits.pause_s),
+            sources,
             parse_address(address),
             is_serving=is_serving,
-            why_not_ready=sources.view.why_not_ready,
-            store_hang=sources.view.store_hang,
             on_stream=self._on_stream,
             limits=limits,
         )
@@ -98,7 +93,7 @@ class StatusPage:
 
     async def stop(self) -> None:
         """Closes all connections and the port, even if the page never started."""
-        self.feed.close()
+        self.pages.frames.close()
         if self._server is not None:
             self._server.close()
             await self._runner.cleanup()

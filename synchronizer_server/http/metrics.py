@@ -10,12 +10,11 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Final
 
 from prometheus_client import ProcessCollector
-from prometheus_client.core import Metric
 from prometheus_client.exposition import generate_latest
-from prometheus_client.registry import Collector
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
@@ -180,8 +179,8 @@ class Metrics:
                 _put_replication(sheet, status)
                 _put_sites(sheet, status.sites)
                 _put_data(sheet, status.data, before)
-            families = [*sheet.families(), *self._process.collect()]
-            return generate_latest(_Collected(families)), _CONTENT_TYPE
+            collected = SimpleNamespace(collect=sheet.families)
+            return generate_latest(collected) + generate_latest(self._process), _CONTENT_TYPE
 
         return finish
 
@@ -202,16 +201,6 @@ class Metrics:
         self._shown = frozenset(x.learner_id for x in known)
         for learner in known:
             _put_learner(sheet, learner, before)
-
-
-class _Collected(Collector):
-    """Presents already collected metrics as a collector."""
-
-    def __init__(self, families: Sequence[Metric]) -> None:
-        self._families = families
-
-    def collect(self) -> Iterable[Metric]:
-        return self._families
 
 
 def _put_process(sheet: Sheet, status: pb.GetStatusResponse) -> None:

@@ -109,7 +109,7 @@ async def test_a_viewer_that_accepts_gzip_gets_compressed_frames(
         first, second = await anext(stream), await anext(stream)
         assert second["time"] > first["time"]
         assert len(first["events"]) == len(second["events"]) == 60
-        first_seen = await viewer.page.feed.newest()
+        first_seen = await viewer.page.pages.frames.newest()
     assert first_seen is not None
     assert len(first_seen.packed) < len(first_seen.event) / 4
     whole = zlib.decompressobj(wbits=31).decompress(GZIP_HEADER + 2 * first_seen.packed)
@@ -122,7 +122,7 @@ async def test_all_viewers_share_one_frame(tmp_path: Path) -> None:
         assert len({text for _, text in texts}) == 1
         async with viewer.ask("events") as answer:
             assert await anext(messages(answer)) == await viewer.facts()
-        assert viewer.page.feed.num_frames == 1, "and nobody who looks costs another one"
+        assert viewer.page.pages.frames.num_built == 1, "and nobody who looks costs another one"
 
 
 async def test_no_frames_are_built_without_viewers(tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ async def test_no_frames_are_built_without_viewers(tmp_path: Path) -> None:
         (a,) = await fleet.seeded("a")
         await a.turn()
         await fleet.committed_is(1)
-        assert viewer.page.feed.num_frames == 0
+        assert viewer.page.pages.frames.num_built == 0
 
 
 async def test_a_standby_names_the_leader(tmp_path: Path) -> None:

@@ -128,7 +128,7 @@ async def test_an_unfinished_request_is_cut_off(said: bytes, tmp_path: Path) -> 
 async def test_a_client_that_does_not_read_its_response_is_cut_off(tmp_path: Path) -> None:
     sources = sources_of(board_of(4000), History(), tmp_path)
     async with viewing(sources, request_s=0.2) as viewer, not_reading(viewer, "status.json"):
-        await until(lambda: viewer.page.feed.num_frames)
+        await until(lambda: viewer.page.pages.frames.num_built)
         await until(lambda: not viewer.page.num_connections)
 
 
@@ -180,9 +180,11 @@ async def test_a_large_fleet_is_sampled_less_often(tmp_path: Path) -> None:
     async with viewing(sources_of(board_of(4000), History(), tmp_path)) as viewer:
         _, text = await viewer.get("status.json")
         assert len(text) > 1_000_000
-        assert viewer.page.feed.pause_s >= 0.99 * len(text) / 1_000_000
+        assert viewer.page.pages.frames.pause_s >= 0.99 * len(text) / 1_000_000
         said = json.loads(text)["pause_s"]
-        assert said == pytest.approx(viewer.page.feed.pause_s, abs=1e-3), "the first says it, too"
+        assert said == pytest.approx(viewer.page.pages.frames.pause_s, abs=1e-3), (
+            "the first says it, too"
+        )
 
 
 async def test_a_slow_viewer_gets_more_time_for_a_large_frame(tmp_path: Path) -> None:
