@@ -7,7 +7,7 @@ import random
 import signal
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,7 @@ from decoupled_diloco.config.help import GroupedCommand, GroupedOption
 from decoupled_diloco.config.loading import CommandT, click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.recipe_choice import describe_defaults
+from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
@@ -29,6 +30,7 @@ from decoupled_diloco.values.endings import LOOP_ADVICE, RunProgress
 from decoupled_diloco.values.urls import Url, path_or_url
 from diloco_fleet.admin.snapshots import FinalSnapshot
 from diloco_fleet.admin.status import StatusPoller
+from diloco_fleet.admin.target import Target
 from diloco_fleet.local.command_argument import TakesCommand, TakesFiles
 from diloco_fleet.local.corpus_options import refuse_on_resume
 from diloco_fleet.local.final_model import name_final_model
@@ -80,7 +82,7 @@ from diloco_fleet.run_files import (
     new_run_id,
     refuse_running,
 )
-from diloco_fleet.view.director import Director
+from diloco_fleet.view.director import Director, describe_layout
 from diloco_fleet.view.live import pages_line
 from diloco_fleet.view.screen import Screen, open_screen
 
@@ -315,46 +317,11 @@ def _keep_command(files: RunFiles, flags: dict[str, object]) -> None:
 
 def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
     """Supervises the fleet and writes the report; returns the exit code."""
-    console = Console()
-    screen = open_screen(console, click.echo)
+    screen = open_screen(Console(), click.echo)
     journal = FleetJournal(files.metrics_of(FLEET), screen.show)
     fleet = resolved.fleet.value
-    poller = StatusPoller(plan.address)
-    supervisor = Supervisor(
-        files=files,
-        run_id=resolved.run.value.run_id,
-        address=plan.address,
-        pages=plan.pages,
-        synchronizers=plan.synchronizers,
-        redis=plan.redis.process if plan.redis is not None else None,
-        leader=lambda: plan.synchronizer_at(poller.snapshot().leader),
-        shards=plan.shards,
-        relays=plan.relays,
-        evaluator=plan.evaluator,
-        evaluate_command=plan.evaluate_command,
-        learners=plan.learners,
-        policy=RestartPolicy(
-            restart=Restart(fleet.restart),
-            max_restarts=fleet.max_restarts,
-            max_wait_s=fleet.restart_wait_s,
-        ),
-        bounds=Bounds(drain_s=fleet.time_to_kill_s, finish_s=fleet.finish_s),
-        journal=journal,
-        is_complete=lambda: is_complete(files, resolved.run.value),
-        gives_up=lambda num_learners: _gives_up(resolved, poller, num_learners),
-        ends_with_commands=bool(fleet.integration) and not resolved.run.value.has_end,
-        after_training=FinalSnapshot(plan.address, journal.warn).poll,
-    )
     with closing(journal), hold_run(files):
-        outcome = _supervise(
-            files=files,
-            resolved=resolved,
-            plan=plan,
-            supervisor=supervisor,
-            poller=poller,
-            screen=screen,
-            journal=journal,
-        )
+        outcome = _supervise(resolved, plan, screen, journal)
         newest = last_round(files.metrics)
         has_figures = newest is not None or not resolved.command
         if outcome.name != "killed" and has_figures:
@@ -370,6 +337,27 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
     if outcome.name == ENDED_EARLY or has_ended_unmerged:
         _explain_early_end(resolved, newest, screen)
     return outcome.exit_code
+
+
+def _make_supervisor(
+    resolved: Resolved, plan: Plan, poller: StatusPoller, journal: FleetJournal
+) -> Supervisor:
+    fleet = resolved.fleet.value
+    return Supervisor(
+        plan,
+        leader=lambda: plan.synchronizer_at(poller.snapshot().leader),
+        policy=RestartPolicy(
+            restart=Restart(fleet.restart),
+            max_restarts=fleet.max_restarts,
+            max_wait_s=fleet.restart_wait_s,
+        ),
+        bounds=Bounds(drain_s=fleet.time_to_kill_s, finish_s=fleet.finish_s),
+        journal=journal,
+        is_complete=lambda: is_complete(plan.files, resolved.run.value),
+        gives_up=lambda num_learners: _gives_up(resolved, poller, num_learners),
+        ends_with_commands=bool(fleet.integration) and not resolved.run.value.has_end,
+        after_training=FinalSnapshot(plan.address, journal.warn).poll,
+    )
 
 
 def _gives_up(resolved: Resolved, poller: StatusPoller, num_learners: int) -> bool:
@@ -407,16 +395,8 @@ def _explain_early_end(resolved: Resolved, newest: Round | None, screen: Screen)
         screen.show(message)
 
 
-def _supervise(
-    *,
-    files: RunFiles,
-    resolved: Resolved,
-    plan: Plan,
-    supervisor: Supervisor,
-    poller: StatusPoller,
-    screen: Screen,
-    journal: FleetJournal,
-) -> RunOutcome:
+def _supervise(resolved: Resolved, plan: Plan, screen: Screen, journal: FleetJournal) -> RunOutcome:
+    files = plan.files
     lines = [f"run directory {files.root}", pages_line(plan.pages), *resolved.describe()]
     if resolved.command:
         lines += describe_command(files, os.environ)
@@ -427,22 +407,26 @@ def _supervise(
     for line in lines:
         screen.show(line)
     journal.record("start", address=plan.address, pid=os.getpid())
-    with ExitStack() as stack:
-        stack.enter_context(_stop_signals(supervisor.request_stop, supervisor.request_drain))
-        stack.enter_context(poller)
-        stack.enter_context(screen)
-        director = Director(
-            files=files,
-            run=resolved.run.value,
-            address=plan.address,
-            supervisor=supervisor,
-            poller=poller,
-            screen=screen,
-            journal=journal,
-            on_first_round=lambda: _complete_config(files, resolved, screen),
-        )
-        outcome = supervisor.run(director.tick)
-    if not director.has_seen_round:  # A short run can end between two polls.
+    poller = StatusPoller(plan.address)
+    supervisor = _make_supervisor(resolved, plan, poller, journal)
+    director = Director(Target(address=plan.address, security=PLAINTEXT), supervisor.describe)
+    has_layout = has_round = False
+
+    def tick() -> None:
+        nonlocal has_layout, has_round
+        snapshot = poller.snapshot()
+        if not has_layout and (layout := snapshot.layout) is not None:
+            has_layout = True
+            sizes = {"num_parameters": layout.num_parameters, "num_fragments": layout.num_fragments}
+            journal.record("layout", describe_layout(layout, resolved.run.value), **sizes)
+        if not has_round and snapshot.status is not None and snapshot.status.global_step:
+            has_round = True
+            _complete_config(files, resolved, screen)
+        director.show(snapshot, screen)
+
+    with _stop_signals(supervisor.request_stop, supervisor.request_drain), poller, screen:
+        outcome = supervisor.run(tick)
+    if not has_round:  # A short run can end between two polls.
         _complete_config(files, resolved, screen)
     journal.record("end", f"run {outcome.name}", outcome=outcome.name)
     return outcome

@@ -14,16 +14,10 @@ from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.text import printable
 from diloco_fleet.admin.status import Seen, Snapshot, StatusClient, StatusPoller, newest
 from diloco_fleet.admin.target import Target, fleet_options, open_target
-from diloco_fleet.report.records import last_evaluation
-from diloco_fleet.run_files import (
-    EVALUATOR,
-    FleetFile,
-    is_running,
-    read_fleet,
-)
-from diloco_fleet.view.live import Eta, Scene, process_table, render
+from diloco_fleet.run_files import FleetFile, is_running, read_fleet
+from diloco_fleet.view.director import Director
+from diloco_fleet.view.live import process_states, process_table, render
 from diloco_fleet.view.screen import open_screen
-from diloco_fleet.view.warning_lines import WarningFeed
 
 _SILENCE = {
     "running": "the synchronizer does not answer right now: it is starting or being restarted, "
@@ -45,8 +39,9 @@ def command(as_json: bool, watch: bool, **flags: object) -> int:
         raise UsageError(Reason.CONFIG_CONFLICT, "give --watch or --json, not both")
     with open_target(flags) as target:
         seen = _ask(target)
+        director = Director(target, lambda: _fleet_file(target))
         if watch:
-            _watch(target)
+            _watch(target, director)
             return EXIT_OK
     status = newest(seen)
     if as_json:
@@ -62,7 +57,7 @@ def command(as_json: bool, watch: bool, **flags: object) -> int:
         click.echo(json.dumps(values, indent=2))
     elif status is not None:
         snapshot = Snapshot(status=status, away_s=0.0, layout=None, synchronizers=seen)
-        Console().print(render(_scene(target, snapshot, Eta())))
+        Console().print(render(director.scene(snapshot)))
     else:
         _show_silence(target)
     return EXIT_OK if status is not None else CATALOGUE[Reason.UNAVAILABLE].exit_code
@@ -95,44 +90,15 @@ def _show_silence(target: Target) -> None:
     assert fleet is not None, "found by its file"
     click.echo(f"{printable(fleet.run_id)}  {fleet.address}  {fleet.state}")
     click.echo(_SILENCE.get(fleet.state, _SILENCE["running"]))
-    Console().print(process_table(_processes(fleet)))
+    Console().print(process_table(process_states(fleet)))
 
 
-def _watch(target: Target) -> None:
+def _watch(target: Target, director: Director) -> None:
     screen = open_screen(Console(), click.echo)
-    eta = Eta()
-    warnings = WarningFeed()
     with StatusPoller(target.address, target.security) as poller, screen:
         while True:
             snapshot = poller.snapshot()
-            for line in warnings.news(snapshot.status):
-                screen.show(line)
-            screen.tick(lambda seen=snapshot: _scene(target, seen, eta))  # type: ignore[misc]
+            director.show(snapshot, screen)
             if snapshot.status is not None and snapshot.status.state == "complete":
                 return
             time.sleep(0.2)
-
-
-def _scene(target: Target, snapshot: Snapshot, eta: Eta) -> Scene:
-    status = snapshot.status
-    fleet = _fleet_file(target)
-    evaluation = last_evaluation(target.files.metrics_of(EVALUATOR)) if target.files else None
-    phase = fleet.state if fleet else ""
-    return Scene(
-        run_id=status.run_id if status else "",
-        address=target.named(target.address),
-        phase=phase,
-        status=status,
-        away_s=snapshot.away_s,
-        eta_s=eta.of(time.monotonic(), status, phase=phase, away_s=snapshot.away_s),
-        evaluation=evaluation,
-        processes=_processes(fleet) if fleet else {},
-        synchronizers=tuple(
-            dataclasses.replace(x, address=target.named(x.address)) for x in snapshot.synchronizers
-        ),
-        pages=fleet.pages if fleet else (),
-    )
-
-
-def _processes(fleet: FleetFile) -> dict[str, tuple[str, int]]:
-    return {info.name: (info.state, info.restarts) for info in fleet.processes}

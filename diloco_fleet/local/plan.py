@@ -8,12 +8,13 @@ import random
 import socket
 import sys
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final
 
-from decoupled_diloco.config.fields import Setting, settings_of
+from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.fault_points import VARIABLE as FAULTS
@@ -54,6 +55,8 @@ class Plan:
     """The processes of a fleet.
 
     Attributes:
+        files: the run directory.
+        run_id: id of the run.
         addresses: host:port of each synchronizer.
         synchronizers: the synchronizer processes.
         evaluator: the evaluator process; None if the learners run a user's command.
@@ -65,6 +68,8 @@ class Plan:
         pages: URL of each synchronizer's status page.
     """
 
+    files: RunFiles
+    run_id: str
     addresses: tuple[str, ...]
     synchronizers: tuple[ProcessSpec, ...]
     evaluator: ProcessSpec | None
@@ -84,6 +89,17 @@ class Plan:
         """Returns the name of the synchronizer at an address, or None if there is none."""
         names = {a: spec.name for a, spec in zip(self.addresses, self.synchronizers, strict=True)}
         return names.get(address or "")
+
+    def with_clients(self, change: Callable[[ProcessSpec], ProcessSpec]) -> Plan:
+        """Returns the plan with a change to each process that connects to a synchronizer."""
+        return dataclasses.replace(
+            self,
+            synchronizers=tuple(map(change, self.synchronizers)),
+            relays=tuple(map(change, self.relays)),
+            evaluator=self.evaluator and change(self.evaluator),
+            evaluate_command=self.evaluate_command and change(self.evaluate_command),
+            learners=tuple(map(change, self.learners)),
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,9 +148,22 @@ class _Planner:
         return dataclasses.replace(spec, finishes=module == _TRAINER)
 
     def synchronizer(
-        self, name: str, index: int, address: str, page: str, *more: str
+        self,
+        index: int,
+        addresses: Sequence[str],
+        page: str,
+        shards: Sequence[str],
+        redis: str | None,
     ) -> ProcessSpec:
-        trainer = () if self.resolved.command else ("--trainer-json-file", str(self.files.trainer))
+        """The only synchronizer, or one of the peers at ``addresses``, which share a Redis."""
+        address = addresses[index]
+        peers = ",".join(other for other in addresses if other != address)
+        name = f"{SYNCHRONIZER}-{index}" if peers else SYNCHRONIZER
+        more = [] if self.resolved.command else ["--trainer-json-file", str(self.files.trainer)]
+        if peers:
+            more += ["--peers", peers, "--advertise", address, "--key-file", str(self.files.key)]
+        if shards:
+            more += ["--shard-addresses", ",".join(shards)]
         return self.spec(
             name,
             _SERVER,
@@ -144,9 +173,10 @@ class _Planner:
             *("--tape", self.resolved.fleet.value.tape),
             *("--threads", str(self.merge_threads)),
             *("--journal", str(self.files.metrics_of(name))),
-            *trainer,
             *more,
             *run_flags(self.resolved.run.value, self.resolved.left_to_synchronizer),
+            # A flag would expose the Redis password to every user of the machine.
+            **({f"{ENV_PREFIX}REDIS": redis} if redis else {}),
         )
 
     def shards(self, replica: int, addresses: Sequence[str]) -> tuple[ProcessSpec, ...]:
@@ -161,15 +191,15 @@ class _Planner:
             for index, address in enumerate(addresses)
         )
 
-    def relays(self, address: str, ports: Sequence[int]) -> tuple[ProcessSpec, ...]:
+    def relays(self, address: str, own_addresses: Sequence[str]) -> tuple[ProcessSpec, ...]:
         return tuple(
             self.spec(
                 relay_name(index),
                 _TOOLS,
                 *("relay", "--site", _site_name(index), "--synchronizer", address),
-                *("--address", f"{_HOST}:{port}"),
+                *("--address", own),
             )
-            for index, port in enumerate(ports)
+            for index, own in enumerate(own_addresses)
         )
 
     def learner_variables(self, index: int, address: str) -> dict[str, str]:
@@ -331,69 +361,45 @@ def make_plan(
         faults=environ.get(FAULTS, ""),
         log_format=log_format,
     )
-    num_synchronizers = 2 if fleet.standby else 1
+    replicas = range(2 if fleet.standby else 1)
     num_shards = fleet.shards if fleet.shards > 1 else 0
-    num_served = (2 + num_shards) * num_synchronizers
-    num_ports = num_served + fleet.sites + (run.num_learners if resolved.command else 0)
+    num_ports = (2 + num_shards) * len(replicas) + fleet.sites
+    num_ports += run.num_learners if resolved.command else 0
     *ports, redis_port = free_ports(fleet.port, *[0] * num_ports)
-    others = ports[num_served:]
-    ports = ports[:num_served]
-    relay_ports = others[: fleet.sites]
-    rank_ports = others[fleet.sites :]
+    unused = iter(ports)
+
+    def take(count: int) -> tuple[str, ...]:
+        return tuple(f"{_HOST}:{port}" for port in islice(unused, count))
+
+    addresses = take(len(replicas))
+    pages = take(len(replicas))
+    shards = [take(num_shards) for _ in replicas]
     redis = None
     if fleet.standby:
         redis = plan_redis(fleet.redis, files, redis_port, planner.environment)
-    local = tuple(f"{_HOST}:{port}" for port in ports)
-    addresses = local[:num_synchronizers]
-    pages = local[num_synchronizers : 2 * num_synchronizers]
-    shards = [local[2 * num_synchronizers + i :: num_synchronizers] for i in range(len(addresses))]
-    synchronizers = _synchronizers(planner, addresses, pages, shards, redis)
+    url = redis.url if redis else fleet.redis
+    synchronizers = [planner.synchronizer(i, addresses, pages[i], shards[i], url) for i in replicas]
     address = ",".join(addresses)
+    relays = planner.relays(address, take(fleet.sites))
     if resolved.command:
         evaluator = None
-        learners = planner.commands(address, environ, rank_ports)
+        learners = planner.commands(address, environ, list(unused))
     else:
         evaluator = planner.evaluator(address)
         learners = planner.trainers(address)
     return Plan(
+        files=files,
+        run_id=run.run_id,
         addresses=addresses,
-        synchronizers=synchronizers,
+        synchronizers=tuple(synchronizers),
         evaluator=evaluator,
         evaluate_command=planner.evaluate_command(address, environ),
         learners=learners,
-        shards={x.name: planner.shards(i, shards[i]) for i, x in enumerate(synchronizers)},
-        relays=planner.relays(address, relay_ports),
+        shards={synchronizers[i].name: planner.shards(i, shards[i]) for i in replicas},
+        relays=relays,
         redis=redis,
         pages=tuple(f"http://{page}/" for page in pages),
     )
-
-
-def _synchronizers(
-    planner: _Planner,
-    addresses: tuple[str, ...],
-    pages: tuple[str, ...],
-    shards: Sequence[Sequence[str]],
-    redis: RedisPlan | None,
-) -> tuple[ProcessSpec, ...]:
-    """Plans one synchronizer, or several peers that share a Redis."""
-    url = planner.resolved.fleet.value.redis if redis is None else redis.url
-    # A flag would expose the Redis password to every user of the machine.
-    secrets = {f"{ENV_PREFIX}REDIS": url} if url else {}
-    specs = []
-    for index, address in enumerate(addresses):
-        name = SYNCHRONIZER
-        more: tuple[str, ...] = ()
-        if redis is not None:
-            name = f"{SYNCHRONIZER}-{index}"
-            peers = ",".join(other for other in addresses if other != address)
-            more = ("--peers", peers, "--advertise", address)
-            more += ("--key-file", str(planner.files.key))
-        if shards[index]:
-            more += ("--shard-addresses", ",".join(shards[index]))
-        spec = planner.synchronizer(name, index, address, pages[index], *more)
-        environment = {**spec.environment, **secrets}
-        specs.append(dataclasses.replace(spec, environment=environment))
-    return tuple(specs)
 
 
 def _check_stores(files: RunFiles, *, standby: bool) -> None:
@@ -420,15 +426,14 @@ def run_flags(run: RunSettings, without: Collection[str] = ()) -> list[str]:
     """Returns the settings of a run as flags of the synchronizer, without the trainer's."""
     flags: list[str] = []
     for setting in settings_of(RunSettings):
-        if setting.name not in ("trainer_json", *without):
-            flags += _flag(setting, getattr(run, setting.name))
+        if setting.name in ("trainer_json", *without):
+            continue
+        value = getattr(run, setting.name)
+        if isinstance(value, bool):
+            flags.append(setting.flag if value else setting.flag.replace("--", "--no-", 1))
+        else:
+            flags += [setting.flag, str(value)]
     return flags
-
-
-def _flag(setting: Setting, value: object) -> list[str]:
-    if isinstance(value, bool):
-        return [setting.flag if value else setting.flag.replace("--", "--no-", 1)]
-    return [setting.flag, str(value)]
 
 
 def child_environment(environ: Mapping[str, str], *, num_learners: int) -> dict[str, str]:

@@ -144,10 +144,13 @@ class RestartPolicy:
 class Process:
     """A process and its restarts. ``now`` arguments are monotonic times in seconds."""
 
-    def __init__(self, spec: ProcessSpec, policy: RestartPolicy, root: Path) -> None:
+    def __init__(self, spec: ProcessSpec, policy: RestartPolicy) -> None:
         self.spec = spec
+        self.name = spec.name
         self.state = State.WAITING
         self.num_restarts = 0
+        self.pid: int | None = None
+        """Process id while it runs: that of the command, not of its reaper."""
         self.exit_code: int | None = None
         self.attempt = Attempt(spec.log, spec.journal)
         self.failure = ""
@@ -155,28 +158,16 @@ class Process:
         self.error: DilocoError | None = None
         """The permanent error of the library that ended a user's command."""
         self._policy = policy
-        self._pid: int | None = None
         self._has_reaper = spec.is_user_command and sys.platform == "linux"
         self._has_joined = False
         self._has_stepped = False
         self._failures: list[tuple[int, int]] = []
-        self._root = root
         self._popen: subprocess.Popen[bytes] | None = None
         self._started = 0.0
         self._due = 0.0
         self._num_short_runs = 0
         self._num_failed_imports = 0
         self._stop_requested = False
-
-    @property
-    def name(self) -> str:
-        """Name of the process."""
-        return self.spec.name
-
-    @property
-    def pid(self) -> int | None:
-        """Process id while it runs: that of the command, not of its reaper."""
-        return self._pid
 
     @property
     def ended(self) -> bool:
@@ -199,9 +190,9 @@ class Process:
         self.attempt = Attempt(self.spec.log, self.spec.journal)
         try:
             if self._has_reaper:
-                self._pid = self._spawn_under_reaper(log.fileno())
+                self.pid = self._spawn_under_reaper(log.fileno())
             else:
-                self._pid = self._spawn(launch_command(list(self.spec.command)), log.fileno())
+                self.pid = self._spawn(launch_command(list(self.spec.command)), log.fileno())
         except OSError as error:
             raise UsageError(
                 Reason.CONFIG_INVALID, f"{self.name} cannot be started: {error}"
@@ -244,7 +235,7 @@ class Process:
         exit_code = self._popen.poll()
         if exit_code is None:
             return False
-        self._popen = self._pid = None
+        self._popen = self.pid = None
         if self._stop_requested and exit_code == 1 and self._is_torchrun_stop():
             exit_code = EXIT_TERMINATED
             with suppress(OSError), self.spec.log.open("a", encoding="utf-8") as log:
@@ -348,15 +339,15 @@ class Process:
         elif self.state is State.WAITING:
             self.state = State.STOPPED
 
-    def info(self) -> ProcessInfo:
-        """Returns this process as ``fleet.json`` shows it."""
+    def info(self, root: Path) -> ProcessInfo:
+        """Returns this process as ``fleet.json`` shows it, in the run directory ``root``."""
         return ProcessInfo(
             name=self.name,
             pid=self.pid,
             state=self.state.value,
             restarts=self.num_restarts,
             exit_code=self.exit_code,
-            log=os.path.relpath(self.spec.log, self._root),
+            log=os.path.relpath(self.spec.log, root),
         )
 
     def describe_end(self) -> str:

@@ -30,33 +30,30 @@ class Stage:
         exempt: returns whether a process may take as long as it needs.
         awaits_files: whether a step's time begins again while the processes read or write large
             files, as for an export or the last check of a store.
+        show: receives a message about processes that took too long.
     """
 
     choose: Callable[[], Sequence[Process]]
     escalation: list[Step]
     exempt: Callable[[Process], bool] = lambda _: False
     awaits_files: bool = True
+    show: Callable[[str], None] = field(kw_only=True)
     _bound_s: float = 0.0
     _file_bytes: dict[str, int] = field(default_factory=dict)
     _processes: Sequence[Process] = ()
     _deadline: float | None = None
     _tried: str = ""
 
-    def advance(self, now: float, late: Callable[[str], None]) -> bool:
-        """Advances the stage; returns whether all its processes have ended.
-
-        Args:
-            now: monotonic, seconds.
-            late: receives a message about processes that took too long.
-        """
+    def __call__(self, now: float) -> bool:
+        """Advances the stage to a monotonic time; returns whether all its processes have ended."""
         if self._deadline is None:
             self._processes = self.choose()
         if self._deadline is None or now >= self._deadline:
             if working := self._working():
-                late(f"waiting for {', '.join(working)} to finish with the model's files")
+                self.show(f"waiting for {', '.join(working)} to finish with the model's files")
                 self._deadline = now + self._bound_s
             else:
-                self._escalate(now, late)
+                self._escalate(now)
         # Stopping a process that awaits its restart ends it at once.
         return all(process.ended for process in self._processes)
 
@@ -71,29 +68,18 @@ class Stage:
             if count - before.get(name, count) >= _LEAST_BYTES
         ]
 
-    def _escalate(self, now: float, show: Callable[[str], None]) -> None:
+    def _escalate(self, now: float) -> None:
         number, bound_s = self.escalation.pop(0) if self.escalation else (signal.SIGKILL, 1.0)
         late = [x for x in self._processes if not x.ended and not self.exempt(x)]
         if self._deadline is not None and late and number is not None:
             names = ", ".join(process.name for process in late)
-            show(f"{names} did not end {self._tried}; next: {number.name}")
+            self.show(f"{names} did not end {self._tried}; next: {number.name}")
         self._bound_s = bound_s
         self._deadline = now + bound_s
         self._tried = f"within {bound_s:g} s" + (f" of {number.name}" if number else "")
         if number is not None:
             for process in late:
                 process.stop(number)
-
-
-@dataclass(frozen=True, slots=True)
-class Task:
-    """A stage that waits for work of the supervisor's own, which has its own timeout."""
-
-    is_over: Callable[[], bool]
-
-    def advance(self, _now: float, _late: Callable[[str], None]) -> bool:
-        """Returns whether the work is over."""
-        return self.is_over()
 
 
 def terminate_then_kill(drain_s: float) -> list[Step]:

@@ -2,7 +2,7 @@
 
 A run is ``running`` and then either ``finishing`` (the last global step is committed) or
 ``draining`` (a stop was requested, or the run cannot continue). Both endings are a list of stages.
-A stage is over when all its processes have ended, and each of its steps has a timeout.
+A stage is polled until it is over. Most are a `Stage`, which waits for processes with timeouts.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ import math
 import os
 import signal
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
-from types import MappingProxyType
+from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import (
@@ -26,9 +26,10 @@ from decoupled_diloco.errors import (
     Reason,
 )
 from diloco_fleet.local.journal import FleetJournal
+from diloco_fleet.local.plan import Plan
 from diloco_fleet.local.process import Process, ProcessSpec, RestartPolicy, State, describe_exit
-from diloco_fleet.local.stages import KILL_WAIT_S, Stage, Step, Task, terminate_then_kill
-from diloco_fleet.run_files import FleetFile, RunFiles
+from diloco_fleet.local.stages import KILL_WAIT_S, Stage, Step, terminate_then_kill
+from diloco_fleet.run_files import FleetFile
 from learner_client.launcher.output import library_error_in
 
 _CLEAN_STOP_CODES: Final = (EXIT_OK, EXIT_TOLD_TO_LEAVE, EXIT_TERMINATED, -signal.SIGTERM)
@@ -87,24 +88,14 @@ class Supervisor:
     """Runs the processes of one fleet.
 
     Args:
-        files: the run directory.
-        run_id: id of the run.
-        address: where the synchronizers listen, separated by commas.
-        synchronizers: the synchronizer processes. The run fails once each of them has ended, or
-            has a shard that has ended.
-        evaluator: the evaluator process, which exits after the last global step; None if the
-            learners run a user's command.
-        learners: the learner processes, which exit after the last global step.
+        plan: the processes. The run fails once each synchronizer has ended, or has a shard that
+            has ended. It continues without relays and Redis. The learners and the evaluator exit
+            after the last global step, and a user's evaluation script does not decide the outcome.
         policy: when to restart a process.
         bounds: the timeouts.
         journal: records the events.
         is_complete: returns whether the last global step has been committed.
-        evaluate_command: a user's evaluation script. It does not decide how the run ends.
-        shards: the shard processes of each synchronizer, by its name.
-        relays: the relay processes. The run continues without them.
-        redis: the fleet's own Redis. The run continues if it dies.
         leader: returns the name of the leading synchronizer, if known.
-        pages: URL of each synchronizer's status page.
         gives_up: given the number of commands that still train after one has ended by itself,
             returns whether to end the run instead of waiting for them.
         ends_with_commands: whether the run is complete once all commands have ended by themselves.
@@ -114,43 +105,31 @@ class Supervisor:
 
     def __init__(
         self,
+        plan: Plan,
         *,
-        files: RunFiles,
-        run_id: str,
-        address: str,
-        synchronizers: Sequence[ProcessSpec],
-        evaluator: ProcessSpec | None,
-        learners: Sequence[ProcessSpec],
         policy: RestartPolicy,
         bounds: Bounds,
         journal: FleetJournal,
         is_complete: Callable[[], bool],
-        evaluate_command: ProcessSpec | None = None,
-        shards: Mapping[str, Sequence[ProcessSpec]] = MappingProxyType({}),
-        relays: Sequence[ProcessSpec] = (),
-        redis: ProcessSpec | None = None,
         leader: Callable[[], str | None] = lambda: None,
-        pages: Sequence[str] = (),
         gives_up: Callable[[int], bool] = lambda _: False,
         ends_with_commands: bool = False,
         after_training: Callable[[], bool] = lambda: True,
     ) -> None:
+        def supervised(*specs: ProcessSpec | None, policy: RestartPolicy = policy) -> list[Process]:
+            return [Process(spec, policy) for spec in specs if spec is not None]
+
         self.phase = Phase.RUNNING
-        self._files = files
-        self._run_id = run_id
-        self._address = address
-        self._pages = tuple(pages)
-        self._redis = [Process(redis, policy, files.root)] if redis is not None else []
-        self._synchronizers = [Process(spec, policy, files.root) for spec in synchronizers]
-        self._shards_of = {
-            x.name: [Process(spec, policy, files.root) for spec in shards.get(x.name, ())]
-            for x in synchronizers
-        }
+        self._plan = plan
+        self._files = plan.files
+        self._redis = supervised(plan.redis.process if plan.redis else None)
+        self._synchronizers = supervised(*plan.synchronizers)
+        self._shards_of = {name: supervised(*specs) for name, specs in plan.shards.items()}
         self._shards = [shard for group in self._shards_of.values() for shard in group]
-        self._relays = [Process(spec, policy, files.root) for spec in relays]
-        self._evaluators = [Process(evaluator, policy, files.root)] if evaluator else []
-        self._scripts = [Process(evaluate_command, policy, files.root)] if evaluate_command else []
-        self._learners = [Process(spec, policy.for_learners(), files.root) for spec in learners]
+        self._relays = supervised(*plan.relays)
+        self._evaluators = supervised(plan.evaluator)
+        self._scripts = supervised(plan.evaluate_command)
+        self._learners = supervised(*plan.learners, policy=policy.for_learners())
         self._bounds = bounds
         self._journal = journal
         self._is_complete = is_complete
@@ -159,7 +138,7 @@ class Supervisor:
         self._after_training = after_training
         self._leader = leader
         self._started = time.time()
-        self._stages: list[Stage | Task] = []
+        self._stages: list[Callable[[float], bool]] = []
         self._num_requests = 0
         self._culprit: Process | None = None
         self._killed = False
@@ -304,7 +283,7 @@ class Supervisor:
     def _check_progress(self) -> None:
         """Detects that the run is complete or cannot continue."""
         ended = [
-            [x for x in (process, *self._shards_of[process.name]) if x.ended]
+            [x for x in (process, *self._shards_of.get(process.name, ())) if x.ended]
             for process in self._synchronizers
         ]
         if all(ended):
@@ -386,17 +365,18 @@ class Supervisor:
         # After SIGTERM, it still evaluates the newest copy.
         is_awaited = is_trained and not self._num_requests
         script_s = self._bounds.finish_s if is_awaited else self._bounds.drain_s
+        stage = partial(Stage, show=partial(self._journal.record, "late"))
         self._stages = [
             # A script that ignores the stop would read its data for ever.
-            Stage(lambda: self._learners, learners, exempt, awaits_files=False),
-            Stage(lambda: self._evaluators, evaluator),
-            Task(lambda: not (is_trained and self._scripts) or self._announce_end()),
-            Stage(lambda: self._scripts, script or terminate_then_kill(script_s)),
-            Task(lambda: not is_trained or bool(self._num_requests) or self._after_training()),
-            Stage(self._followers, self._stop_steps()),
-            Stage(lambda: self._synchronizers, self._stop_steps()),
+            stage(lambda: self._learners, learners, exempt, awaits_files=False),
+            stage(lambda: self._evaluators, evaluator),
+            lambda _: not (is_trained and self._scripts) or self._announce_end(),
+            stage(lambda: self._scripts, script or terminate_then_kill(script_s)),
+            lambda _: not is_trained or bool(self._num_requests) or self._after_training(),
+            stage(self._followers, self._stop_steps()),
+            stage(lambda: self._synchronizers, self._stop_steps()),
             # Shards outlive the leader, which needs them to commit its rounds in flight.
-            Stage(lambda: [*self._shards, *self._relays, *self._redis], self._stop_steps()),
+            stage(lambda: [*self._shards, *self._relays, *self._redis], self._stop_steps()),
         ]
 
     def _announce_end(self) -> bool:
@@ -419,7 +399,7 @@ class Supervisor:
     def _advance(self, now: float) -> None:
         """Advances the current stage, and moves past every stage that is over."""
         while self._stages:
-            if not self._stages[0].advance(now, lambda what: self._journal.record("late", what)):
+            if not self._stages[0](now):
                 return
             self._stages.pop(0)
         self.phase = Phase.ENDED
@@ -467,18 +447,21 @@ class Supervisor:
             return RunOutcome(name=ENDED_EARLY, exit_code=EXIT_OK)
         return RunOutcome(name="drained", exit_code=EXIT_TERMINATED)
 
-    def _publish(self) -> None:
-        content = FleetFile(
-            run_id=self._run_id,
-            address=self._address,
+    def describe(self) -> FleetFile:
+        """Returns the fleet as ``fleet.json`` shows it."""
+        return FleetFile(
+            run_id=self._plan.run_id,
+            address=self._plan.address,
             pid=os.getpid(),
             state=self.phase.value,
             started=self._started,
-            processes=tuple(process.info() for process in self.processes),
-            pages=self._pages,
+            processes=tuple(process.info(self._files.root) for process in self.processes),
+            pages=self._plan.pages,
         )
+
+    def _publish(self) -> None:
         try:
-            content.write(self._files.fleet)
+            self.describe().write(self._files.fleet)
         except DilocoError as error:
             self._journal.warn(f"{error.message}; the fleet keeps running")
 

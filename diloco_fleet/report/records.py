@@ -25,7 +25,7 @@ from decoupled_diloco.telemetry.records import (
 )
 from decoupled_diloco.telemetry.segments import end_of, read_range, split_name
 from decoupled_diloco.telemetry.summary import BATCH_LINES, Summary, batches, open_journal
-from diloco_fleet.run_files import EVALUATOR, FLEET, is_synchronizer
+from diloco_fleet.run_files import FLEET, is_synchronizer
 
 __all__ = [
     "Evaluation",
@@ -33,7 +33,6 @@ __all__ = [
     "Round",
     "RunMetrics",
     "Step",
-    "last_evaluation",
     "last_outcome",
     "last_round",
     "last_step",
@@ -133,12 +132,6 @@ def parse_metrics(texts: Mapping[str, str]) -> RunMetrics:
         lines = numbered(f"{process}{_SUFFIX}", io.StringIO(text))
         journals[process] = (Summary(), parse_lines(lines, process))
     return _combine(journals)
-
-
-def last_evaluation(path: Path) -> Evaluation | None:
-    """Returns the newest evaluation in a metrics file; None without any near its end."""
-    evaluations = parse_metrics({EVALUATOR: _tail(path)}).evaluations
-    return evaluations[-1] if evaluations else None
 
 
 def last_step(path: Path) -> Step | None:

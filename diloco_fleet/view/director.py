@@ -1,18 +1,16 @@
-"""Combines the state of supervisor, synchronizer and evaluator for the live view."""
+"""Combines what the supervisor and the synchronizers say, for ``diloco run`` and ``status``."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import replace
 
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.admin.status import Layout, StatusPoller
-from diloco_fleet.local.journal import FleetJournal
-from diloco_fleet.local.supervisor import Supervisor
-from diloco_fleet.report.records import last_evaluation
-from diloco_fleet.run_files import EVALUATOR, RunFiles
-from diloco_fleet.view.live import Eta, Scene
+from diloco_fleet.admin.status import Layout, Snapshot
+from diloco_fleet.admin.target import Target
+from diloco_fleet.run_files import FleetFile
+from diloco_fleet.view.live import Eta, Scene, process_states
 from diloco_fleet.view.screen import Screen
 from diloco_fleet.view.warning_lines import WarningFeed
 
@@ -33,74 +31,40 @@ def describe_layout(layout: Layout, planned: RunSettings) -> str:
     return f"{text} instead of {planned.sync_interval}; the synchronizer's log says why"
 
 
-@dataclass(kw_only=True)
 class Director:
-    """Updates the screen while the supervisor runs.
+    """Turns successive answers of a fleet's synchronizers into scenes.
 
-    Attributes:
-        files: the run directory.
-        run: the run's settings, as they were before the first learner joined.
-        address: comma-separated host:port of the synchronizers.
-        supervisor: provides the state of the processes.
-        poller: provides the synchronizers' status.
-        screen: shows the view.
-        journal: records the layout once it is known.
-        on_first_round: is called once, when the status first shows a merged round.
-        has_seen_round: whether that has happened.
+    Args:
+        target: the fleet.
+        supervised: returns what its supervisor knows; None if it has none.
     """
 
-    files: RunFiles
-    run: RunSettings
-    address: str
-    supervisor: Supervisor
-    poller: StatusPoller
-    screen: Screen
-    journal: FleetJournal
-    on_first_round: Callable[[], None]
-    has_seen_round: bool = False
-    _eta: Eta = field(default_factory=Eta)
-    _warnings: WarningFeed = field(default_factory=WarningFeed)
-    _layout_known: bool = False
+    def __init__(self, target: Target, supervised: Callable[[], FleetFile | None]) -> None:
+        self._target = target
+        self._supervised = supervised
+        self._eta = Eta()
+        self._warnings = WarningFeed()
 
-    def tick(self) -> None:
-        """Updates the screen without blocking."""
-        if not self._layout_known:
-            self._note_layout()
-        status = self.poller.snapshot().status
-        if not self.has_seen_round and status is not None and status.global_step:
-            self.has_seen_round = True
-            self.on_first_round()
-        for line in self._warnings.news(status):
-            self.screen.show(line)
-        self.screen.tick(self.scene)
+    def show(self, snapshot: Snapshot, screen: Screen) -> None:
+        """Shows new warnings, and updates the screen if that is due."""
+        for line in self._warnings.news(snapshot.status):
+            screen.show(line)
+        screen.tick(lambda: self.scene(snapshot))
 
-    def scene(self) -> Scene:
+    def scene(self, snapshot: Snapshot) -> Scene:
         """Returns the current scene."""
-        snapshot = self.poller.snapshot()
+        named = self._target.named
         status = snapshot.status
-        phase = self.supervisor.phase.value
+        fleet = self._supervised()
+        phase = fleet.state if fleet else ""
         return Scene(
-            run_id=self.run.run_id,
-            address=self.address,
+            run_id=fleet.run_id if fleet else status.run_id if status else "",
+            address=named(self._target.address),
             phase=phase,
             status=status,
             away_s=snapshot.away_s,
             eta_s=self._eta.of(time.monotonic(), status, phase=phase, away_s=snapshot.away_s),
-            evaluation=last_evaluation(self.files.metrics_of(EVALUATOR)),
-            processes={
-                process.name: (process.state.value, process.num_restarts)
-                for process in self.supervisor.processes
-            },
-            synchronizers=snapshot.synchronizers,
+            processes=process_states(fleet) if fleet else {},
+            synchronizers=[replace(x, address=named(x.address)) for x in snapshot.synchronizers],
+            pages=fleet.pages if fleet else (),
         )
-
-    def _note_layout(self) -> None:
-        layout = self.poller.snapshot().layout
-        if layout is not None:
-            self._layout_known = True
-            self.journal.record(
-                "layout",
-                describe_layout(layout, self.run),
-                num_parameters=layout.num_parameters,
-                num_fragments=layout.num_fragments,
-            )

@@ -17,7 +17,7 @@ from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import duration, wait_text
 from diloco_fleet.admin.status import LEADING, Seen, find_leader
-from diloco_fleet.report.records import Evaluation
+from diloco_fleet.run_files import FleetFile
 from diloco_fleet.view.curve_lines import split_curves
 from diloco_fleet.view.learner_table import LearnerTable, literal, natural, size
 from diloco_fleet.view.warning_lines import warning_lines
@@ -48,7 +48,6 @@ class Scene:
         status: the synchronizer's last answer; None before the first.
         away_s: how long the synchronizer has not answered; 0 while it does.
         eta_s: estimated seconds to the last global step; None while unknown.
-        evaluation: the latest evaluation; None before the first.
         processes: state of every process as the supervisor sees it, with its restarts.
         synchronizers: every synchronizer as it last answered.
         pages: URL of each synchronizer's status page.
@@ -60,7 +59,6 @@ class Scene:
     status: admin_pb2.GetStatusResponse | None = None
     away_s: float = 0.0
     eta_s: float | None = None
-    evaluation: Evaluation | None = None
     processes: Mapping[str, tuple[str, int]] | None = None
     synchronizers: Sequence[Seen] = ()
     pages: Sequence[str] = ()
@@ -127,13 +125,10 @@ def render(scene: Scene) -> RenderableType:
         parts.append(render_health(status.health))
     losses, further_curves = split_curves(status.curves)
     parts.append(losses)
-    if scene.evaluation is not None and not status.curves.evaluations:
-        parts.append(Text(evaluation_text(scene.evaluation)))
     parts.append(LearnerTable(status, scene.processes or {}))
     parts += [literal(line, "yellow") for line in warning_lines(status)]
     parts.append(further_curves)
     parts += [literal(line) for line in leadership_lines(scene.synchronizers)]
-    parts += [literal(line) for line in version_lines(status, scene.synchronizers)]
     parts += [literal(line) for line in shard_lines(status.shards)]
     parts += [literal(line) for line in _other_shard_lines(status, scene.synchronizers)]
     if scene.pages:
@@ -245,24 +240,14 @@ def _replication_line(replication: admin_pb2.ReplicationStatus) -> str:
     return ", ".join(parts)
 
 
-def version_lines(status: admin_pb2.GetStatusResponse, synchronizers: Sequence[Seen]) -> list[str]:
-    """Lists the processes that use an older protocol version; empty if there are none.
-
-    Args:
-        status: the leader's status.
-        synchronizers: all of them, as they last answered.
-    """
-    newest = {x.address: x.status.newest_protocol_version for x in synchronizers if x.status}
-    spoken = {f"synchronizer {address}": v for address, v in newest.items()}
-    latest = max([*spoken.values(), status.newest_protocol_version])
-    spoken |= {x.learner_id: x.protocol_version for x in status.learners if x.state == "live"}
-    older = [f"{name} {v}" for name, v in spoken.items() if 0 < v < latest]
-    return [f"protocol {latest}; older versions in use: {', '.join(older)}"] if older else []
-
-
 def shown_phase(scene: Scene) -> str:
     """Returns the supervisor's phase, or ``starting`` until the synchronizer first answers."""
     return "starting" if scene.status is None and scene.phase in _RUNNING else scene.phase
+
+
+def process_states(fleet: FleetFile) -> dict[str, tuple[str, int]]:
+    """Returns the ``processes`` of a `Scene`."""
+    return {info.name: (info.state, info.restarts) for info in fleet.processes}
 
 
 def process_table(processes: Mapping[str, tuple[str, int]]) -> Table:
@@ -357,15 +342,6 @@ def _totals(totals: admin_pb2.Totals) -> list[str]:
         f"participation {totals.participation:.0%}" if totals.live else "participation -",
         f"measured H {totals.measured_h:.1f}" if totals.measured_h > 0.0 else "measured H -",
     ]
-
-
-def evaluation_text(evaluation: Evaluation) -> str:
-    """Describes a result of the shipped trainer's evaluator."""
-    accuracy = "" if evaluation.accuracy is None else f", accuracy {evaluation.accuracy:.1%}"
-    return (
-        f"held-out loss {evaluation.loss:.4f} nats per token at global step "
-        f"{evaluation.global_step}{accuracy}"
-    )
 
 
 def render_health(health: admin_pb2.RunHealth) -> Text:

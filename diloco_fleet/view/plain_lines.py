@@ -5,17 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from decoupled_diloco.text import printable
-from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import duration, loss_text, wait_text
 from diloco_fleet.view.curve_lines import rank_evaluations
 from diloco_fleet.view.learner_table import HAS_LEFT
-from diloco_fleet.view.live import (
-    Scene,
-    evaluation_text,
-    leadership_lines,
-    shown_phase,
-    tokens_text,
-)
+from diloco_fleet.view.live import Scene, leadership_lines, shown_phase, tokens_text
 
 _WIDTH: Final = 100 - len("00:00:00 ")
 
@@ -56,7 +49,11 @@ def note_lines(scene: Scene) -> list[str]:
     status = scene.status
     if status is None:
         return []
-    lines = [*_describe_evaluation(scene, status), *leadership_lines(scene.synchronizers)[:1]]
+    lines = [
+        f"{title} {points[-1].value:.5g} at global step {points[-1].global_step}"
+        for title, points in rank_evaluations(status.curves)[:1]
+    ]
+    lines += leadership_lines(scene.synchronizers)[:1]
     if status.shards:
         lines.append(f"shards {sum(x.connected for x in status.shards)}/{len(status.shards)}")
     if status.sites:
@@ -74,15 +71,6 @@ def note_lines(scene: Scene) -> list[str]:
     waits = (x for x in status.waits if (x.subject, x.reason) != ("seed", "learners"))
     lines += [wait_text(x) for x in waits if x.seconds >= 1.0]
     return [printable(line) for line in lines]
-
-
-def _describe_evaluation(scene: Scene, status: admin_pb2.GetStatusResponse) -> list[str]:
-    if scene.evaluation is not None:
-        return [evaluation_text(scene.evaluation)]
-    return [
-        f"{title} {points[-1].value:.5g} at global step {points[-1].global_step}"
-        for title, points in rank_evaluations(status.curves)[:1]
-    ]
 
 
 def _join(parts: list[str]) -> str:

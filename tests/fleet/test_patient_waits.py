@@ -37,11 +37,11 @@ def test_process_is_killed_only_once_its_large_files_stand_still(
     signals = []
     process = SimpleNamespace(name="shard-0", pid=1, ended=False, stop=signals.append)
     stage = stages.Stage(
-        lambda: [process], stages.terminate_then_kill(30), awaits_files=awaits_files
+        lambda: [process], stages.terminate_then_kill(30), awaits_files=awaits_files, show=print
     )
     for now in itertools.count():
         monkeypatch.setattr(stages, "file_bytes", lambda _, now=now: min(now, 90) * 10**8)
-        stage.advance(now, lambda _: None)
+        stage(now)
         if signal.SIGKILL in signals:
             break
     assert now == killed_at

@@ -184,18 +184,9 @@ class OwnFleet:
             raise
 
     def _make_supervisor(self, plan: Plan) -> Supervisor:
-        wired = self.wiring.wired
         fleet = self.resolved.fleet.value
         return Supervisor(
-            files=self.files,
-            run_id=self.resolved.run.value.run_id,
-            address=plan.address,
-            synchronizers=[wired(spec) for spec in plan.synchronizers],
-            shards=plan.shards,
-            relays=[wired(spec) for spec in plan.relays],
-            evaluator=plan.evaluator and wired(plan.evaluator),
-            evaluate_command=plan.evaluate_command and wired(plan.evaluate_command),
-            learners=[wired(spec) for spec in plan.learners],
+            plan.with_clients(self.wiring.wired),
             # Every target must come back, also a script that handles SIGTERM by exiting with 0.
             policy=RestartPolicy(
                 max_restarts=_RESTARTS, max_wait_s=_RESTART_WAIT_S, restart_left=True
@@ -203,7 +194,6 @@ class OwnFleet:
             bounds=Bounds(drain_s=fleet.time_to_kill_s, finish_s=fleet.finish_s),
             journal=self._journal,
             is_complete=lambda: False,
-            redis=plan.redis.process if plan.redis is not None else None,
             leader=lambda: self.leader,
         )
 

@@ -17,6 +17,7 @@ from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.telemetry.segments import move_to_segment, segments_of
 from diloco_fleet.local.journal import FleetJournal
+from diloco_fleet.local.plan import Plan
 from diloco_fleet.local.process import Process, RestartPolicy, State
 from diloco_fleet.local.supervisor import Bounds, Supervisor
 from diloco_fleet.run_files import read_fleet
@@ -56,19 +57,22 @@ def supervise(
     **bounds,
 ):
     with closing(FleetJournal(fleet.files.metrics_of("fleet"), fleet.said.append)) as journal:
-        supervisor = Supervisor(
+        plan = Plan(
             files=fleet.files,
             run_id="test",
-            address="127.0.0.1:1",
-            synchronizers=[fleet.spec("synchronizer", SERVES)],
+            addresses=("127.0.0.1:1",),
+            synchronizers=(fleet.spec("synchronizer", SERVES),),
             evaluator=None,
-            learners=[command(fleet, f"learner-{n}", x) for n, x in enumerate(scripts)],
+            evaluate_command=evaluates and fleet.spec("evaluator", evaluates),
+            learners=tuple(command(fleet, f"learner-{n}", x) for n, x in enumerate(scripts)),
+        )
+        supervisor = Supervisor(
+            plan,
             policy=RestartPolicy(max_wait_s=0.01),
             bounds=Bounds(interval_s=0.01, **bounds),
             journal=journal,
             is_complete=is_complete,
             gives_up=gives_up,
-            evaluate_command=evaluates and fleet.spec("evaluator", evaluates),
             ends_with_commands=ends_with_commands,
         )
         return fleet.run(supervisor, once(stop_when))
@@ -266,7 +270,7 @@ def test_a_command_that_does_not_join_is_pointed_out(fleet):
 
 def test_a_restarted_command_counts_as_joined_before_it_joins_again(fleet):
     script = f"test -e once && exit 1; touch once; {TRAINS} exit 1"
-    process = Process(command(fleet, "learner-0", script), RestartPolicy(), fleet.files.root)
+    process = Process(command(fleet, "learner-0", script), RestartPolicy())
     for _ in range(2):
         process.start(0.0)
         wait_for(lambda: process.poll(0.0))
@@ -295,7 +299,7 @@ def worker_of(folder):
 @pytest.mark.parametrize("by_pid", [False, True])
 def test_workers_in_other_sessions_end_with_the_command(fleet, number, by_pid):
     spec = command(fleet, "learner-0", "echo $$ > pid; " + STARTS_WORKER + FOREVER)
-    process = Process(spec, RestartPolicy(), fleet.folder)
+    process = Process(spec, RestartPolicy())
     process.start(0.0)
     worker = worker_of(fleet.folder)
     assert process.pid == int((fleet.folder / "pid").read_text())
@@ -329,7 +333,7 @@ def test_a_log_is_rotated_and_its_last_error_is_still_found(fleet, monkeypatch):
     spec = fleet.spec(
         "learner-0", f"seq 500; {wait} seq 501 1000; {wait} echo ValueError: late; exit 1"
     )
-    process = Process(spec, RestartPolicy(), fleet.files.root)
+    process = Process(spec, RestartPolicy())
     process.start(0.0)
     wait_for(lambda: process.poll(0.0), "the command ends")
     assert process.attempt.last_error() == "ValueError: late"

@@ -13,7 +13,6 @@ from diloco_fleet.report.figures import compute_report, percentile
 from diloco_fleet.report.goodput import measure_stepping
 from diloco_fleet.report.plots import plot_losses
 from diloco_fleet.report.records import (
-    last_evaluation,
     last_round,
     parse_metrics,
     read_metrics,
@@ -275,7 +274,6 @@ def test_report_files_and_picture(tmp_path: Path) -> None:
 
 def test_the_newest_record_is_read_from_the_end_of_a_file(tmp_path: Path) -> None:
     assert last_round(tmp_path) is None
-    assert last_evaluation(tmp_path / "evaluator.jsonl") is None
     many = text(*(committed(1.0 + i, i, "0", "0") for i in range(100))) + '{"kind": "r'
     (tmp_path / "synchronizer-0.jsonl").write_text(many)
     newest = last_round(tmp_path)
@@ -285,7 +283,6 @@ def test_the_newest_record_is_read_from_the_end_of_a_file(tmp_path: Path) -> Non
     newest = last_round(tmp_path)
     assert newest is not None
     assert (newest.term, newest.global_step) == (2, 98)
-    assert last_evaluation(tmp_path / "synchronizer-0.jsonl") is None
 
 
 def test_synchronizer_journals_are_read_after_learner_journals(

@@ -11,7 +11,7 @@ from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import duration
-from diloco_fleet.admin.status import Layout, Seen
+from diloco_fleet.admin.status import Layout
 from diloco_fleet.view.director import describe_layout
 from diloco_fleet.view.learner_table import LearnerTable, size
 from diloco_fleet.view.live import Eta, render
@@ -42,7 +42,7 @@ from tests.support.fleet.scenes import drawn, scene, status
         "merged: contributions (-N pushes not merged)",
         "round 201 of fragment 9: collecting, 1 of 2 contributions",
         "round 201 has waited 12 s, quorum: 1 of 2: learner-2",
-        "held-out loss 2.7183 nats per token at global step 150",
+        "2.7183 at global step 150",
         "status pages: http://127.0.0.1:6/, http://127.0.0.1:7/",
     ],
 )
@@ -55,22 +55,6 @@ def test_the_table_counts_the_restarts_of_a_process() -> None:
         line for line in drawn(scene()).splitlines() if line.startswith(("learner ", "learner-0 "))
     )
     assert (header.split()[-1], row.split()[-1]) == ("restarts", "2")
-
-
-def test_processes_with_an_older_protocol_are_named() -> None:
-    seen = status()
-    seen.newest_protocol_version = 2
-    assert "protocol" not in drawn(scene(status=seen)), "nobody has joined this leader yet"
-    seen.learners[0].protocol_version = 1
-    seen.learners[1].protocol_version = 1  # it is gone
-    seen.learners[2].protocol_version = 2
-    older = admin_pb2.GetStatusResponse(role="following", newest_protocol_version=1)
-    both = [Seen(address="127.0.0.1:5", status=seen), Seen(address="127.0.0.1:6", status=older)]
-    text = drawn(scene(status=seen, synchronizers=both))
-    words = "protocol 2; older versions in use: synchronizer 127.0.0.1:6 1, learner-0 1"
-    assert words in " ".join(text.split())
-    seen.learners[0].protocol_version = older.newest_protocol_version = 2
-    assert "older versions" not in drawn(scene(status=seen, synchronizers=both))
 
 
 def test_a_learner_that_is_drained_is_shown_so_once() -> None:
@@ -231,7 +215,7 @@ def test_the_console_explains_an_h_that_the_first_join_has_changed(
 def test_the_plain_lines_have_everything_that_matters() -> None:
     assert [progress_line(scene()), *note_lines(scene())] == [
         "global step 200/800 | about 1:35 to go | live 2/3 | loss 2.395 | tokens/s 5,000",
-        "held-out loss 2.7183 nats per token at global step 150",
+        "evaluation loss 2.7183 at global step 150",
         "round 201 has waited 12 s, quorum: 1 of 2: learner-2",
     ]
 
@@ -256,7 +240,7 @@ def test_the_progress_of_a_large_run_fits_on_one_line() -> None:
 def test_a_fleet_without_learners_is_starting() -> None:
     empty = admin_pb2.GetStatusResponse(state="starting")
     empty.waits.add(subject="seed", reason="learners", detail="waiting for a learner", seconds=6)
-    starting = scene(status=empty, evaluation=None)
+    starting = scene(status=empty)
     assert progress_line(starting).startswith("starting: waiting for the first learner")
     assert note_lines(starting) == []
     assert "starting: waiting for a learner (6 s)" in drawn(starting)
@@ -286,6 +270,7 @@ def test_the_third_line_is_the_verdict_of_the_synchronizer(
 def test_many_curves_and_sources_hide_neither_learners_nor_warnings() -> None:
     seen = status()
     seen.warnings.add(reason="STALLED", message="the remedy")
+    seen.ClearField("curves")
     for name in (*(f"arc_{i}/accuracy" for i in range(511)), "loss"):
         seen.curves.evaluations.add(name=name, points=[{"value": 0.5}])
     for i in range(1000):

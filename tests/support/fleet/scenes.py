@@ -7,7 +7,6 @@ import io
 from rich.console import Console
 
 from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.report.records import Evaluation
 from diloco_fleet.view.live import Scene, render
 
 
@@ -22,6 +21,7 @@ def status() -> admin_pb2.GetStatusResponse:
         admin_pb2.LearnerStatus(learner_id="learner-2", state="live", loss=2.445,
                                 recent_loss=2.445),
     ]  # fmt: skip
+    evaluated = {"global_step": 150, "value": 2.71828}
     return admin_pb2.GetStatusResponse(
         run_id="amber",
         state="running",
@@ -43,6 +43,7 @@ def status() -> admin_pb2.GetStatusResponse:
         pace=admin_pb2.PaceStatus(step_seconds=0.25, grace_seconds=0.125),
         totals=admin_pb2.Totals(live=40, participation=0.975, measured_h=24.5, bytes_up=1_500_000),
         uptime_seconds=12.0,
+        curves={"evaluations": [{"name": "loss", "points": [evaluated]}]},
     )  # fmt: skip
 
 
@@ -53,7 +54,6 @@ def scene(**values: object) -> Scene:
         "phase": "running",
         "status": status(),
         "eta_s": 95.0,
-        "evaluation": Evaluation(time=1.0, global_step=150, loss=2.71828),
         "processes": {"learner-0": ("running", 2), "learner-3": ("waiting", 1)},
         "pages": ("http://127.0.0.1:6/", "http://127.0.0.1:7/"),
     }

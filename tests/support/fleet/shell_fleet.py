@@ -8,7 +8,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from diloco_fleet.local.journal import FleetJournal
+from diloco_fleet.local.plan import Plan
 from diloco_fleet.local.process import ProcessSpec, Restart, RestartPolicy
+from diloco_fleet.local.standby import RedisPlan
 from diloco_fleet.local.supervisor import Bounds, RunOutcome, Supervisor
 from diloco_fleet.run_files import RunFiles, is_synchronizer, read_fleet, shard_name
 
@@ -52,27 +54,30 @@ class ShellFleet:
         finish_s: float = 30.0,
         is_complete: Callable[[], bool] = lambda: False,
     ) -> Supervisor:
-        return Supervisor(
+        plan = Plan(
             files=self.files,
             run_id="test",
-            address="127.0.0.1:1",
-            synchronizers=[
+            addresses=("127.0.0.1:1",),
+            synchronizers=tuple(
                 self.spec(name, script)
                 for name, script in (synchronizers or {"synchronizer": synchronizer}).items()
-            ],
-            redis=self.spec("redis", redis) if redis else None,
+            ),
+            redis=RedisPlan(url="", process=self.spec("redis", redis)) if redis else None,
             shards={
-                name: [self.spec(shard_name(replica, 0), script)]
+                name: (self.spec(shard_name(replica, 0), script),)
                 for replica, (name, script) in enumerate((shards or {}).items())
             },
-            leader=leader,
             evaluator=self.spec("evaluator", evaluator),
-            learners=[self.spec(f"learner-{i}", script) for i, script in enumerate(learners)],
+            learners=tuple(self.spec(f"learner-{i}", script) for i, script in enumerate(learners)),
+            pages=("http://127.0.0.1:2/",),
+        )
+        return Supervisor(
+            plan,
+            leader=leader,
             policy=RestartPolicy(restart=restart, max_restarts=max_restarts),
             bounds=Bounds(drain_s=drain_s, finish_s=finish_s, interval_s=0.01),
             journal=self.open_journal(),
             is_complete=is_complete,
-            pages=("http://127.0.0.1:2/",),
         )
 
     def open_journal(self) -> FleetJournal:

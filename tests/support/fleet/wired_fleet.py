@@ -59,27 +59,20 @@ class WiredFleet(FleetView):
         self.said: list[str] = []
         self._journal = FleetJournal(files.metrics_of(FLEET), self.said.append)
         self._outcome: RunOutcome | None = None
-        self._supervisor = self._make_supervisor(plan, resolved.run.value.run_id)
+        self._supervisor = self._make_supervisor(plan)
         processes = {process.name: process for process in self._supervisor.processes}
         self.wiring.reserve_peer_links(lambda name: processes[name].pid)
         self._thread = threading.Thread(target=self._run, name="supervisor", daemon=True)
         self._thread.start()
         self.wait_until(files.fleet.exists, "the processes to be started")
 
-    def _make_supervisor(self, plan: Plan, run_id: str) -> Supervisor:
-        wired = self.wiring.wired
+    def _make_supervisor(self, plan: Plan) -> Supervisor:
         return Supervisor(
-            files=self.files,
-            run_id=run_id,
-            address=plan.address,
-            synchronizers=[wired(spec) for spec in plan.synchronizers],
-            evaluator=wired(plan.evaluator),
-            learners=[wired(spec) for spec in plan.learners],
+            plan.with_clients(self.wiring.wired),
             policy=RestartPolicy(max_restarts=1_000_000, max_wait_s=0.5),
             bounds=Bounds(),
             journal=self._journal,
             is_complete=lambda: False,
-            redis=plan.redis.process if plan.redis is not None else None,
             leader=self.leader,
         )
 

@@ -41,8 +41,6 @@ async def test_leader_and_standby_export_their_roles_across_a_failover(
     lease_store.start(first)
     await until(lambda: first.leads)
     lease_store.start(second)
-    wait = frozenset({("subject", "leadership"), ("reason", "following")})
-    await until(lambda: ("diloco_waits", wait) in shown(second))
     await until(lambda: shown(second)["diloco_term", ALONE] == 5)
     leading, following = shown(first), shown(second)
     assert leading["diloco_leader", ALONE] == 1
@@ -51,6 +49,7 @@ async def test_leader_and_standby_export_their_roles_across_a_failover(
     assert leading["diloco_standbys_in_sync", ALONE] == 0
     assert following["diloco_leader", ALONE] == 0
     assert following["diloco_run_state", frozenset({("state", "following")})] == 1
+    wait = frozenset({("subject", "leadership"), ("reason", "following")})
     assert following["diloco_waits", wait] == 1
     assert ("diloco_rounds_total", ALONE) not in following
     first.stopping.set()
