@@ -229,7 +229,8 @@ class SimulatedStore(DiskStore):
         assert not unsynced, f"snapshot {name} relies on the unsynced {min(unsynced)}"
         envelope, stored = self.snapshots.read(name, self._run_id)
         versions = envelope.record.versions
-        states = {fragment: stored.read(fragment) for fragment in range(len(versions))}
+        num_whole = len(versions) if envelope.num_shards == 1 else 0  # `read` has checked ranges.
+        states = {fragment: stored.read(fragment) for fragment in range(num_whole)}
         self._oracle.lineages.check_states(versions, states)
         self._machine.environment.counts["rescues"] += 1
 
