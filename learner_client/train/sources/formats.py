@@ -1,4 +1,4 @@
-"""Recognizes the format of a data file by its first bytes and its suffix."""
+"""Tells the format of a data file by its suffix, and refuses content that contradicts it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from learner_client.train.sources.streams import (
     encoding_of,
     unreadable,
 )
-from learner_client.train.sources.token_shards import has_header, index_of
+from learner_client.train.sources.token_shards import index_of
 
 
 class Format(StrEnum):
@@ -36,7 +36,7 @@ BY_SUFFIX: Final = {
     **dict.fromkeys((".arrow", ".feather"), Format.ARROW),
     **dict.fromkeys((".bin", ".ds", ".npy"), Format.TOKENS),
 }
-"""Suffixes that are read from a folder. A file given by name is read whatever its suffix."""
+"""Suffixes that are read from a folder. A file with another suffix is text, if it is named."""
 
 SHARD_SUFFIXES: Final = frozenset(
     {x for x, kind in BY_SUFFIX.items() if kind is not Format.TEXT}
@@ -44,11 +44,8 @@ SHARD_SUFFIXES: Final = frozenset(
 )
 """Suffixes of a dataset's shards, whether or not they can be read."""
 
-_ERROR_REPLY: Final = re.compile(rb"\s*(<\?xml[^>]*>\s*)?<Error>")
 _ARCHIVE: Final = re.compile(rb"PK\x03\x04|7z\xbc\xaf|.{257}ustar[ \0]", re.DOTALL)
-_OTHER_COMPRESSIONS: Final = frozenset({".br", ".lz", ".lz4", ".lzma", ".lzo", ".snappy", ".z"})
-_JSON_LINES: Final = re.compile(r'\{"[^\n]*\}\s*\n\{"')
-_ARROW_STREAM: Final = b"\xff\xff\xff\xff"
+_TABLE_MAGIC: Final = (b"PAR1\x15", b"ARROW1\0\0")
 _CONTROL_CHARACTER: Final = re.compile(rb"[\0-\x08\x0e-\x1a]")
 
 
@@ -56,45 +53,31 @@ def format_of(file: DataFile, text_field: str) -> Format:
     """Returns the format of a file.
 
     Raises:
-        UsageError: DATA_BINARY for an archive, a Git LFS pointer or a web page in place of the
-            data; and as `DataFile.open`.
+        UsageError: DATA_BINARY if the file begins like something else, such as an archive, a Git
+            LFS pointer or a web page; and as `DataFile.open`.
     """
-    by_suffix = BY_SUFFIX.get(file.suffix, Format.TEXT)
+    file_format = BY_SUFFIX.get(file.suffix, Format.TEXT)
     head = file.head()
     _refuse_substitutes(file, head)
-    if head.startswith(b"PAR1\x15"):
-        return Format.PARQUET
-    if head.startswith(b"ARROW1\0\0"):
-        return Format.ARROW
-    if has_header(head):
-        return Format.TOKENS
-    if by_suffix is Format.TOKENS:
-        # Token ids contain zero bytes: small ids are the frequent ones.
-        is_utf8 = "\ufffd" not in head.decode(errors="replace")[:-1]
-        is_binary = not head or _CONTROL_CHARACTER.search(head) or not is_utf8
-        if is_binary or index_of(file):
-            return Format.TOKENS
-    elif by_suffix is not Format.TEXT:
-        return by_suffix
-    if head.startswith(_ARROW_STREAM):
-        return Format.ARROW
     text = head.decode(encoding_of(head), errors="replace")
     has_field = rf'\s*\[?\s*\{{(?=\s*")(?:[^\n]*|[^{{}}]*)"{re.escape(text_field)}"\s*:'
-    return Format.JSON if re.match(has_field, text) or _JSON_LINES.match(text) else Format.TEXT
+    if file_format is Format.TEXT and re.match(rf'{has_field}|\{{"[^\n]*\}}\s*\n\{{"', text):
+        raise unreadable(file.name, "holds JSON records; give it the suffix .jsonl")
+    if file_format is Format.TOKENS:
+        # Token ids contain zero bytes: small ids are the frequent ones.
+        is_text = head and not _CONTROL_CHARACTER.search(head) and "\ufffd" not in text[:-1]
+        if (is_text and not index_of(file)) or head.startswith(_TABLE_MAGIC):
+            remedy = "download it again, or correct its suffix"
+            raise IncompleteFileError(file.name, "it does not hold token ids", remedy)
+    return file_format
 
 
 def _refuse_substitutes(file: DataFile, head: bytes) -> None:
     if head.startswith(b"version https://git-lfs.github.com/spec/"):
         raise IncompleteFileError(file.name, "it is a Git LFS pointer", "run `git lfs pull`")
-    if file.suffix in _OTHER_COMPRESSIONS and _CONTROL_CHARACTER.search(head):
-        raise unreadable(
-            file.name, "has an unsupported compression; unpack it, or use gzip, zstd, bzip2 or xz"
-        )
     if _ARCHIVE.match(head):
         kind = "an archive, as WebDataset writes them" if file.suffix == ".tar" else "an archive"
         raise unreadable(file.name, f"is {kind}; unpack it, or use a vit preset if it holds images")
-    if file.suffix in SHARD_SUFFIXES and _ERROR_REPLY.match(head):
-        raise IncompleteFileError(file.name, "it is the error reply of a server")
     is_page = head.lstrip()[:14].lower().startswith((b"<!doctype html", b"<html"))
     is_data = BY_SUFFIX.get(file.suffix) is not Format.TEXT
     if is_page and is_data and (file.filesystem is not None or file.suffix in BY_SUFFIX):

@@ -14,7 +14,7 @@ from learner_client.train.sources.expansion import expand
 from learner_client.train.sources.formats import Format
 from learner_client.train.sources.manifests import refuse_streaming_format
 from learner_client.train.sources.names import incomplete_series, series_of
-from learner_client.train.sources.records import first_records
+from learner_client.train.sources.records import holds_ids
 from learner_client.train.sources.selection import REQUESTS_AT_ONCE, Selection
 from learner_client.train.sources.splits import Split
 from learner_client.train.sources.streams import DataFile, without_credentials
@@ -47,13 +47,11 @@ class Listing:
     Attributes:
         listed_files: the files to read, in order.
         skipped: the reason for each file that is left out, by name.
-        doubtful: the names of files that look like validation or test data, but are no split.
         warnings: doubts about the choice of files.
     """
 
     listed_files: list[ListedFile] = field(default_factory=list)
     skipped: dict[str, str] = field(default_factory=dict)
-    doubtful: set[str] = field(default_factory=set)
     warnings: list[str] = field(default_factory=list)
 
 
@@ -93,7 +91,7 @@ def list_sources(
 
 
 def _choose(source: str, text_field: str, split: Split, listing: Listing) -> dict[DataFile, Format]:
-    """Returns the files of a source to read, and lists the skipped and doubtful ones."""
+    """Returns the files of a source to read, and lists the skipped ones."""
     files, folder, skipped = expand(source)
     name = without_credentials(source)
     root = folder
@@ -117,7 +115,6 @@ def _choose(source: str, text_field: str, split: Split, listing: Listing) -> dic
                 path=name,
             )
     listing.skipped |= skipped | selection.skipped
-    listing.doubtful |= selection.doubtful
     return {by_path[x]: kind for x, kind in selection.formats.items()}
 
 
@@ -128,16 +125,20 @@ def _describe_files(
     with ThreadPoolExecutor(REQUESTS_AT_ONCE) as pool:
         layouts = dict(pool.map(lambda file: (file, layout_of(file, token_dtype)), shards))
     # The first record speaks for its source, because a look into a remote table downloads it.
-    holds_ids = {Format.TOKENS: True, Format.TEXT: False, Format.CSV: False}
+    has_ids: dict[Format, bool | None] = {
+        Format.TOKENS: True,
+        Format.TEXT: False,
+        Format.CSV: False,
+    }
     for file, kind in chosen.items():
-        if kind not in holds_ids and (records := first_records(file, kind, text_field)):
-            holds_ids[kind] = not isinstance(records[0], str)
+        if has_ids.get(kind) is None:
+            has_ids[kind] = holds_ids(file, kind, text_field)
     return [
         ListedFile(
             file=file,
             format=kind,
             source=source,
-            holds_ids=holds_ids.get(kind, False),
+            holds_ids=bool(has_ids[kind]),
             layout=layouts.get(file),
         )
         for file, kind in chosen.items()

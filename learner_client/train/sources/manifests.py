@@ -1,16 +1,15 @@
-"""Reads the files in which a dataset lists its own shards."""
+"""Reads the dataset card of a folder, and refuses the manifests of other formats."""
 
 from __future__ import annotations
 
-import json
 import posixpath
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.errors import some_of
-from learner_client.train.sources.splits import EVALUATION, Split, splits_among
+from learner_client.train.sources.splits import EVALUATION, Split, split_of
 from learner_client.train.sources.streams import (
     DataFile,
     IncompleteFileError,
@@ -32,16 +31,14 @@ def card_of(folder: Folder) -> DataFile | None:
 
 
 def listed_files(folder: Folder) -> dict[str, Split | None]:
-    """Returns the paths that the folder's manifests list, with their splits; empty without any.
+    """Returns the paths that the folder's card lists, with their splits; empty without any.
 
     Raises:
-        UsageError: DATA_BINARY if a manifest is damaged, lists a missing file, or belongs to a
-            format that cannot be read; CONFIG_CONFLICT if there are several datasets.
+        UsageError: DATA_BINARY if the card is damaged or lists a missing file, or if a manifest
+            belongs to another format; CONFIG_CONFLICT if the card has several configurations.
     """
-    saved: dict[str, str] = {}
-    dictionaries: dict[str, DataFile] = {}
     for path, file in folder.items():
-        parent, name = posixpath.split(path)
+        name = posixpath.basename(path)
         if name == "index.json":
             refuse_streaming_format(file)
         elif name == "shards.json" and file.head().startswith(b'{"shares"'):
@@ -50,43 +47,8 @@ def listed_files(folder: Folder) -> dict[str, Split | None]:
                 "belongs to a prepared corpus; give its folder as the only source, or its shards "
                 "by a pattern",
             )
-        elif name == "dataset_dict.json":
-            dictionaries[parent] = file
-        elif name == "state.json":
-            saved |= dict.fromkeys(_saved_dataset(file, parent, folder), parent)
-    if saved:
-        for parent, file in dictionaries.items():
-            _refuse_missing_splits(file, parent, folder)
-        _refuse_other_records(folder, saved)
-        splits = splits_among(saved.values(), needs_train=False)
-        return {path: splits[parent] for path, parent in saved.items()}
     card = card_of(folder)
     return dict(_card_files(card, folder)) if card else {}
-
-
-def _refuse_missing_splits(manifest: DataFile, parent: str, folder: Folder) -> None:
-    """Checks that every split to train on in a ``dataset_dict.json`` was saved."""
-    try:
-        splits = splits_among(json.loads(_content(manifest))["splits"], needs_train=False)
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
-        raise IncompleteFileError(manifest.name, "its list of splits does not parse") from error
-    for split in (x for x in splits if splits[x] not in EVALUATION):
-        if (path := posixpath.join(parent, split, "state.json")) not in folder:
-            why = f"{manifest.name} lists its split, but it is missing"
-            raise IncompleteFileError(path, why, "restore it, or give the other splits' folders")
-
-
-def _refuse_other_records(folder: Folder, listed: Collection[str]) -> None:
-    """A ``state.json`` speaks only for its own folder, so records elsewhere are a second choice."""
-    saved = tuple({posixpath.join(posixpath.dirname(path), "") for path in listed})
-    for path, file in folder.items():
-        if file.suffix in {".jsonl", ".parquet", ".arrow"} and not path.startswith(saved):
-            dataset = posixpath.dirname(folder[next(iter(listed))].name)
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"the saved dataset {dataset} and files like {file.name} could both be the data; "
-                "give --data that folder, a pattern for those files, or both",
-            )
 
 
 def refuse_streaming_format(index: DataFile) -> None:
@@ -108,20 +70,6 @@ def _content(manifest: DataFile) -> str:
     with manifest.open() as stream:
         content = stream.read(_MAX_BYTES)
     return content.decode(encoding_of(content), errors="replace")
-
-
-def _saved_dataset(state: DataFile, parent: str, folder: Folder) -> list[str]:
-    """Returns the shards in a ``state.json`` of ``Dataset.save_to_disk``."""
-    if '"_data_files"' not in (content := _content(state)):
-        return []
-    try:
-        paths = [posixpath.join(parent, x["filename"]) for x in json.loads(content)["_data_files"]]
-    except (ValueError, TypeError, KeyError, RecursionError) as error:
-        raise IncompleteFileError(state.name, "its list of files does not parse") from error
-    for path in paths:
-        if path not in folder:
-            raise IncompleteFileError(path, f"{state.name} lists it, but it is missing")
-    return paths
 
 
 def _card_files(card: DataFile, folder: Folder) -> Iterator[tuple[str, Split | None]]:
@@ -161,7 +109,7 @@ def _configurations(card: DataFile) -> dict[str, dict[str, Split | None]]:
 
     try:
         return {
-            "default" if x.get("default") else str(x.get("config_name")): _splits_in(x)
+            "default" if x.get("default") else str(x.get("config_name")): dict(_patterns(x))
             for x in yaml.safe_load(front[1]).get("configs") or ()
             if isinstance(x, dict)  # Early cards list only names.
         }
@@ -171,13 +119,7 @@ def _configurations(card: DataFile) -> dict[str, dict[str, Split | None]]:
         ) from error
 
 
-def _splits_in(configuration: dict[str, Any]) -> dict[str, Split | None]:
-    named = dict(_patterns(configuration))
-    splits = splits_among(named.values(), needs_train=False)
-    return {pattern: splits[name] for pattern, name in named.items()}
-
-
-def _patterns(configuration: dict[str, Any]) -> Iterator[tuple[str, str]]:
+def _patterns(configuration: dict[str, Any]) -> Iterator[tuple[str, Split | None]]:
     root = configuration.get("data_dir") or ""
     entries = configuration.get("data_files") or (["**"] if root else [])
     if isinstance(entries, dict):
@@ -185,4 +127,4 @@ def _patterns(configuration: dict[str, Any]) -> Iterator[tuple[str, str]]:
     for entry in [entries] if isinstance(entries, str) else entries:
         split, paths = ("", entry) if isinstance(entry, str) else (entry["split"], entry["path"])
         for path in [paths] if isinstance(paths, str) else paths:
-            yield posixpath.normpath(posixpath.join(root, path)), str(split)
+            yield posixpath.normpath(posixpath.join(root, path)), split_of(str(split))

@@ -47,12 +47,15 @@ def series_of(path: str) -> str:
 
 
 def incomplete_series(names: Iterable[str]) -> Iterator[str]:
-    """Describes each series of names like ``00001-of-00004`` that lacks members."""
+    """Describes each series of names like ``00001-of-00004`` that has gaps or leftovers."""
     found: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
     for name in names:
         if match := _ONE_OF.fullmatch(name):
             found[match[1], match[3]].add(int(match[2]))
+    totals: dict[str, str] = {}
     for (prefix, total), numbers in found.items():
+        if (other := totals.setdefault(prefix, total)) != total:
+            yield f"the shards {prefix}* were written twice, as {other} and as {total} files"
         if len(numbers) < (count := int(total)):
             first = next(x for x in range(int(count in numbers), count) if x not in numbers)
             yield (

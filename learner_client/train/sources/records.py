@@ -7,11 +7,10 @@ import csv
 import io
 import itertools
 import json
-import re
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Collection, Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
-from typing import IO, Any, Final, cast
+from typing import IO, Any, Final
 
 import numpy as np
 
@@ -28,17 +27,13 @@ from learner_client.train.sources.streams import (
 from learner_client.train.sources.token_shards import Ids
 
 _PIECE_CHARACTERS: Final = 1 << 20
-_MAX_RECORD_CHARACTERS: Final = 1 << 26
+_MAX_CELL_CHARACTERS: Final = 1 << 30
 _BATCH_ROWS: Final = 256
 _MAX_RECORDS_WITHOUT_FIELD: Final = 1000
-_MAX_HEADER_LINES: Final = 5
-_SAMPLE_RECORDS: Final = 20
 _IDS_FIELD: Final = "input_ids"
 _MASK_FIELD: Final = "attention_mask"
 _CHAT_FIELDS: Final = frozenset({"messages", "conversation", "conversations"})
-_WRAPPER: Final = re.compile(r'\s*\{[^\[]*"\s*:\s*(?=\[\s*\{)')
 _DECODER: Final = json.JSONDecoder(strict=False)
-_BETWEEN_VALUES: Final = re.compile(r"[\s,\ufeff]*")
 
 _Rows = Generator[tuple[str, Any]]
 """The position of each record, such as ``line 3``, and the record or a `BadRecord`."""
@@ -66,7 +61,7 @@ def read_plain(file: DataFile, on_bytes: OnBytes | None = None) -> Iterator[str]
     Raises:
         UsageError: DATA_BINARY for NUL bytes or an unknown encoding; and as `DataFile.open`.
     """
-    remedy = "remove it from the sources or convert it to UTF-8"
+    remedy = "give it the suffix of its format, convert it to UTF-8, or leave it out"
     with file.open(on_bytes) as stream, _decoded(stream, errors="strict") as text:
         try:
             while piece := text.read(_PIECE_CHARACTERS):
@@ -95,40 +90,45 @@ def read_records(
     """
     is_table = file_format in {Format.PARQUET, Format.ARROW}
     read = {Format.JSON: _json_rows, Format.CSV: _csv_rows}.get(file_format, _table_rows)
-    other_fields: dict[str, None] = {}
-    has_field = False
+    fields: dict[str, None] = {}
+    first_problem = ""
+    has_text = False
     with (
         file.open(on_bytes, seekable=is_table) as stream,
         closing(read(file, stream, text_field)) as rows,
     ):
         for count, (position, record) in enumerate(rows):
-            value = _field_of(record, text_field) if isinstance(record, dict) else record
+            value = _content_of(record, text_field, f"{position} of {file.name}")
             if not isinstance(value, BadRecord):
-                has_field = True
-            elif isinstance(record, dict) and not has_field:
-                other_fields |= dict.fromkeys(record)
-                if count >= _MAX_RECORDS_WITHOUT_FIELD:
+                has_text = True
+            elif not has_text:
+                first_problem = first_problem or f"{position} {value.problem}"
+                fields |= dict.fromkeys(record if isinstance(record, dict) else ())
+                if count >= _MAX_RECORDS_WITHOUT_FIELD and _lacks(text_field, fields):
                     break
-            if _is_chat(value):
-                raise _chat_records(file)
-            if _is_ids(value):
-                yield _ids_of(value, record, f"{position} of {file.name}")
-                continue
-            problem = _problem_of(value, text_field)
-            yield BadRecord(problem, f"{position} of {file.name}") if problem else value
-    if other_fields and not has_field:
-        raise _no_field(file, text_field, other_fields)
+            yield value
+    # Such a file is a wrong one, whose few lines the bound on bad records would let pass.
+    if first_problem and not has_text:
+        if _lacks(text_field, fields) or _CHAT_FIELDS.intersection(fields):
+            raise _no_field(file, text_field, fields)
+        raise unreadable(
+            file.name, f"has no usable record: {first_problem}; write one record per document"
+        )
 
 
-def first_records(file: DataFile, file_format: Format, text_field: str) -> list[str | Ids]:
-    """Returns the good ones among the first records. Raises like `read_records`."""
+def holds_ids(file: DataFile, file_format: Format, text_field: str) -> bool | None:
+    """Whether the first good record has token ids; None without any. Raises like `read_records`."""
     with closing(read_records(file, file_format, text_field)) as records:
-        first = itertools.islice(records, _SAMPLE_RECORDS)
-        return [x for x in first if not isinstance(x, BadRecord)]
+        good = (record for record in records if not isinstance(record, BadRecord))
+        return next((not isinstance(record, str) for record in good), None)
 
 
-def _is_ids(value: object) -> bool:
-    return isinstance(value, list) and bool(value) and type(value[0]) is int
+def _content_of(record: Any, text_field: str, position: str) -> str | Ids | BadRecord:  # noqa: ANN401 - JSON
+    value = _field_of(record, text_field) if isinstance(record, dict) else record
+    if isinstance(value, list) and value and type(value[0]) is int:
+        return _ids_of(value, record, position)
+    problem = _problem_of(value, text_field)
+    return BadRecord(problem, position) if problem else value
 
 
 def _ids_of(values: list[Any], record: object, position: str) -> Ids | BadRecord:
@@ -139,34 +139,6 @@ def _ids_of(values: list[Any], record: object, position: str) -> Ids | BadRecord
         return np.frombuffer(array.array("q", values), np.int64)
     except (TypeError, OverflowError):
         return BadRecord("has a value that is not a token id", position)
-
-
-def _is_chat(value: object) -> bool:
-    first = value[0] if isinstance(value, list) and value else None
-    return isinstance(first, dict) and ("role" in first or "from" in first)
-
-
-def _chat_records(file: DataFile) -> UsageError:
-    return unreadable(
-        file.name,
-        "holds chat records; render them into a text field with the tokenizer's "
-        "apply_chat_template, or name a field of plain text with --text-field",
-    )
-
-
-def _too_long(file: DataFile, position: str) -> UsageError:
-    return unreadable(
-        file.name,
-        f"exceeds the limit of {_MAX_RECORD_CHARACTERS:,} characters at {position}; write shorter "
-        "records, one per line, or save a long document as plain text",
-    )
-
-
-def _lines(file: DataFile, text: IO[str], first: int = 1) -> Iterator[str]:
-    for number, line in enumerate(iter(lambda: text.readline(_MAX_RECORD_CHARACTERS), ""), first):
-        if len(line) == _MAX_RECORD_CHARACTERS:
-            raise _too_long(file, f"line {number}")
-        yield line
 
 
 def _field_of(record: dict[str, Any], text_field: str) -> Any:  # noqa: ANN401 - JSON
@@ -183,9 +155,11 @@ def _path_to(text_field: str, names: Iterable[str]) -> list[str]:
     if text_field in names:
         return [text_field]
     similar = [name for name in names if name.strip().lower() == text_field.strip().lower()]
-    if not similar and text_field == "text" and _IDS_FIELD in names:
-        return [_IDS_FIELD]
     return similar[:1] or text_field.split(".")
+
+
+def _lacks(text_field: str, names: Collection[str]) -> bool:
+    return bool(names) and _path_to(text_field, names)[0] not in names
 
 
 def _problem_of(value: object, text_field: str) -> str:
@@ -203,14 +177,18 @@ def _problem_of(value: object, text_field: str) -> str:
     return ""
 
 
-def _no_field(file: DataFile, text_field: str, fields: Iterable[str]) -> UsageError:
-    if text_field == "text" and _CHAT_FIELDS.intersection(fields):
-        return _chat_records(file)
+def _no_field(file: DataFile, text_field: str, fields: Iterable[str], hint: str = "") -> UsageError:
+    if _CHAT_FIELDS.intersection(fields):
+        return unreadable(
+            file.name,
+            "holds chat records; render them into a text field with the tokenizer's "
+            "apply_chat_template, or name a field of plain text with --text-field",
+        )
     listed = printable(", ".join(itertools.islice(fields, 20))[:400])
     return UsageError(
         Reason.DATA_EMPTY,
-        f"data file {file.name} has no field '{text_field}' (fields: {listed}); name the field "
-        "that holds the text with --text-field",
+        f"data file {file.name} has no field '{text_field}' (fields: {listed}); {hint}name the "
+        "field that holds the text with --text-field, or leave the file out with a pattern",
         path=file.name,
     )
 
@@ -221,25 +199,25 @@ def _decoded(stream: Any, *, errors: str = "surrogateescape") -> io.TextIOWrappe
     return io.TextIOWrapper(stream, encoding, errors if encoding == "utf-8-sig" else "replace")
 
 
-def _json_rows(file: DataFile, stream: IO[bytes], text_field: str) -> _Rows:
-    """Reads JSON lines, an array, indented objects, or one object that wraps the records."""
-    with _decoded(stream) as text:
-        head = text.read(_PIECE_CHARACTERS)
-        is_lines = _is_json_lines(head)
-        if is_lines:
-            head += text.readline(_MAX_RECORD_CHARACTERS)
-        if is_lines and (head.endswith("\n") or len(head) < _MAX_RECORD_CHARACTERS):
-            lines = re.findall(r".*\n|.+", head)
-            rows = _json_lines(file, itertools.chain(lines, _lines(file, text, len(lines) + 1)))
-        else:
-            rows = _json_values(file, head, text)
-        del head
-        first = list(itertools.islice(rows, 2))
-        wrapped = _wrapped_records(first[0][1], text_field) if len(first) == 1 else None
-        if wrapped is None:
-            yield from itertools.chain(first, rows)
-        else:
-            yield from ((f"record {number}", x) for number, x in enumerate(wrapped, 1))
+def _json_rows(file: DataFile, stream: IO[bytes], _text_field: str) -> _Rows:
+    """Reads JSON lines, which many datasets call ``.json``, or an array of records."""
+    try:
+        with _decoded(stream) as text:
+            head = text.read(_PIECE_CHARACTERS) + text.readline()
+            if _is_json_lines(head):
+                yield from _json_lines(file, itertools.chain(io.StringIO(head), text))
+                return
+            document = _DECODER.decode(head + text.read())
+    except (json.JSONDecodeError, RecursionError, MemoryError) as error:
+        why = "is too large" if isinstance(error, MemoryError) else f"is not JSON ({error})"
+        raise unreadable(file.name, f"{why}; write one object per line") from error
+    for number, record in enumerate(document if isinstance(document, list) else [document], 1):
+        yield f"record {number}", _checked(record)
+
+
+def _checked(record: object) -> object:
+    is_record = isinstance(record, dict | str | BadRecord)
+    return record if is_record else BadRecord("is not a JSON object")
 
 
 def _is_json_lines(head: str) -> bool:
@@ -259,95 +237,13 @@ def _json_lines(file: DataFile, lines: Iterable[str]) -> _Rows:
                 if content[0] in "{\0" and not line.endswith("\n"):
                     raise IncompleteFileError(file.name, f"line {number} is cut off") from error
                 record = BadRecord(f"is not JSON ({getattr(error, 'msg', error)})")
-            is_record = isinstance(record, dict | str | BadRecord)
-            yield f"line {number}", record if is_record else BadRecord("is not a JSON object")
-
-
-def _json_values(file: DataFile, buffer: str, text: IO[str]) -> _Rows:
-    """Streams values that follow each other. The elements of an outer array count as values.
-
-    So do those of an array in an object that is too large to be parsed whole.
-    """
-    start = 0
-    number = 0
-    is_in_array = False
-    is_wrapped = False
-    while True:
-        start = cast("re.Match[str]", _BETWEEN_VALUES.match(buffer, start)).end()
-        if buffer[start : start + 1] == ("]" if is_in_array else "["):
-            if is_wrapped and is_in_array:
-                rest = buffer[start + 1 :] + text.read(_PIECE_CHARACTERS)
-                if "[" in rest or not rest.rstrip().endswith("}") or text.read(1):
-                    raise _too_long(file, "its outer object")
-                return
-            start = start + 1
-            is_in_array = not is_in_array
-            continue
-        try:
-            record, start = _DECODER.raw_decode(buffer, start)
-        except (ValueError, RecursionError) as error:
-            # The value may continue beyond the buffer. Doubling it keeps the retries linear.
-            buffer = buffer[start:]
-            start = 0
-            if len(buffer) >= _MAX_RECORD_CHARACTERS:
-                wrapper = _WRAPPER.match(buffer[:_PIECE_CHARACTERS])
-                if number or is_in_array or not wrapper:
-                    raise _too_long(file, f"record {number + 1}") from None
-                start = wrapper.end()
-                is_wrapped = True
-                continue
-            room = _MAX_RECORD_CHARACTERS - len(buffer)
-            if more := text.read(min(max(len(buffer), _PIECE_CHARACTERS), room)):
-                buffer += more
-                continue
-            if not buffer and not is_in_array:
-                return
-            raise unreadable(
-                file.name,
-                f"is not JSON at record {number + 1} ({getattr(error, 'msg', error)}); repair it, "
-                "or write one object per line",
-            ) from error
-        number += 1
-        is_record = isinstance(record, dict | str)
-        yield f"record {number}", record if is_record else BadRecord("is not a JSON object")
-
-
-def _wrapped_records(value: object, text_field: str) -> list[Any] | None:
-    """Unwraps ``{"data": [...]}``, and the columns that pandas and datasets write."""
-    if not isinstance(value, dict):
-        return None
-    column = _field_of(value, text_field)
-    if _is_ids(column) or _is_chat(column):
-        return None
-    if isinstance(column, dict | list):
-        return [{text_field: x} for x in (column.values() if isinstance(column, dict) else column)]
-    lists = [x for x in value.values() if x and isinstance(x, list) and isinstance(x[0], dict)]
-    is_wrapper = isinstance(column, BadRecord) and len(lists) == 1
-    return lists[0] if is_wrapper and not _CHAT_FIELDS.intersection(value) else None
-
-
-def _csv_header(file: DataFile, text: Iterator[str], text_field: str) -> tuple[list[str], str]:
-    """Returns the column names and the delimiter. It reads past a title, comments and ``sep=``."""
-    names: list[str] = []
-    for line in itertools.islice((x for x in text if x.strip()), _MAX_HEADER_LINES):
-        delimiter = max("\t,;" if file.suffix == ".tsv" else ",\t;", key=line.count)
-        cells = next(csv.reader([line], delimiter=delimiter), [])
-        # A full row is the header. Below it, a cell that reads "text" is data.
-        is_full = len(cells) > 1 and all(cells) and not line.startswith("#")
-        if _path_to(text_field, cells)[0] in cells:
-            return cells, delimiter
-        if is_full or (len(cells) > 2 and all(cells[1:])):  # pandas leaves its index unnamed
-            raise _no_field(file, text_field, cells)
-        names = names or cells
-    if names:
-        raise _no_field(file, text_field, names)
-    return [], ","
+            yield f"line {number}", _checked(record)
 
 
 def _has_plain_quotes(file: DataFile) -> bool:
     """Whether a TSV file has quotes as ordinary characters. Some writers quote cells as in CSV."""
     with file.open() as stream, _decoded(stream) as text:
-        lines, copies = itertools.tee(_lines(file, text))
+        lines, copies = itertools.tee(text)
         reader = csv.reader(lines, delimiter="\t", strict=True)
         num_seen = 0
         try:
@@ -362,12 +258,16 @@ def _has_plain_quotes(file: DataFile) -> bool:
 
 
 def _csv_rows(file: DataFile, stream: IO[bytes], text_field: str) -> _Rows:
-    csv.field_size_limit(_MAX_RECORD_CHARACTERS)
+    csv.field_size_limit(_MAX_CELL_CHARACTERS)
     with _decoded(stream) as text:
-        lines = _lines(file, text)
-        names, delimiter = _csv_header(file, lines, text_field)
+        header = next(filter(str.strip, text), "")
+        # Spreadsheets save semicolons where the comma is the decimal mark.
+        delimiter = max("\t,;" if file.suffix == ".tsv" else ",\t;", key=header.count)
+        names = next(csv.reader([header], delimiter=delimiter))
+        if _lacks(text_field, names):
+            raise _no_field(file, text_field, names, "put the column names in the first line, ")
         quote = None if delimiter == "\t" and _has_plain_quotes(file) else '"'
-        reader = csv.reader(lines, delimiter=delimiter, quotechar=quote, strict=True)
+        reader = csv.reader(text, delimiter=delimiter, quotechar=quote, strict=True)
         for number in itertools.count(1):
             try:
                 row = next(reader)

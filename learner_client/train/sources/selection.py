@@ -1,15 +1,14 @@
-"""Chooses the data among the files of a folder or a pattern.
+"""Chooses the data among the files of a folder or a pattern, by their names.
 
-A manifest decides if there is one. Otherwise a folder's files pass through these steps, each of
-which moves some of them to ``skipped``:
+A folder's files pass through these steps, each of which moves some of them to ``skipped``:
 
-1. Metadata, caches, unknown suffixes and the unwanted splits go by their names.
-2. Files that hold no data go, such as a ``package.json``, and so do second copies.
-3. The rest are sorted into families, and one family stays. If several could, the user chooses.
+1. Metadata, caches and unknown suffixes go, and so does all that a dataset card does not list.
+2. The unwanted splits go.
+3. One kind of file stays. If several could be the data, the user chooses.
 4. Documentation goes, unless the folder is a collection of texts.
 
 A run pins the hash of its corpus, and its pods prepare that corpus at every start. A change to
-these steps must therefore never choose other files from the same folder.
+these steps may therefore refuse a folder, but must never choose other files from it.
 """
 
 from __future__ import annotations
@@ -18,28 +17,26 @@ import posixpath
 from collections import defaultdict
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.errors import some_of
 from learner_client.train.sources import names
 from learner_client.train.sources.formats import BY_SUFFIX, SHARD_SUFFIXES, Format, format_of
 from learner_client.train.sources.manifests import Folder, card_of, listed_files
-from learner_client.train.sources.records import first_records
 from learner_client.train.sources.splits import EVALUATION, SPLITS, Split, split_of, splits_among
-from learner_client.train.sources.streams import IncompleteFileError, suffix_of
+from learner_client.train.sources.streams import DataFile, IncompleteFileError, suffix_of
 from learner_client.train.sources.summary import describe_skipped
-from learner_client.train.sources.token_shards import header_layout, index_name, is_index
+from learner_client.train.sources.token_shards import index_name, is_index
 
 REQUESTS_AT_ONCE: Final = 16
 
 _OUTWEIGHS: Final = 10
-"""A family with this many times the bytes of other files makes them incidental."""
-_GENERAL_SUFFIXES: Final = frozenset({".json", ".csv", ".tsv", ".bin", ".npy"})
-"""Configurations, statistics and weights have these suffixes too."""
+"""Unreadable shards with this many times the bytes of the chosen files are the real data."""
 _UNFINISHED: Final = frozenset({".aria2", ".crdownload", ".incomplete", ".part", ".partial"})
 _INDEXED: Final = "token shards with an index"
 _CACHE: Final = "a cache of the datasets library"
+_DOCUMENTATION: Final = "documentation or script of the dataset"
 _FAMILIES_SHOWN: Final = 8
 
 
@@ -55,13 +52,11 @@ class Selection:
     Attributes:
         formats: the format of each chosen file, by path.
         skipped: the reason for each file that is left out, by name.
-        doubtful: the names of files that look like validation or test data, but are no split.
     """
 
     def __init__(self, source: str, files: Folder, text_field: str, split: Split) -> None:
         self.formats: dict[str, Format] = {}
         self.skipped: dict[str, str] = {}
-        self.doubtful: set[str] = set()
         self._source = source.rstrip("/")
         self._files = files
         self._text_field = text_field
@@ -74,12 +69,11 @@ class Selection:
             self._skip(filter(names.is_metadata, self._left), "metadata")
         if not all(map(names.is_cache, self._left)):
             self._skip(filter(names.is_cache, self._left), _CACHE)
-        splits = self._splits_by_name(has_card=False)
-        if len(set(splits.values())) > 1:
-            self._keep_split(splits)
-        if len(set(map(split_of, self._files))) == 1:
-            self.doubtful.clear()  # The pattern names them.
-        self._inspect(is_named=True)
+        splits, doubtful = self._splits_by_name(has_card=False)
+        # Otherwise the user has named the file or the split.
+        if len(splits) > 1 and (doubtful or len(set(splits.values())) > 1):
+            self._keep_split(splits, doubtful)
+        self._find_formats()
 
     def choose_in_folder(self) -> None:
         """Takes a folder's data.
@@ -94,14 +88,17 @@ class Selection:
         unknown = [path for path, file in self._left.items() if file.suffix not in BY_SUFFIX]
         self._skip(unknown, "unknown suffix")
         if listed:
-            self._skip(self._documentation(), "documentation or script of the dataset")
-            self._skip((x for x in self._left if x not in listed), "not in the dataset's manifest")
-            by_name = self._compare(self._left)
-            self.doubtful -= {self._files[x].name for x in self._left if listed[x]}
-            self._keep_split({path: listed[path] or by_name[path] for path in self._left})
-            self._inspect(is_named=True)
+            self._skip(self._documentation(), _DOCUMENTATION)
+            self._skip((path for path in self._left if path not in listed), "not in the card")
+            by_name, doubtful = splits_among(self._left)
+            splits = {path: listed[path] or by_name[path] for path in self._left}
+            self._keep_split(splits, [path for path in doubtful if not listed[path]])
         else:
-            self._choose_without_manifest(unknown)
+            self._choose_without_card()
+        self._find_formats()
+        archives = [path for path in unknown if self._files[path].suffix in SHARD_SUFFIXES]
+        if self._size(archives) > _OUTWEIGHS * self._size(self.formats) and not listed:
+            raise self._refusal(f"most of the dataset {self._source} cannot be read", archives)
         if not self.formats:
             raise self._refusal(f"folder {self._source} holds no training data", self._files)
 
@@ -118,23 +115,18 @@ class Selection:
     def _index_of(self, path: str) -> str:
         return posixpath.join(posixpath.dirname(path), index_name(self._files[path]))
 
-    def _choose_without_manifest(self, unknown: list[str]) -> None:
+    def _choose_without_card(self) -> None:
         self._skip(filter(names.is_cache, self._left), _CACHE)
         has_card = card_of(self._files) is not None
-        splits = self._splits_by_name(has_card=has_card)
-        self._keep_split(splits)
-        unread = unknown + self._inspect(is_named=False)
-        self._skip_copies()
+        splits, doubtful = self._splits_by_name(has_card=has_card)
+        self._keep_split(splits, doubtful)
         documentation = self._documentation()
-        chosen = self._one_family([x for x in self.formats if x not in documentation])
-        is_text = all(self.formats[x] is Format.TEXT for x in chosen)
-        shards = [x for x in unread if self._files[x].suffix in SHARD_SUFFIXES]
-        weight = self._size(chosen) if chosen or has_card else self._size(documentation)
-        if self._size(shards) > _OUTWEIGHS * weight or (shards and not chosen):
-            raise self._refusal(f"most of the dataset {self._source} cannot be read", shards)
+        chosen = self._one_family([path for path in self._left if path not in documentation])
+        self._refuse_copies(chosen)
         # In a collection of notes or code, a README is a text like any other.
+        is_text = all(BY_SUFFIX[self._files[path].suffix] is Format.TEXT for path in chosen)
         if has_card or not is_text or any(map(splits.get, chosen)) or (self.skipped and not chosen):
-            self._skip(documentation, "documentation or script of the dataset")
+            self._skip(documentation, _DOCUMENTATION)
 
     def _documentation(self) -> set[str]:
         return {
@@ -144,8 +136,8 @@ class Selection:
             or (file.suffix == ".py" and "/" not in path)
         }
 
-    def _splits_by_name(self, *, has_card: bool) -> dict[str, Split | None]:
-        """Returns each file's split. In the name of a note or a program, "test" is just a word."""
+    def _splits_by_name(self, *, has_card: bool) -> tuple[dict[str, Split | None], list[str]]:
+        """Like `splits_among`. In the name of a note or a program, "test" is just a word."""
         texts = {x for x, file in self._left.items() if BY_SUFFIX.get(file.suffix) is Format.TEXT}
         plain = {x for x in texts if self._left[x].suffix in {".txt", ".text"}}
         named = (set(names.words_of(x.partition(".")[0].partition("/")[0])) for x in plain)
@@ -157,21 +149,25 @@ class Selection:
             or (texts - self._documentation() <= plain and last_words & SPLITS.keys())
         )
         notes = texts - plain if is_dataset else texts
-        return self._compare(self._left.keys() - notes) | dict.fromkeys(notes)
+        splits, doubtful = splits_among([path for path in self._left if path not in notes])
+        if notes and self._split is Split.TRAIN and EVALUATION.issuperset(splits.values()):
+            doubtful = list(splits)  # The notes alone would remain.
+        return splits | dict.fromkeys(notes), doubtful
 
-    def _compare(self, paths: Iterable[str]) -> dict[str, Split | None]:
-        """Returns the splits among some files, and notes the doubtful ones."""
-        splits = splits_among(paths, needs_train=self._split is Split.TRAIN)
-        suspects = (x for x in splits if split_of(x) in EVALUATION and splits[x] not in EVALUATION)
-        self.doubtful = {self._files[x].name for x in suspects}
-        return splits
-
-    def _keep_split(self, splits: dict[str, Split | None]) -> None:
+    def _keep_split(self, splits: dict[str, Split | None], doubtful: list[str]) -> None:
+        if doubtful:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"{some_of([self._files[path].name for path in doubtful])} may or may not be "
+                "validation or test data; give the files one by one, or by a "
+                "pattern without quotes",
+                path=self._source,
+            )
         if self._split is Split.TRAIN:
             for split, note in ((Split.VALIDATION, "; see --held-out-data"), (Split.TEST, "")):
                 self._skip((x for x in splits if splits[x] is split), f"{split} split{note}")
         elif self._split in splits.values():
-            others = (x for x in splits if splits[x] is not self._split)
+            others = (path for path in splits if splits[path] is not self._split)
             self._skip(others, f"no {self._split} split")
         elif any(splits.values()):
             tests = [self._files[x].name for x in splits if splits[x] is Split.TEST]
@@ -183,62 +179,25 @@ class Selection:
                 path=self._source,
             )
 
-    def _inspect(self, *, is_named: bool) -> list[str]:
-        """Finds the formats of the remaining files. Skips and returns those that are not data."""
-
-        def inspect(path: str) -> Format | UsageError:
-            try:
-                return self._format(path, is_named=is_named)
-            except UsageError as error:
-                is_lost = isinstance(error, IncompleteFileError)
-                is_general = self._files[path].suffix in _GENERAL_SUFFIXES
-                if is_named or is_lost or error.reason is Reason.DATA_MISSING or not is_general:
-                    raise
-                return error
-
+    def _find_formats(self) -> None:
+        """Sets ``formats`` for the remaining files. Raises like `format_of`."""
         with ThreadPoolExecutor(REQUESTS_AT_ONCE) as pool:
-            found = dict(zip(self._left, pool.map(inspect, self._left), strict=True))
-        self.formats = {path: x for path, x in found.items() if isinstance(x, Format)}
-        series = {names.series_of(x): y for x, y in self.formats.items() if y is not Format.TEXT}
-        for path, result in found.items():
+            found = pool.map(lambda file: format_of(file, self._text_field), self._left.values())
+            self.formats = dict(zip(self._left, found, strict=True))
+
+    def _refuse_copies(self, paths: list[str]) -> None:
+        """Refuses files that differ only in suffixes, such as an archive and what it held."""
+        by_stem: dict[str, DataFile] = {}
+        for path in paths:
             file = self._files[path]
-            usual = series.get(names.series_of(path))
-            if isinstance(result, UsageError):
-                if usual:
-                    raise result
-                self._skip([path], result.message.removeprefix(f"data file {file.name} "))
-            elif usual is Format.TOKENS and result is not usual:
-                raise IncompleteFileError(file.name, "it holds text where its series holds ids")
-        return [path for path in found if path not in self.formats]
-
-    def _format(self, path: str, *, is_named: bool) -> Format:
-        file = self._files[path]
-        file_format = format_of(file, self._text_field)
-        if is_named or file.suffix not in _GENERAL_SUFFIXES or file_format is Format.TEXT:
-            return file_format
-        if file_format is Format.TOKENS:
-            header_layout(file, file.head())
-        elif file.head() and not first_records(file, file_format, self._text_field):
-            why = f"has no text in field '{self._text_field}'; see --text-field"
-            raise UsageError(Reason.DATA_EMPTY, f"data file {file.name} {why}")
-        return file_format
-
-    def _skip_copies(self) -> None:
-        """Keeps one of the files that differ only in suffixes and begin with the same content."""
-        by_stem: dict[str, str] = {}
-        for path in list(self.formats):
-            stem = path[: path.lower().rindex(self._files[path].suffix)]
-            first = by_stem.setdefault(stem, path)
-            if first != path and self._beginning(first) == self._beginning(path):
-                self._skip([path], "a copy of a file of that name in another format")
-
-    def _beginning(self, path: str) -> object:
-        file = self._files[path]
-        file_format = self.formats[path]
-        if file_format not in {Format.TEXT, Format.TOKENS}:
-            with suppress(UsageError):
-                return [list(x) for x in first_records(file, file_format, self._text_field)]
-        return file.head()
+            first = by_stem.setdefault(path[: path.lower().rindex(file.suffix)], file)
+            is_text = BY_SUFFIX[file.suffix] is Format.TEXT
+            if first is not file and (not is_text or first.head() == file.head()):
+                raise UsageError(
+                    Reason.CONFIG_CONFLICT,
+                    f"{file.name} may be a copy of {first.name}; choose the files with a pattern",
+                    path=self._source,
+                )
 
     def _one_family(self, paths: list[str]) -> list[str]:
         """Returns the family that is the data, and skips the others."""
@@ -249,32 +208,28 @@ class Selection:
         if len(families) < 2:
             return paths
         shards = [x for x in families if x != Format.TEXT]
-        total = self._size(paths)
-        text = self._size(families.get(Format.TEXT, []))
+        is_saved = any(posixpath.basename(path) == "state.json" for path in self._files)
         for candidates in (
-            [x for x in shards if x == _INDEXED],
-            [x for x in shards if self._split in map(split_of, families[x])],
-            shards if total - text > _OUTWEIGHS * text else [],
-            [Format.TEXT] if text > _OUTWEIGHS * (total - text) else [],
+            [name for name in shards if name == Format.ARROW and is_saved],  # by save_to_disk
+            [name for name in shards if name == _INDEXED],
+            [name for name in shards if self._split in map(split_of, families[name])],
         ):
             if len(candidates) == 1:
                 chosen = families.pop(name := candidates[0])
                 others = (path for family in families.values() for path in family)
                 self._skip(others, f"another kind of file than the data ({name})")
                 return chosen
-        if families.keys() == {Format.TEXT, Format.JSON}:
-            return paths  # A collection of loose documents is read whole.
         choices = [f"{self._patterns(family)} for {name}" for name, family in families.items()]
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            f"folder {self._source} holds {len(families)} kinds of files that could be the data; "
-            f"give --data one or more of: {'; '.join(choices[:_FAMILIES_SHOWN])}",
+            f"folder {self._source} holds {len(families)} kinds of files that could be the data, "
+            f"or a copy of it; give --data one or more of: {'; '.join(choices[:_FAMILIES_SHOWN])}",
             path=self._source,
         )
 
     def _family_of(self, path: str, indexed_series: set[str]) -> str:
-        if self.formats[path] is not Format.TOKENS:
-            return self.formats[path]
+        if (file_format := BY_SUFFIX[self._files[path].suffix]) is not Format.TOKENS:
+            return file_format
         # Masks, labels and offsets are integer arrays too, and differ from ids only in name.
         series = names.series_of(path)
         return _INDEXED if series in indexed_series else f"the arrays {series}"
@@ -283,7 +238,7 @@ class Selection:
         depth = "**/" if any("/" in path for path in family) else ""
         endings = {
             names.series_of(path)
-            if self.formats[path] is Format.TOKENS
+            if BY_SUFFIX[self._files[path].suffix] is Format.TOKENS
             else "*" + path[path.lower().rindex(self._files[path].suffix) :]
             for path in family
         }
@@ -295,7 +250,6 @@ class Selection:
     def _skip(self, paths: Iterable[str], reason: str) -> None:
         for path in sorted(paths):
             self.skipped[self._left.pop(path).name] = reason
-            self.formats.pop(path, None)
 
     def _refusal(self, problem: str, paths: Iterable[str]) -> UsageError:
         files = [self._files[path] for path in paths]

@@ -52,15 +52,6 @@ class ShardLayout:
     num_tokens: int | None = None
 
 
-def has_header(head: bytes) -> bool:
-    """Whether a file begins with the header of NumPy or llm.c."""
-    return head.startswith(_NPY_MAGIC) or _llmc_magic(head) in {*_LLMC_DTYPES, _LLMC_BENCHMARK}
-
-
-def _llmc_magic(head: bytes) -> int:
-    return int.from_bytes(head[:4], "little") if len(head) >= _LLMC_HEADER_BYTES else 0
-
-
 def index_name(file: DataFile) -> str:
     """Returns the name that the index of a shard has, with datatrove or else with Megatron."""
     name = posixpath.basename(file.name)
@@ -86,7 +77,7 @@ def layout_of(file: DataFile, token_dtype: str = AUTO) -> ShardLayout:
             width uncertain.
     """
     head = file.head()
-    if layout := header_layout(file, head):
+    if layout := _header_layout(file, head):
         return layout
     index = index_of(file)
     if index and file.suffix == ".bin":
@@ -99,13 +90,13 @@ def layout_of(file: DataFile, token_dtype: str = AUTO) -> ShardLayout:
     return ShardLayout(dtype, 0, _datatrove_length(index) if index else None)
 
 
-def header_layout(file: DataFile, head: bytes) -> ShardLayout | None:
+def _header_layout(file: DataFile, head: bytes) -> ShardLayout | None:
     """Reads the header of a shard, if it has one. Raises like `layout_of`."""
     if head.startswith(b"LITPKDS"):
         raise unreadable(file.name, "is a packed dataset of LitGPT; save its ids as .npy")
     if head.startswith(_NPY_MAGIC):
         return _npy_layout(file, head)
-    magic = _llmc_magic(head)
+    magic = int.from_bytes(head[:4], "little") if len(head) >= _LLMC_HEADER_BYTES else 0
     if magic == _LLMC_BENCHMARK:
         raise unreadable(file.name, "is a benchmark of llm.c, not training data; leave it out")
     if magic in _LLMC_DTYPES:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import posixpath
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -13,7 +13,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.errors import some_of
 from learner_client.train.settings import MAX_BAD_FRACTION
 from learner_client.train.sources.listing import ListedFile, list_sources
-from learner_client.train.sources.splits import EVALUATION, Split, splits_among
+from learner_client.train.sources.splits import EVALUATION, Split, split_of
 from learner_client.train.sources.streams import without_credentials
 from learner_client.train.sources.summary import Summary
 from learner_client.train.sources.token_shards import AUTO, TOKEN_DTYPES
@@ -111,7 +111,7 @@ def plan_corpus(sources: Sequence[str], options: CorpusOptions) -> Plan:
         for source, share in zip(sources, shares, strict=False)
     ]
     notes += [f"held out {some_of(list(reserved.values()))}"] if reserved else []
-    warnings = train.warnings + _split_warnings(listed_files, sources, train.doubtful)
+    warnings = train.warnings + _split_warnings(listed_files, sources)
     is_indexed = _is_indexed(options, sum(x.file.size for x in listed_files))
     return Plan(
         train=tasks_for(listed_files, in_place=is_indexed),
@@ -122,27 +122,18 @@ def plan_corpus(sources: Sequence[str], options: CorpusOptions) -> Plan:
     )
 
 
-def _split_warnings(
-    listed_files: Sequence[ListedFile], sources: Sequence[str], doubtful: Collection[str]
-) -> list[str]:
-    """Warns of training data that may be meant for evaluation."""
-    names = [x.file.name for x in listed_files]
+def _split_warnings(listed_files: Sequence[ListedFile], sources: Sequence[str]) -> list[str]:
+    """Warns of files that a shell may have named along with the training split."""
     given = set(map(posixpath.normpath, sources))
-    warnings = []
-    if unsure := [x for x in names if x in doubtful and x not in given]:
-        warnings.append(
-            f"the training data include {some_of(unsure)}, beside which there is no training "
-            "split; if they are meant for evaluation, give them to --held-out-data"
-        )
-    # A shell names all splits when it expands *.
-    named = {x: posixpath.basename(x) for x in names if x in given}
-    splits = splits_among(named.values())
-    if others := [x for x in named if splits[named[x]] in EVALUATION]:
-        warnings.append(
-            f"the training data include {some_of(others)}; to leave out validation and test "
-            "splits, give the folder, or put the pattern in quotes"
-        )
-    return warnings
+    named = [listed.file.name for listed in listed_files if listed.file.name in given]
+    splits = {name: split_of(posixpath.basename(name)) for name in named}
+    others = [name for name in named if splits[name] in EVALUATION]
+    if not others or Split.TRAIN not in splits.values():
+        return []
+    return [
+        f"the training data include {some_of(others)}; to leave out validation and test splits, "
+        "give the folder, or put the pattern in quotes"
+    ]
 
 
 def _is_indexed(options: CorpusOptions, num_bytes: int) -> bool:

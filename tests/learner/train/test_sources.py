@@ -86,8 +86,6 @@ def read(tmp_path):
 FORMATS = {
     "a.jsonl": LINES,
     "lines.json": LINES,
-    "lines.txt": LINES,
-    "no-suffix": LINES,
     "UPPER.JSONL": LINES.replace(b'"text"', b'"Text"'),
     "windows.jsonl": b"".join(b"\xef\xbb\xbf" + x + b"\r\n\r\n" for x in LINES.splitlines()),
     "utf16.jsonl": LINES.decode().encode("utf-16"),
@@ -98,21 +96,14 @@ FORMATS = {
     "a.ndjson.xz": lzma.compress(LINES),
     "frames.jsonl.zst": zstandard.compress(LINES[:50]) + zstandard.compress(LINES[50:]),
     "array.json": json.dumps(RECORDS).encode(),
-    "array.txt": json.dumps(RECORDS, indent=2).encode(),
     "indented.json": json.dumps(RECORDS, indent=2).encode(),
-    "objects.json": "\n".join(json.dumps(x, indent=2) for x in RECORDS).encode(),
     "strings.json": json.dumps(TEXTS).encode(),
-    "wrapped.json": json.dumps({"version": 1, "data": RECORDS}, indent=1).encode(),
-    "rows.json": b'{"data": [\n' + b",\n".join(LINES.splitlines()) + b"\n]}",
-    "columns.json": json.dumps({"text": dict(enumerate(TEXTS))}).encode(),
     "a.csv": 'id;text\n0;"One, ""quoted""."\n1;"{1}"\n;\n2;{2}\n'.format(*TEXTS).encode(),
     "a.parquet": parquet_of(TABLE, row_group_size=2, compression="zstd"),
-    "parquet-without-suffix": parquet_of(TABLE),
     "a.parquet.gz": gzip.compress(parquet_of(TABLE)),
     "file.arrow": arrow_of(ipc.new_file),
     "stream.arrow": arrow_of(ipc.new_stream),
     "plain.txt.gz": gzip.compress(CORPUS[:-2]),
-    "plain.bin": CORPUS[:-2],
     "windows.txt": CORPUS[:-2].decode().replace("\n", "\r\n").encode("utf-8-sig"),
     "utf16.txt": CORPUS[:-2].decode().encode("utf-16"),
     "utf32.txt": CORPUS[:-2].decode().encode("utf-32"),
@@ -124,13 +115,13 @@ def test_every_format_gives_the_same_corpus(folder, read, name):
     assert bytes(read(f"{folder({name: FORMATS[name]})}/{name}")) == CORPUS
 
 
-@pytest.mark.parametrize("name", ["a.jsonl", "array.json", "indented.json", "objects.json"])
+@pytest.mark.parametrize("name", ["a.jsonl", "array.json", "indented.json"])
 def test_records_may_be_longer_than_the_buffer(folder, read, monkeypatch, name):
     monkeypatch.setattr(records, "_PIECE_CHARACTERS", 7)
     assert bytes(read(f"{folder({name: FORMATS[name]})}/{name}")) == CORPUS
 
 
-@pytest.mark.parametrize("name", ["a.jsonl", "json.txt", "a.parquet"])
+@pytest.mark.parametrize("name", ["a.jsonl", "b.json", "a.parquet"])
 @pytest.mark.parametrize("field", ["content", "page.body"])
 def test_text_field_names_the_column(folder, read, name, field):
     rows = [{"content": x} if field == "content" else {"page": {"body": x}} for x in TEXTS]
@@ -175,7 +166,7 @@ BROKEN = {
     "cut.jsonl.zst": (zstandard.compress(LINES)[:-5], "incomplete"),
     "cut.jsonl.xz": (lzma.compress(LINES)[:-30], "incomplete"),
     "cut.parquet": (parquet_of(TABLE)[:-5], "incomplete"),
-    "cut.json": (json.dumps(RECORDS).encode()[:-1], "is not JSON at record 4"),
+    "cut.json": (json.dumps(RECORDS).encode()[:-1], "is not JSON .*line 1 column"),
     "cut.bin": (SHARDS["gpt2.bin"][:-2], "31 tokens where its header says 32"),
     "odd.bin": (SHARDS["nanogpt.bin"][:-1], "ends inside a uint16 id"),
     "quote.csv": (b'text\nfine\n"open\nswallowed\n', "is not CSV at row 2"),
@@ -184,7 +175,7 @@ BROKEN = {
     "floats.npy": (npy_of(np.ones(9)), "float64"),
     "pointer.parquet": (b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
     "page.jsonl": (b"<!DOCTYPE html><html></html>", "web page"),
-    "a.jsonl.lzma": (lzma.compress(LINES, lzma.FORMAT_ALONE), "unsupported compression"),
+    "a.jsonl.lzma": (lzma.compress(LINES, lzma.FORMAT_ALONE), "is not text"),
     "cut.jsonl": (LINES[:-5], "incomplete: line 3 is cut off"),
     "flipped.parquet": (
         parquet_of(TABLE, compression="none", write_page_checksum=True).replace(b"Three", b"Thrxe"),
@@ -194,8 +185,17 @@ BROKEN = {
     "bytes.bin": (BYTE_IDS.tobytes(), "8-bit values.*--token-dtype"),
     "header.bin": (b"\x77" * 8 + SHARDS["uint32.bin"] * 9, "unknown header.*--token-dtype"),
     "zeros.bin": (bytes(64), "zeros.*--token-dtype"),
-    "denied.bin": (b"<?xml?>\n<Error><Code>AccessDenied</Code></Error>", "error reply"),
+    "denied.bin": (b"<?xml?>\n<Error><Code>AccessDenied</Code></Error>", "not hold token ids"),
     "chat.jsonl": (b'{"messages": [{"role": "user", "content": "Hi"}]}', "chat_template"),
+    "lines.txt": (LINES, "suffix .jsonl"),
+    "no-suffix": (LINES, "suffix .jsonl"),
+    "array.txt": (FORMATS["indented.json"], "suffix .jsonl"),
+    "parquet-without-suffix": (parquet_of(TABLE), "suffix of its format"),
+    "plain.bin": (CORPUS, "not hold token ids"),
+    "table.bin": (parquet_of(TABLE), "not hold token ids"),
+    "objects.json": (2 * json.dumps(RECORDS[0], indent=2).encode(), "one object per line"),
+    "columns.json": (json.dumps({"text": TEXTS}).encode(), "one record per document"),
+    "denied.jsonl": (b"<Error>AccessDenied</Error>\n", "is not JSON"),
     "a.zip": (b"PK\3\4" + LINES, "archive"),
 }
 
@@ -276,14 +276,12 @@ CONTENTS |= {"bin": SHARDS["nanogpt.bin"], "npy": BROKEN["floats.npy"][0], "py":
         ("training/train.jsonl", "training/test.jsonl"),
         ("a.train.txt", "a.valid.txt a.test.txt README.md"),
         ("a.txt the-test-of-time.txt", ""),
-        ("wiki.txt", "wiki.test.txt"),
         ("test.py train.py", ""),
-        ("a.jsonl", "a.parquet tokenizer/merges.txt SHA256SUMS.txt"),
+        ("a.jsonl", "tokenizer/merges.txt SHA256SUMS.txt"),
         ("train.bin", "val.bin prepare.py readme.md meta.pkl urls.txt"),
-        ("README.md b.md setup.py sub/c.rst sub/test.txt", "package.json a.bin a.npy"),
+        ("README.md b.md setup.py sub/c.rst sub/test.txt", ""),
         ("train.bin", "val.bin input.md prepare.py"),
         ("README.md b.md", "train.zip"),
-        ("a.jsonl", "b.txt"),
         ("README.md", ""),
     ],
 )
@@ -302,7 +300,12 @@ def test_a_folder_gives_its_data_and_lists_the_rest(folder, chosen, skipped):
         ({"README.md": b"About.", "a.avro": b"x"}, "a.avro: unknown suffix"),
         ({"README.md": b"About.", "a.json": LINES.replace(b"text", b"body")}, "--text-field"),
         ({"README.md": b"About.", "load.py": b"pass", "train.tar": b"x"}, "most of .*train.tar"),
-        ({"README.md": CARD, "urls.txt": b"a", "a.csv": b"id,body\n1,b"}, "most of .*--text-field"),
+        ({"a.jsonl": LINES, "b.txt": b"words"}, r"in/\*.jsonl' for JSON; .*in/\*.txt' for text"),
+        ({"a.md": b"words", "package.json": b"{}"}, r"in/\*.md' for text"),
+        ({"a.jsonl": LINES, "a.jsonl.gz": FORMATS["a.jsonl.gz"]}, "a.jsonl.gz may be a copy"),
+        ({"wiki.txt": b"one", "wiki.test.txt": b"two"}, "wiki.test.txt may or may not"),
+        ({"notes.md": b"one", "test.jsonl": LINES}, "test.jsonl may or may not"),
+        ({"a-000-of-001.jsonl": LINES, "a-000-of-002.jsonl": LINES}, "written twice"),
         ({"a.jsonl": LINES, "b.json.gz": BROKEN["cut.jsonl.gz"][0]}, "incomplete"),
         ({"0.jsonl": LINES, "1.jsonl.gz.part": b"x"}, "download has not finished"),
         ({"0.bin": SHARDS["nanogpt.bin"], "1.idx": b"MMIDIDX\0\0"}, "1.idx .* shard .* missing"),
@@ -314,10 +317,9 @@ def test_a_folder_gives_its_data_and_lists_the_rest(folder, chosen, skipped):
         ({"0.bin": SHARDS["nanogpt.bin"], "1.bin": b"Not Found"}, "1.bin is damaged"),
         ({"0.bin": SHARDS["nanogpt.bin"], "1.bin": b""}, "1.bin is damaged"),
         ({"0.bin": SHARDS["nanogpt.bin"], "1.bin": SHARDS["uint32.bin"]}, "1.bin .*--token-dtype"),
-        ({"0.json": LINES, "1.json": b'{"error": 1}'}, "1.json has no field"),
         ({"a-00000-of-00002.jsonl": LINES}, "a-00001-of-00002 is missing"),
         ({"a-00002-of-00002.jsonl": LINES}, "a-00001-of-00002 is missing"),
-        ({"state.json": b'{"_data_files": [{"filename": "a.arrow"}]}'}, "a.arrow .* missing"),
+        ({"state.json": b'{"_data_files": [{"filename": "a.arrow"}]}'}, "holds no training data"),
         ({"index.json": b'{"chunks": [{"chunk_bytes": 1}]}'}, "LitData"),
         ({"index.json": b'{"shards": [{"column_encodings": []}]}'}, "MDS"),
         ({"0.tar": b"x", "sha256sums.txt": b"abc 0.tar"}, "WebDataset"),
@@ -349,9 +351,24 @@ def test_a_broken_link_is_listed_and_one_to_a_shard_is_refused(tmp_path, folder,
         list_sources([path + pattern])
 
 
-@pytest.mark.parametrize("above", [b"sep=;\n", b"Report;\n;\n", b"# Exported: May 1, 2020\n\n"])
-def test_lines_above_a_csv_header_are_passed_over(tmp_path, folder, read, above):
-    assert bytes(read(folder({"a.csv": above + FORMATS["a.csv"] + b"  \n"}))) == CORPUS
+@pytest.mark.parametrize(
+    ("files", "says"),
+    [
+        ({"a.csv": FORMATS["a.csv"], "b.csv": b"id,body\n1,b"}, "b.csv has no field"),
+        ({"a.jsonl": LINES, "stats.json": b'{"error": 1}'}, "stats.json has no field"),
+        ({"a.jsonl": LINES, "b.jsonl": b'{"text": null}\n'}, "b.jsonl has no usable record"),
+        ({"a.json": json.dumps({"data": RECORDS}).encode()}, r"no field 'text' \(fields: data\)"),
+        ({"a.csv": b"sep=;\n" + FORMATS["a.csv"]}, "column names in the first line"),
+        ({"a.csv": b"Report;\n;\n" + FORMATS["a.csv"]}, "column names in the first line"),
+    ],
+)
+def test_a_file_without_documents_is_an_error(folder, read, files, says):
+    with pytest.raises(UsageError, match=says):
+        read(folder(files))
+
+
+def test_blank_lines_of_a_csv_file_are_passed_over(tmp_path, folder, read):
+    assert bytes(read(folder({"a.csv": b"\n" + FORMATS["a.csv"] + b"  \n"}))) == CORPUS
     assert load_summary(tmp_path / "out").num_bad_records == 0
 
 
@@ -441,17 +458,6 @@ def test_the_caches_of_a_loaded_dataset_are_read_only_by_name(folder, pattern):
     assert chosen_in(path, "/cache-*") == caches
 
 
-def test_a_saved_dataset_needs_its_training_splits(folder):
-    def saved(split):
-        state = b'{"_data_files": [{"filename": "a.arrow"}]}'
-        return folder({f"{split}/state.json": state, f"{split}/a.arrow": FORMATS["stream.arrow"]})
-
-    folder({"dataset_dict.json": b'{"splits": ["train", "extra", "test"]}'})
-    with pytest.raises(UsageError, match=r"train/state\.json .* is missing"):
-        chosen_in(saved("extra"))
-    assert chosen_in(saved("train")) == ["extra/a.arrow", "train/a.arrow"]
-
-
 @pytest.mark.parametrize("pattern", ["", "/t*.jsonl"])
 def test_held_out_data_without_a_validation_split_is_refused(folder, read, pattern):
     path = folder(dict.fromkeys(("train.jsonl", "test.jsonl", "unsupervised.jsonl"), LINES))
@@ -470,25 +476,11 @@ def test_a_test_split_that_a_shell_names_gets_a_warning(folder, read, tmp_path):
 @pytest.mark.parametrize(
     ("trained", "left_out"),
     [
-        ("cooking game-dev physics software-testing", ""),
-        ("dog-training game-dev test-driven-design", ""),
-        ("cooking dev physics", ""),
-        ("test", ""),
-        ("react react-testing vue", ""),
-        ("game-dev train", "val"),
-        ("cooking/0 game-dev/0", ""),
-        ("train/a train/game-dev", "test/a"),
         ("training_data_train", "training_data_val training_data_test"),
-        ("training_data", "training_data_validation"),
-        ("train_training_mix", "val_training_mix"),
-        ("train/training_mix", "val/training_mix"),
-        ("game-dev-train", "game-dev-test"),
-        ("dev/train", "dev/test"),
         ("train_large", "validation_matched test_small held_out"),
         ("wiki-train", "val-000-of-001-a09b74b3ef9c3b56"),
         ("c4-train.00000", "c4-validation.00000"),
         ("shard_00 shard_01", "val test/00"),
-        ("books wiki", "books.test val_wiki"),
     ],
 )
 def test_a_name_is_a_split_only_beside_a_training_split(folder, trained, left_out, pattern):
@@ -496,26 +488,41 @@ def test_a_name_is_a_split_only_beside_a_training_split(folder, trained, left_ou
     assert set(chosen_in(path, pattern)) == {f"{x}.jsonl" for x in trained.split()}
 
 
+@pytest.mark.parametrize("pattern", ["", "/**/*"])
+@pytest.mark.parametrize(
+    "names",
+    [
+        "cooking game-dev physics software-testing",
+        "dog-training game-dev test-driven-design",
+        "cooking dev physics",
+        "react react-testing vue",
+        "game-dev train val",
+        "cooking/0 game-dev/0",
+        "train/a train/game-dev test/a",
+        "training_data training_data_validation",
+        "train_training_mix val_training_mix",
+        "train/training_mix val/training_mix",
+        "game-dev-train game-dev-test",
+        "dev/train dev/test prod/train",
+        "books wiki books.test val_wiki",
+    ],
+)
+def test_the_user_chooses_among_names_that_may_be_splits(folder, names, pattern):
+    path = folder({f"{name}.jsonl": LINES for name in names.split()})
+    with raises(Reason.CONFIG_CONFLICT, "one by one", kind=UsageError):
+        list_sources([path + pattern])
+    named = [f"{path}/{name}.jsonl" for name in names.split()]
+    assert [listed.file.name for listed in list_sources(named).listed_files] == named
+
+
 def test_a_suffix_may_name_the_split(folder):
     assert chosen_in(folder({"a.train": b"one", "a.valid": b"two"}), "/a.*") == ["a.train"]
 
 
-def test_evaluation_data_without_a_training_split_gets_a_warning(folder, read, tmp_path):
-    path = folder(dict.fromkeys(("data.jsonl", "val.jsonl", "test.jsonl"), LINES))
+def test_the_validation_split_of_the_same_folder_is_held_out(folder, read, tmp_path):
+    path = folder(dict.fromkeys(("train.jsonl", "val.jsonl", "test.jsonl"), LINES))
     read(path, held_out_data=[path])
-    summary = load_summary(tmp_path / "out")
-    assert summary.notes == [f"held out {path}/val.jsonl"]
-    [warning] = summary.warnings
-    assert mentions(warning, f"{path}/test.jsonl", "--held-out-data")
-    assert "val.jsonl" not in warning
-    assert not list_sources([f"{path}/val.jsonl", f"{path}/te*"]).doubtful
-
-
-def test_topics_in_a_manifest_are_no_splits(folder):
-    state = b'{"_data_files": [{"filename": "a.arrow"}]}'
-    files = {"state.json": state, "a.arrow": FORMATS["stream.arrow"]}
-    path = folder({f"{x}/{y}": files[y] for x in ("game_dev", "physics", "test") for y in files})
-    assert chosen_in(path) == ["game_dev/a.arrow", "physics/a.arrow"]
+    assert load_summary(tmp_path / "out").notes == [f"held out {path}/val.jsonl"]
 
 
 @pytest.mark.parametrize("corpus_format", ["packed", "indexed"])
@@ -547,19 +554,14 @@ def test_a_weighted_source_without_one_sequence_is_refused(folder, read, tmp_pat
     assert not (tmp_path / "out").exists()
 
 
-def test_loose_text_and_records_are_read_together(folder):
-    assert chosen_in(folder({"a.jsonl": LINES, "b.txt": LINES[9:]})) == ["a.jsonl", "b.txt"]
-
-
-def test_a_saved_dataset_gives_the_files_of_its_state(folder):
+def test_a_saved_dataset_gives_its_shards_without_its_caches(folder):
     state = b'{"_data_files": [{"filename": "data.arrow"}]}'
-    files = dict.fromkeys(("data.arrow", "cache-1.arrow"), FORMATS["stream.arrow"])
+    files = dict.fromkeys(("data.arrow", "cache-52b19d039c1e0617.arrow"), FORMATS["stream.arrow"])
     files["state.json"] = state
     path = folder({f"{split}/{x}": files[x] for split in ("train", "test") for x in files})
     assert chosen_in(path) == ["train/data.arrow"]
     assert chosen_in(path, "/test") == ["test/data.arrow"]
-    with pytest.raises(UsageError, match=r"^CONFIG_CONFLICT.*raw\.jsonl.*--data"):
-        chosen_in(folder({"raw.jsonl": LINES}))
+    assert chosen_in(folder({"train.jsonl": LINES})) == ["train/data.arrow"]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -638,42 +640,19 @@ def test_a_long_run_of_zeros_gets_a_warning(tmp_path, folder, read):
 def test_input_ids_are_read_without_their_padding(folder, read, name):
     row = {"input_ids": [*IDS, 7, 7], "attention_mask": [1] * len(IDS) + [0, 0]}
     table = parquet_of(pyarrow.Table.from_pylist([row]))
-    assert read(folder({name: json.dumps(row).encode() if "json" in name else table})) == IDS
+    assert (
+        read(
+            folder({name: json.dumps(row).encode() if "json" in name else table}),
+            text_field="input_ids",
+        )
+        == IDS
+    )
 
 
 @pytest.mark.parametrize("cell", [b'"Go," she said.', b'"""Go,"" she said."'])
 def test_tsv_is_read_with_plain_or_doubled_quotes(folder, read, cell):
     path = folder({"a.tsv": b"id\ttext\n0\t" + cell + b"\n"})
     assert bytes(read(path)) == b'"Go," she said.\n\n\n\n'
-
-
-@pytest.fixture
-def small_limits(monkeypatch):
-    monkeypatch.setattr(records, "_PIECE_CHARACTERS", 50)
-    monkeypatch.setattr(records, "_MAX_RECORD_CHARACTERS", 80)
-
-
-@pytest.mark.usefixtures("small_limits")
-@pytest.mark.parametrize("indent", [None, 1])
-def test_an_object_above_the_limit_has_its_records_streamed(folder, read, indent):
-    content = json.dumps({"version": 1, "data": RECORDS, "count": 3}, indent=indent)
-    assert bytes(read(folder({"a.json": content.encode()}))) == CORPUS
-
-
-@pytest.mark.usefixtures("small_limits")
-@pytest.mark.parametrize(
-    ("name", "content"),
-    [
-        ("a.jsonl", b'{"text": "' + b"x" * 200 + b'"}'),
-        ("a.jsonl", LINES + b'{"text": "' + b"x" * 200 + b'"}'),
-        ("a.json", json.dumps({"train": RECORDS, "test": RECORDS}).encode()),
-        ("a.csv", b"text\n" + b"x" * 200),
-    ],
-    ids=range(4),
-)
-def test_a_record_above_the_limit_is_refused(folder, read, name, content):
-    with pytest.raises(UsageError, match="limit of 80 characters"):
-        read(f"{folder({name: content})}/{name}")
 
 
 @pytest.mark.parametrize("fault", ["drop", 503])
