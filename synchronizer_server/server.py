@@ -76,8 +76,9 @@ from synchronizer_server.stats.store_watch import INTERVAL_S, StoreWatch
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.paths import SNAPSHOTS
-from synchronizer_server.store.remote_snapshots import STAGING, RemoteSnapshots
+from synchronizer_server.store.remote_snapshots import RemoteSnapshots
 from synchronizer_server.store.scrubbing import Scrubber
+from synchronizer_server.store.snapshots import STAGING
 from synchronizer_server.store.stored_settings import check_settings, record_settings
 from synchronizer_server.tape.recording import TapeOptions
 from synchronizer_server.tasks import first_of
@@ -311,9 +312,7 @@ class Server:
         settings = self._settings
         assert self._redis is not None, "peers require Redis"
         peers = settings.peer_addresses
-        identity = StoreIdentity(
-            settings.store, defers_sync=self._durability != "disk", originals=store.originals
-        )
+        identity = StoreIdentity(settings.store, originals=store.originals)
         candidate = Candidate(
             run_id=self._run.run_id,
             leader_id=secrets.token_hex(8),
@@ -321,7 +320,6 @@ class Server:
             address=settings.advertise or settings.address,
             key=read_key(settings.key_file),
             timeout_s=self._run.lease_timeout_s,
-            num_peers=len(peers),
             lease_store_name=f"Redis at {self._redis.where}",
         )
         return new_election(
@@ -356,7 +354,6 @@ class Server:
             shards=resources.shards,
             settings=self._run,
             runner=resources.store_runner,
-            identity=None if election is None else election.identity,
             peer_positions=None if election is None else election.leadership.peer_positions,
         )
         loop = asyncio.get_running_loop()

@@ -61,7 +61,6 @@ class Candidate:
     address: str
     key: bytes
     timeout_s: float
-    num_peers: int = 0
     lease_store_name: str = "Redis"
 
     def claim(self, term: int, *, anonymous: bool = False) -> Claim:

@@ -1,10 +1,8 @@
-"""Membership (heartbeats, incarnations, quorum) and the leader lease, in Redis or memory."""
+"""Membership (heartbeats, incarnations, quorum) in Redis or memory, and the leader lease."""
 
 from synchronizer_server.membership.base import Member, Membership, MembershipState
 from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
 from synchronizer_server.membership.memory import MemoryMembership
-from synchronizer_server.membership.memory_lease import MemoryLease
-from synchronizer_server.membership.memory_server import MemoryLeaseServer
 from synchronizer_server.membership.redis import RedisMembership
 from synchronizer_server.membership.redis_client import RedisClient
 from synchronizer_server.membership.redis_credentials import RedisFiles
@@ -16,8 +14,6 @@ __all__ = [
     "Member",
     "Membership",
     "MembershipState",
-    "MemoryLease",
-    "MemoryLeaseServer",
     "MemoryMembership",
     "RedisClient",
     "RedisFiles",

@@ -30,7 +30,6 @@ from synchronizer_server.shards.group import RETRY_S, Group, Shards
 from synchronizer_server.shards.norms import check_norms_fit
 from synchronizer_server.shards.snapshots import SnapshotTransfer, finish_rescue
 from synchronizer_server.store.disk import DiskStore
-from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.run_layout import layout_from
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 
@@ -51,7 +50,6 @@ class Resharding:
         shards: its shards; None if it holds the fragments itself.
         settings: settings of the run.
         runner: runs the store.
-        identity: the store's identity; None without peers.
         peer_positions: asks for each peer's newest term and global step; None without peers.
     """
 
@@ -61,7 +59,6 @@ class Resharding:
     shards: Shards | None
     settings: RunSettings
     runner: Runner
-    identity: StoreIdentity | None
     peer_positions: Callable[[], Awaitable[Sequence[tuple[int, int]]]] | None
 
     async def run(self) -> None:

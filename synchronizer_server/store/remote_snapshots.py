@@ -11,7 +11,6 @@ import logging
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
@@ -32,9 +31,6 @@ from synchronizer_server.store.paths import listing
 from synchronizer_server.store.snapshots import check_written, manifest_in, retained
 
 logger = logging.getLogger(__name__)
-
-STAGING: Final = "staging"
-"""The folder of a store that holds a snapshot while it is uploaded or restored."""
 
 
 class RemoteSnapshots:

@@ -17,7 +17,7 @@ from synchronizer_server.store.base import NO_ENTRIES, Entries, RunDescription
 from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_record
-from synchronizer_server.store.identity import Flags, StoreIdentity
+from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.lineage import load_lineage
 from synchronizer_server.store.paths import StorePaths, listing
 from tests.simulation.harness.lineages import Key
@@ -44,7 +44,7 @@ class StoreDisk(Disk):
         self.rng = random.Random(machine.environment.rng.random())
         self._lost_in_power_cuts: set[Path] = set()
         self.on_record: Callable[[Path], None] | None = None
-        identity = {"store_id": store_id, "in_sync": True}
+        identity = {"store_id": store_id}
         self.plant(self.root / "identity.json", json.dumps(identity).encode())
 
     def read(self, path: Path) -> bytes:
@@ -275,12 +275,12 @@ class SimulatedIdentity(StoreIdentity):
         self._disk = disk
         super().__init__(disk.root)
 
-    def _write(self, flags: Flags) -> None:
-        name = "write_identity" if flags.forced_term == self.forced_term else "write_promotion"
+    def _write(self, forced_term: int) -> None:
+        name = "write_identity" if forced_term == self.forced_term else "write_promotion"
         if self._disk.is_in_use:
-            self._disk.machine.access_disk(name, partial(super()._write, flags))
+            self._disk.machine.access_disk(name, partial(super()._write, forced_term))
         else:
-            super()._write(flags)
+            super()._write(forced_term)
 
 
 def _key_of(record: RoundRecord) -> Key:

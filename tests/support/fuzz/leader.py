@@ -37,7 +37,6 @@ from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.core.rounds import RoundState
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.membership import MemoryLease, MemoryLeaseServer
 from synchronizer_server.rpc.guard import Guard, identify_by
 from synchronizer_server.rpc.limits import PeerLimits
 from synchronizer_server.rpc.refusals import Refusals
@@ -47,6 +46,7 @@ from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.tape.recording import TapeOptions
+from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
 from tests.support.synchronizer.node_kit import Process
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 

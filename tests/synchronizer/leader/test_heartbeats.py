@@ -13,10 +13,9 @@ from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.leader.heartbeats import beat, run_heartbeats
 from synchronizer_server.membership import (
-    MemoryLease,
-    MemoryLeaseServer,
     MemoryMembership,
 )
+from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, serving
 from tests.support.synchronizer.lease_stores import InMemoryBackend, claim_of, members_of, take
 from tests.support.synchronizer.lossy_link import LossyLink, Reachability
@@ -25,7 +24,7 @@ pytestmark = pytest.mark.asyncio
 
 
 async def test_one_heartbeat_restores_an_emptied_membership() -> None:
-    membership = MemoryMembership()
+    membership = MemoryMembership(server=MemoryLeaseServer())
     async with serving(membership=membership) as fleet:
         await fleet.seeded("a", "b")
         before = {x.learner_id: x.incarnation for x in await members_of(membership)}
