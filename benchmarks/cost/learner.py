@@ -17,6 +17,7 @@ from typing import Final, NoReturn
 
 import torch
 
+from benchmarks.harness.released import private_keyword
 from benchmarks.peers.job import LIMIT_S, TENSORS, Job
 from benchmarks.peers.with_ours import Stepper
 from benchmarks.peers.worker import MOVE, Answer, seconds_of, synchronisations
@@ -69,7 +70,7 @@ class Follower:
             address=self._addresses,
             learner_id=f"learner-{self._job.rank}",
             join_timeout_s=LIMIT_S,
-            connect=self._stepper.connect,
+            **private_keyword(Learner, "connect", self._stepper.connect),
         )
         seconds = seconds_of(self._learner.__enter__)
         settings = self._learner.settings

@@ -348,7 +348,7 @@ class Stubs:
         began = due = loop.time()
         model = TinyModel()
         learner = Learner(
-            model, address=self._plan.address, learner_id=learner_id, connect=life.connect
+            model, address=self._plan.address, learner_id=learner_id, _connect=life.connect
         )
         try:
             async with learner:

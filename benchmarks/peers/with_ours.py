@@ -26,7 +26,7 @@ class Member:
             model,
             address=f"{job.hub}:{PORT}",
             learner_id=f"worker-{job.rank}",
-            connect=self._stepper.connect,
+            _connect=self._stepper.connect,
         ).__enter__()
 
     def synchronise(self) -> float:

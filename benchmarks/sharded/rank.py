@@ -134,7 +134,7 @@ def answers(address: str, millions: float) -> Iterator[Answer]:
         address=address,
         learner_id="learner",
         embedding_names=[EMBEDDING],
-        connect=stepper.connect,
+        _connect=stepper.connect,
     ) as island:
         yield {}
         input()

@@ -30,7 +30,7 @@ def join(job: Job, replica: Replica) -> Member:
         checkpoints=Path(job.folder, f"checkpoints-{job.learner}"),
         checkpoint_every_s=CHECKPOINT_PERIOD * job.row.step_s,
         recover=job.row.values.get("recover"),
-        environ={"DILOCO_SITE": RELAYED_SITE} if is_relayed else {},
+        _environ={"DILOCO_SITE": RELAYED_SITE} if is_relayed else {},
     )
     job.finish_start_up()
     learner.__enter__()

@@ -59,7 +59,6 @@ class Striping(NamedTuple):
 UNSTRIPED: Final = Striping(0)
 DIRECT: Final = Striping()
 """For a push or an update that the server itself holds."""
-ANY_STREAM: Final = DIRECT
 
 
 @dataclass(slots=True, eq=False)

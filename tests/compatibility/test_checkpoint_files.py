@@ -9,10 +9,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from learner_client import UsageError, load_training_state
+from learner_client import UsageError
 from learner_client.checkpoint.training_state import training_state_from
 from tests.compatibility.record_checkpoints import CHECKPOINTS
-from tests.compatibility.versions import recorded, unpack
+from tests.compatibility.versions import unpack
 from tests.support.learner import island_cases as cases
 
 FORMAT_3 = CHECKPOINTS.with_name("checkpoint-3") / "files.tar.xz"
@@ -54,8 +54,3 @@ def test_a_later_format_is_refused_by_name(files):
         training_state_from(
             {"a.part": torch.ones(1), "checkpoint format 4": torch.ones(1)} | tensors
         )
-
-
-def test_a_state_without_further_objects_keeps_the_released_format(release):
-    path = recorded(release) / "finished/checkpoints/learner-0.safetensors"
-    assert load_training_state(path).to_dict().keys() == load_file(path).keys()

@@ -278,4 +278,4 @@ async def test_with_tls_a_relay_speaks_only_for_its_own_site(tmp_path):
 async def test_a_site_needs_a_name_that_a_certificate_can_hold(tmp_path):
     async with site_fleet(tmp_path, num_relays=0, names=()) as fleet:
         with pytest.raises(DilocoError, match="site is 'eu west'"):
-            fleet.replica.learner(Model(), "a", environ={"DILOCO_SITE": "eu west"})
+            fleet.replica.learner(Model(), "a", _environ={"DILOCO_SITE": "eu west"})

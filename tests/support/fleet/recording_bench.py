@@ -13,10 +13,11 @@ from torch import nn
 from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.replay.run import hash_of
-from learner_client import Learner, Runtime
+from learner_client import Learner
 from learner_client.model.inner_state import OptimizerState
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.optimizer import UncompiledAdamW
+from learner_client.transport.runtime import Runtime
 from synchronizer_server.core import events as ev
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.node.assembly import Resources, assemble
@@ -81,8 +82,8 @@ class Bench:
         toy = self.toys.setdefault(name, Toy())
         self.learners[name] = learner = Learner(
             toy.model, learner_id=name,
-            transport=lambda: InMemoryTransport(self.service, self.admin),
-            runtime=Runtime.scripted(seed), **options,
+            _transport=lambda: InMemoryTransport(self.service, self.admin),
+            _runtime=Runtime.scripted(seed), **options,
         )  # fmt: skip
         if saved:
             learner.load_state_dict(saved)

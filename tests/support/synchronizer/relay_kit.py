@@ -60,7 +60,7 @@ class SiteFleet(Lockstep):
         if self._tls:
             options["security"] = ServerSettings(**self._tls(f"learner/{name}")).security()
         self.models.append(model or Model())
-        learner = self.replica.learner(self.models[-1], name, environ=environ, **options)
+        learner = self.replica.learner(self.models[-1], name, _environ=environ, **options)
         self.learners.append(await self._stack.enter_async_context(learner))
         await until(lambda: name in self.replica.engine.streams)
 

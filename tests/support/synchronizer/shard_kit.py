@@ -116,7 +116,7 @@ class Replica:
         await self.serves()
 
     def learner(self, model, learner_id, **options):
-        defaults = {"address": self.address, "environ": {}, "join_timeout_s": PATIENCE_S}
+        defaults = {"address": self.address, "_environ": {}, "join_timeout_s": PATIENCE_S}
         return Learner(model, learner_id=learner_id, **(defaults | options))
 
     async def state_of(self, fragment, version):

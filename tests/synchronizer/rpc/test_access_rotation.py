@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -17,6 +18,7 @@ from torch import nn
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.security.identity import Identity, Role
 from learner_client import Learner
+from learner_client.monitoring.journal import LearnerJournal
 from synchronizer_server.rpc.guard import identify_by
 from tests.support.synchronizer.fake_learner import LoopbackLeader, make_settings, serving
 from tests.support.tls_files import Authority
@@ -83,7 +85,7 @@ async def training(
             stack.enter_async_context(
                 Learner(
                     model(), learner_id=name, address=fleet.address, join_timeout_s=PATIENCE_S,
-                    security=security, on_change=changes.append,
+                    security=security, journal=Mock(LearnerJournal, on_change=changes.append),
                 )
             )
             for name, security in certificates.learners.items()
