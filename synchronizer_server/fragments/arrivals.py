@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from typing import Final
 
 from decoupled_diloco.codecs import Payload, get_codec, join_payloads
@@ -17,7 +18,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.staging import receive, resumption, stager_for
+from synchronizer_server.fragments.staging import receive, resumption
 from synchronizer_server.rpc.stripes import StripedPushes
 from synchronizer_server.runner import Runner
 
@@ -126,19 +127,11 @@ class Arrivals:
         arrival = await self._wait_for(key, header, limit_s)
         part = header.part
         transfer = arrival.transfers[part]
-        if transfer.answer.done():
-            return _ARRIVED
-        stager = transfer.stager = transfer.stager or stager_for(transfer.encoding)
-
-        def progressed(num_bytes: int) -> None:
-            arrival.record_progress(part, num_bytes)
-
+        progressed = partial(arrival.record_progress, part)
         try:
-            if header.offset_bytes == stager.num_bytes:
-                with self._stripes.receiving(key, header, stager, requests) as (chunks, is_striped):
-                    await receive(transfer, chunks, progressed, in_any_order=is_striped)
-            if stager.is_whole and not transfer.answer.done():
-                arrival.complete(part, stager.finish())
+            payload = await receive(transfer, header, requests, self._stripes, progressed)
+            if payload is not None:
+                arrival.complete(part, payload)
         except DilocoError as error:
             if error.reason is not Reason.OFFSET_MISMATCH:
                 arrival.end(error)

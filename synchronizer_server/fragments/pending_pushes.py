@@ -28,12 +28,14 @@ class PendingPush:
         stager: the received bytes in wire format; None until the core admits the push.
         vector: the validated payload; None until it is complete.
         norms: the norms of its units once it is validated, fp64 [units].
-        sample: its sampled elements likewise; None if a shard is too old to send them.
+        norm: its L2 norm likewise.
+        sample: its sampled elements likewise.
         summands: the pushes that it stands for, if it is a relay's sum.
         frozen: indices of the pieces that its header states to be frozen.
         room: completes when its bytes are reserved; None until it asks for room.
         streams: counts the streams that carried it; only the newest may add bytes.
         num_holders: the processes over which its bytes are spread.
+        is_announced: whether its ranges are expected on streams of their own.
         is_whole: whether the payload is complete.
         answer: the response, once there is one.
     """
@@ -44,12 +46,14 @@ class PendingPush:
     stager: Stager | None = None
     vector: ValidatedGradient | None = None
     norms: Doubles | None = None
+    norm: float = 0.0
     sample: Vector | None = None
     summands: Summands | None = None
     frozen: frozenset[int] = frozenset()
     room: asyncio.Future[None] | None = None
     streams: int = 0
     num_holders: int = 1
+    is_announced: bool = False
     is_whole: bool = False
     answer: asyncio.Future[pb.PushResponse] = field(
         default_factory=lambda: asyncio.get_running_loop().create_future()
@@ -141,7 +145,7 @@ class PendingPushes:
 
     @contextmanager
     def set_aside(self, learner_id: str, num_bytes: int) -> Iterator[None]:
-        """Counts the bytes of a seed, which has no `PendingPush`, while it is in flight."""
+        """Counts the bytes of a seed, which never waits for room, while it is in flight."""
         self._count(learner_id, num_bytes)
         try:
             yield

@@ -1,12 +1,14 @@
-"""Assembles the payload of a push from its messages, on the leader or on a shard."""
+"""Decodes the header of a push and assembles its payload, on the leader or on a shard.
+
+A payload is one range for each shard, or a single range without shards, and a range may come in
+parts. `decode_payload` checks all these forms and returns them as one list. Whichever stream then
+carries a payload, a range or a part, `receive` reads it.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import math
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
-from typing import Final
+from typing import Final, NamedTuple
 
 from decoupled_diloco.codecs import MAX_PARTS, Stager, codec_in_force, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
@@ -16,10 +18,11 @@ from decoupled_diloco.rpc.wire import incarnation_from, malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import SLAB
-from synchronizer_server.core.events import PushKey, SeedProgressed
+from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_PER_PEER, StreamLimits
+from synchronizer_server.rpc.stripes import StripedPushes
 from synchronizer_server.tasks import interrupted_by
 
 _KINDS: Final = (
@@ -76,11 +79,6 @@ def resumption(transfer: PendingPush, clock: types_pb2.Clock | None = None) -> p
     )
 
 
-def stager_for(encoding: types_pb2.Encoding) -> Stager:
-    """Returns the stager for an encoding that has passed `check_encoding`."""
-    return Stager(encoding.payload_bytes, encoding.digest, encoding.payload_bytes, adopts=True)
-
-
 def check_encoding(
     encoding: types_pb2.Encoding, codec_name: str, fragment: int, num_elements: int
 ) -> None:
@@ -114,16 +112,33 @@ def check_encoding(
         )
 
 
-def check_ranges(header: pb.PushHeader, ranges: Sequence[Range], codec_name: str) -> None:
-    """Validates the encodings of a push that comes in ranges. Raises as `check_encoding`."""
+class Announced(NamedTuple):
+    """How the payload of an outer gradient or of a seed travels.
+
+    Attributes:
+        ranges: the encoding of each range, with its parts.
+        is_inline: whether it is one whole payload that follows the header on the same stream.
+            Otherwise each range, or each of its parts, comes on a stream of its own.
+    """
+
+    ranges: Sequence[types_pb2.Encoding]
+    is_inline: bool
+
+
+def decode_payload(header: pb.PushHeader, ranges: Sequence[Range], codec_name: str) -> Announced:
+    """Checks a header's encodings against its fragment's ranges. Raises as `check_encoding`."""
+    whole = header.encoding
+    if not header.ranges:
+        check_encoding(whole, codec_name, header.fragment, ranges[-1].stop)
+        return Announced([whole], is_inline=not whole.parts)
     if len(header.ranges) != len(ranges):
         raise malformed(f"a push with {len(header.ranges)} ranges; its fragment has {len(ranges)}")
     for part, encoding in zip(ranges, header.ranges, strict=True):
         check_encoding(encoding, codec_name, header.fragment, part.num_elements)
-    whole = header.encoding
-    num_bytes = sum(x.payload_bytes for x in header.ranges)
+    num_bytes = sum(encoding.payload_bytes for encoding in header.ranges)
     if num_bytes != whole.payload_bytes or any(x.codec != whole.codec for x in header.ranges):
         raise malformed("the ranges of a push do not add up to its encoding")
+    return Announced(header.ranges, is_inline=False)
 
 
 def _check_parts(encoding: types_pb2.Encoding, fragment: int) -> None:
@@ -141,100 +156,49 @@ def _check_parts(encoding: types_pb2.Encoding, fragment: int) -> None:
 
 async def receive(
     transfer: PendingPush,
+    header: pb.PushHeader,
     requests: AsyncIterator[pb.PushRequest],
+    stripes: StripedPushes,
     progressed: Callable[[int], object],
-    *,
-    in_any_order: bool = False,
-) -> bool:
-    """Stages chunks until the stream ends or the push is answered.
+) -> memoryview | None:
+    """Stages the chunks of one stream and its stripes, after `check_encoding` has passed.
 
-    Calls ``progressed`` with the number of staged bytes after each chunk.
+    ``progressed`` gets the number of staged bytes after each chunk.
 
     Returns:
-        False if another stream of the same push took over.
+        The verified payload. None if the push has been answered, or if its sender must resume. A
+        stream that ends early is not an error, because a broken connection looks the same.
 
     Raises:
-        DilocoError: a chunk is invalid.
+        DilocoError: a chunk is invalid, or the payload does not match its digest.
     """
+    if transfer.answer.done():
+        return None
+    size = transfer.encoding.payload_bytes
+    if (stager := transfer.stager) is None:
+        stager = transfer.stager = Stager(size, transfer.encoding.digest, size, adopts=True)
+    if header.offset_bytes != stager.num_bytes:
+        return None
     transfer.streams += 1
     stream = transfer.streams
-    if transfer.answer.done():
-        return True
-    with interrupted_by(transfer.answer):
-        async for request in requests:
-            if transfer.answer.done() or transfer.streams != stream:
+
+    def is_over() -> bool:
+        # A sender resumes as soon as it sees a break, which may be before this stream does.
+        return transfer.answer.done() or transfer.streams != stream
+
+    with (
+        stripes.receiving(transfer.key, header, stager, requests) as (chunks, is_striped),
+        interrupted_by(transfer.answer),
+    ):
+        async for request in chunks:
+            if is_over():
                 break
-            stager = transfer.stager
-            chunk = chunk_of(request)
-            assert stager is not None, "the stager exists until the push is answered"
+            if request.WhichOneof("kind") != "chunk":
+                raise malformed("a push has more than one header")
+            chunk = request.chunk
             data = chunk.data  # every access copies
-            if crosses_half(stager.num_received, len(data), transfer.encoding.payload_bytes):
+            if transfer.key.global_step and crosses_half(stager.num_received, len(data), size):
                 reach(FaultPoint.MID_PUSH)
-            (stager.insert if in_any_order else stager.add)(chunk.offset_bytes, data)
+            (stager.insert if is_striped else stager.add)(chunk.offset_bytes, data)
             progressed(stager.num_received)
-    return transfer.streams == stream
-
-
-async def read_within(
-    iterator: AsyncIterator[pb.PushRequest], limit_s: float
-) -> pb.PushRequest | None:
-    """Returns the next message, or None at the end of the stream.
-
-    Raises:
-        DilocoError: NO_PROGRESS if none arrives within ``limit_s`` seconds.
-    """
-    try:
-        async with asyncio.timeout(limit_s):
-            return await anext(iterator, None)
-    except TimeoutError:
-        raise _stalled(limit_s) from None
-
-
-def seed_progressed(key: PushKey, num_bytes: int) -> SeedProgressed:
-    """Returns the event for the bytes that have arrived of a fragment of the seed."""
-    name, incarnation, _, fragment = key
-    return SeedProgressed(
-        learner_id=name, incarnation=incarnation, fragment=fragment, staged_bytes=num_bytes
-    )
-
-
-@asynccontextmanager
-async def seed_deadline(
-    key: PushKey, limit_s: float, handle: Callable[[SeedProgressed], object]
-) -> AsyncIterator[Callable[[int], None]]:
-    """Provides the function that reports the bytes of a seed that arrives on other streams.
-
-    Raises:
-        DilocoError: NO_PROGRESS if they do not grow for ``limit_s`` seconds.
-    """
-    staged = 0.0
-
-    def progressed(num_bytes: int) -> None:
-        nonlocal staged
-        if num_bytes > staged and not limit.expired():
-            staged = num_bytes
-            limit.reschedule(asyncio.get_running_loop().time() + limit_s)
-            handle(seed_progressed(key, num_bytes))
-
-    try:
-        async with asyncio.timeout(limit_s) as limit:
-            yield progressed
-    except TimeoutError:
-        raise _stalled(limit_s) from None
-    finally:
-        staged = math.inf  # A late report must not touch the timeout.
-
-
-def _stalled(limit_s: float) -> DilocoError:
-    return DilocoError(Reason.NO_PROGRESS, f"no chunk of the push arrived within {limit_s:g} s")
-
-
-def chunk_of(request: pb.PushRequest) -> types_pb2.Chunk:
-    """Returns the chunk in a message.
-
-    Raises:
-        DilocoError: MALFORMED if the message is not a chunk.
-    """
-    if request.WhichOneof("kind") != "chunk":
-        raise malformed("a push has more than one header")
-    return request.chunk
+    return None if is_over() or not stager.is_whole else stager.finish()

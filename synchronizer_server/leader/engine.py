@@ -31,7 +31,6 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.pushes import SUM_LOST
-from synchronizer_server.fragments.arrivals import Arrivals
 from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.pending_pushes import PendingPushes
@@ -83,7 +82,6 @@ class Engine:
         self.limits.num_learners = deps.core.state.roster.num_around
         self.outflow = Outflow()
         self.striped_pushes = StripedPushes()
-        self.arrivals = Arrivals(self.striped_pushes)
         self.striped_watches = deps.replicas.leader.stripes if deps.replicas else StripedWatches()
         self.striped_donations = StripedDonations()
         self.lanes = Lanes(self.limits)
@@ -92,7 +90,7 @@ class Engine:
         self.timings = Timings(Baseline.of(deps.core.state))
         codecs = AutoCodecs(deps.core.state, deps.committer.num_elements)
         self.fragments: Fragments = (
-            LocalFragments(deps, self.spawn, self.arrivals)
+            LocalFragments(deps, self.spawn, self.striped_pushes)
             if deps.shards is None
             else ShardedFragments(
                 deps, deps.shards, codecs, self.handle, self.spawn, stripes=self.striped_pushes

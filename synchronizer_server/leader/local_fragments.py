@@ -11,72 +11,63 @@ from typing import Final, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats
-from decoupled_diloco.layout import Layout, Range
+from decoupled_diloco.layout import Range
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.types_pb2 import Encoding
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.capacity.flattening import Hub
 from synchronizer_server.compat.watch import RangeFetch
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments import fetches
-from synchronizer_server.fragments.arrivals import Arrivals
+from synchronizer_server.fragments.arrivals import Arrival, Arrivals
 from synchronizer_server.fragments.kept import FragmentVersion, KeptCopies
 from synchronizer_server.fragments.merger import SMALL_ELEMENTS, Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.rebasing import shift_to, update_from
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.fragments import NO_SHARDS, Spawn
-from synchronizer_server.rpc.stripes import WatchStripes
-from synchronizer_server.runner import completed
-from synchronizer_server.store.base import RunDescription
+from synchronizer_server.leader.fragments import Fragments, Spawn
+from synchronizer_server.rpc.stripes import StripedPushes, WatchStripes
 from synchronizer_server.store.cut import Cut
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+_NO_SHARDS: Final = "a range was sent to a synchronizer without shards"
+
 _MIN_AHEAD_BYTES: Final = 1 << 20
 """Smaller gradients are not written ahead, because the extra sync would cost more than it saves."""
 
 
-class LocalFragments:
-    """The `Fragments` of a synchronizer without shards. Their files are in its own store."""
+class LocalFragments(Fragments):
+    """The `Fragments` of a synchronizer without shards, which holds each as its one range."""
 
-    addresses: Final = ()
-    is_serving: Final = True
-    shard_pushes: Final = None
-
-    def __init__(self, deps: Dependencies, spawn: Spawn, arrivals: Arrivals) -> None:
+    def __init__(self, deps: Dependencies, spawn: Spawn, stripes: StripedPushes) -> None:
+        super().__init__()
         self._deps = deps
         self._spawn = spawn
         self._committer = deps.committer
         self._updates = deps.committer.updates
+        self._arrivals = Arrivals(stripes)
+        self._expected: dict[PendingPush, Arrival] = {}
+        self._seeds: dict[PendingPush, Floats] = {}
         self._targets: dict[int, dict[Version, Floats]] = {}
         self.kept = KeptCopies(self._updates, deps.scratch, deps.committer.snapshot_runner)
-        self.must_step_down = asyncio.Event()
-        self.num_sums_lost = 0
-        self.max_parts = deps.max_parts
-        self._arrivals = arrivals
 
     @cached_property
     def hub(self) -> Hub:
         """See `Fragments`."""
         return Hub.of_this_process()
 
-    # -- the term ---------------------------------------------------------------------------------
-
-    def start(self) -> None:
-        """Does nothing, because there is no connection to keep."""
-
-    def check_serving(self) -> None:
-        """Never raises."""
-
-    def begin(self, description: RunDescription, layout: Layout) -> None:
-        """Does nothing, because the committer's merger knows the layout."""
+    @property
+    def max_parts(self) -> int:
+        """See `Fragments`."""
+        return self._deps.max_parts
 
     def close(self) -> None:
         """Frees the versions that were read for rollbacks or kept for readers."""
@@ -85,36 +76,46 @@ class LocalFragments:
 
     # -- pushes -----------------------------------------------------------------------------------
 
-    async def stage_seed(self, key: ev.PushKey, payload: memoryview) -> None:
-        """See `Fragments`."""
-        decode = partial(self._committer.merger.decode_seed, payload, key.fragment)
-        state = FragmentState.seeded(await self._deps.tensors_runner.submit(decode))
-        if self._deps.core.seed_refusal(key.learner_id, key.incarnation, key.fragment) is None:
-            self._committer.stage_seed(key.fragment, state)
-
-    def on_pull(self, global_step: int) -> None:
-        """Does nothing, because a sum begins with its first push."""
-
     async def push_range(
         self, key: ev.PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
     ) -> pb.PushResponse:
         """See `Fragments`."""
         if header.shard:
-            raise malformed(NO_SHARDS)
+            raise malformed(_NO_SHARDS)
         return await self._arrivals.push(key, header, requests, self._deps.settings.push_timeout_s)
 
-    async def stage(self, transfer: PendingPush, payload: memoryview) -> None:
+    async def stage(
+        self,
+        transfer: PendingPush,
+        encodings: Sequence[Encoding],
+        on_progress: Callable[[int], None],
+    ) -> None:
         """See `Fragments`."""
-        key = transfer.key
-        codec = transfer.encoding.codec
-        decode = partial(self._committer.merger.decode, codec, payload, key.fragment)
-        vector, norm = await self._work_on(transfer, decode)
-        # If the push was answered during decoding, its key may already belong to a later push.
-        if not transfer.answer.done():
+        arrival = self._arrivals.expect(transfer.key, encodings[0], on_progress)
+        self._expected[transfer] = arrival
+        transfer.answer.add_done_callback(lambda _: self.forget(transfer))
+        payload = await arrival.take(self._deps.tensors_runner)
+        await self.stage_whole(transfer, memoryview(payload))
+
+    async def stage_whole(self, transfer: PendingPush, payload: memoryview) -> None:
+        """See `Fragments`."""
+        merger = self._committer.merger
+        _, _, global_step, fragment = transfer.key
+        if not global_step:
+            decode_seed = partial(merger.decode_seed, payload, fragment)
+            self._seeds[transfer] = await self._deps.tensors_runner.submit(decode_seed)
+            return
+        decode = partial(merger.decode, transfer.encoding.codec, payload, fragment)
+        vector, transfer.norm = await self._work_on(transfer, decode)
+        transfer.norms = vector.norms
+        transfer.sample = vector.sample
+        if not transfer.answer.done():  # Otherwise it has been left out, and frees its payload.
             transfer.vector = vector
-            transfer.norms = vector.norms
-            transfer.sample = vector.sample
-            transfer.report(ev.PushStaged(key=key, norm=norm))
+
+    async def store_seed(self, transfer: PendingPush) -> None:
+        """See `Fragments`. The store gets all fragments together, with the first record."""
+        state = FragmentState.seeded(self._seeds[transfer])
+        self._committer.stage_seed(transfer.key.fragment, state)
 
     def _work_on(self, transfer: PendingPush, job: Callable[[], T]) -> asyncio.Future[T]:
         """Submits a job that only computes on one push."""
@@ -123,7 +124,10 @@ class LocalFragments:
         return runner.submit_brief(job) if is_brief else runner.submit(job)
 
     def forget(self, transfer: PendingPush) -> None:
-        """Does nothing, because a push frees its payload when it is settled."""
+        """See `Fragments`."""
+        self._seeds.pop(transfer, None)
+        if (arrival := self._expected.pop(transfer, None)) is not None:
+            self._arrivals.forget(arrival)
 
     def add(
         self,
@@ -165,10 +169,6 @@ class LocalFragments:
             transfer.settle(answer)
         else:
             self._spawn(settle(added))
-
-    def is_kept(self, global_step: int) -> asyncio.Future[bool]:
-        """Completes at once, because a sum is lost only with the term."""
-        return completed(True)
 
     # -- rounds -----------------------------------------------------------------------------------
 
@@ -254,7 +254,7 @@ class LocalFragments:
         wanted = fetch.wanted
         runner = self._committer.digest_runner
         if wanted.shard:
-            raise malformed(NO_SHARDS)
+            raise malformed(_NO_SHARDS)
         if wanted.fragment >= self._updates.num_fragments:
             raise DilocoError(Reason.UNKNOWN_FRAGMENT, f"there is no fragment {wanted.fragment}")
         whole = Range(0, 0, self._committer.merger.num_elements(wanted.fragment))
@@ -273,6 +273,3 @@ class LocalFragments:
     def pin(self, cut: Cut, on_copied: Callable[[], None]) -> asyncio.Future[None]:
         """See `Fragments`."""
         return self._committer.snapshot_runner.submit(partial(self._committer.store.pin, cut))
-
-    def unpin(self) -> None:
-        """Does nothing, because the snapshot is dropped on the same runner after `pin`."""

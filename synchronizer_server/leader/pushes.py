@@ -3,36 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import math
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import check_count, malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.counters import SLACK_STEPS
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.pushes import SUM_LOST
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.staging import (
-    chunk_of,
-    read_within,
-    receive,
-    resumption,
-    seed_deadline,
-    seed_progressed,
-    stager_for,
-)
+from synchronizer_server.fragments.staging import receive, resumption
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.fragments import NO_SHARDS
 from synchronizer_server.leader.sites.relayed_pushes import push_through_relays
 from synchronizer_server.leader.staging import (
-    announced_ranges,
+    decode_push,
     failed,
     stage_ranges,
-    validating,
+    stage_whole,
     wait_for_room,
 )
 
@@ -151,47 +143,33 @@ async def _stage(
     header: pb.PushHeader,
     requests: AsyncIterator[pb.PushRequest],
 ) -> bool:
-    """Receives and decodes a payload, and notifies the core.
-
-    Returns False if the learner must send the rest again. A stream that ends early is not an error,
-    because a broken connection looks the same.
+    """Receives and validates a payload. Returns False if the learner must send the rest again.
 
     Raises:
         DilocoError: the push is invalid.
     """
     engine.sites.release(transfer.key)
-
-    def progressed(num_bytes: int) -> None:
-        engine.handle(ev.PushProgressed(key=transfer.key, staged_bytes=num_bytes))
-
-    if ranges := announced_ranges(engine, header, engine.deps.settings.codec_up):
+    ranges, is_inline = decode_push(engine, header, engine.deps.settings.codec_up)
+    if not is_inline:
         await stage_ranges(engine, transfer, ranges)
         return True
-    if transfer.stager is None:
-        await wait_for_room(engine, transfer)
-        if transfer.answer.done():
-            return True
-        transfer.stager = transfer.stager or stager_for(transfer.encoding)
-    if header.offset_bytes != transfer.stager.num_bytes:
-        return False
-    stager = transfer.stager
+    await wait_for_room(engine, transfer)
     began = engine.deps.clock()
-    num_before = stager.num_received
+    num_before = num_staged = transfer.stager.num_received if transfer.stager else 0
+
+    def progressed(num_bytes: int) -> None:
+        nonlocal num_staged
+        num_staged = num_bytes
+        engine.handle(ev.PushProgressed(key=transfer.key, staged_bytes=num_bytes))
+
     try:
-        streams = engine.striped_pushes.receiving(transfer.key, header, stager, requests)
-        with streams as (chunks, is_striped):
-            is_newest = await receive(transfer, chunks, progressed, in_any_order=is_striped)
-    finally:  # abandoned pushes are measured too, since they reveal a link that became slow
-        num_bytes = stager.num_received - num_before
+        payload = await receive(transfer, header, requests, engine.striped_pushes, progressed)
+    finally:  # Abandoned pushes are measured too, since they reveal a link that has become slow.
         seconds = engine.deps.clock() - began
-        engine.rounds.codecs.observe(transfer.key.learner_id, num_bytes, seconds)
-    if transfer.answer.done():
-        return True
-    if not is_newest or transfer.stager.num_bytes < transfer.encoding.payload_bytes:
-        return False
-    payload = transfer.stager.finish()
-    with validating(engine, transfer):
-        await engine.fragments.stage(transfer, payload)
+        engine.rounds.codecs.observe(transfer.key.learner_id, num_staged - num_before, seconds)
+    if payload is None:
+        return transfer.answer.done()
+    await stage_whole(engine, transfer, payload)
     return True
 
 
@@ -224,49 +202,65 @@ async def _receive_seed(
     Raises:
         DilocoError: the payload is invalid or stalls.
     """
-    shards = engine.fragments.shard_pushes
-    if header.ranges and shards is None:
-        raise malformed(NO_SHARDS)
-    ranges = announced_ranges(engine, header, FULL_CODEC)
-    if ranges and shards is not None:
-        await shards.store_seed(key, ranges)
-        return
-    num_bytes = header.encoding.payload_bytes
-    if not engine.pending_pushes.has_room(key.learner_id, num_bytes):
+    fragments = engine.fragments
+    ranges, is_inline = decode_push(engine, header, FULL_CODEC)
+    # The ranges that go straight to the shards take none of the leader's memory.
+    num_bytes = header.encoding.payload_bytes if is_inline or not fragments.addresses else 0
+    if num_bytes and not engine.pending_pushes.has_room(key.learner_id, num_bytes):
         why = "too many bytes are in flight; push again later"
         error = DilocoError(Reason.OUT_OF_MEMORY_BUDGET, why)
         engine.deps.refusals.refused("Push", error, key.learner_id)
         raise error
-    with engine.pending_pushes.set_aside(key.learner_id, num_bytes):
-        if ranges:
-            payload = await _seed_parts(engine, key, ranges[0])
-        else:
-            payload = await _seed_payload(engine, key, header, requests)
-        await engine.fragments.stage_seed(key, payload)
+    transfer = PendingPush(key, header.encoding)
+    stripes = engine.striped_pushes
+    try:
+        with engine.pending_pushes.set_aside(key.learner_id, num_bytes):
+            async with _seed_deadline(engine, key) as progressed:
+                if not is_inline:
+                    await fragments.stage(transfer, ranges, progressed)
+                elif payload := await receive(transfer, header, requests, stripes, progressed):
+                    await fragments.stage_whole(transfer, payload)
+                else:
+                    raise DilocoError(Reason.TRUNCATED, "the stream ended within the seed")
+            if engine.core.seed_refusal(key.learner_id, key.incarnation, key.fragment) is None:
+                await fragments.store_seed(transfer)
+    finally:
+        transfer.settle(pb.PushResponse())
+        fragments.forget(transfer)
 
 
-async def _seed_payload(
-    engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
-) -> memoryview:
-    stager = stager_for(header.encoding)
-    with engine.striped_pushes.receiving(key, header, stager, requests) as (chunks, is_striped):
-        iterator = aiter(chunks)
-        limit_s = engine.deps.settings.push_timeout_s
-        while (request := await read_within(iterator, limit_s)) is not None:
-            chunk = chunk_of(request)
-            (stager.insert if is_striped else stager.add)(chunk.offset_bytes, chunk.data)
-            engine.handle(seed_progressed(key, stager.num_received))
-    return stager.finish()
+@asynccontextmanager
+async def _seed_deadline(engine: Engine, key: PushKey) -> AsyncIterator[Callable[[int], None]]:
+    """Provides the function that reports the bytes of a seed.
 
+    Raises:
+        DilocoError: NO_PROGRESS if they do not grow for ``push_timeout_s``.
+    """
+    learner_id, incarnation, _, fragment = key
+    limit_s = engine.deps.settings.push_timeout_s
+    staged = 0.0
 
-async def _seed_parts(engine: Engine, key: PushKey, encoding: types_pb2.Encoding) -> memoryview:
-    async with seed_deadline(key, engine.deps.settings.push_timeout_s, engine.handle) as progressed:
-        arrival = engine.arrivals.expect(key, encoding, progressed)
-        try:
-            await asyncio.shield(arrival.ended)
-        finally:
-            engine.arrivals.forget(arrival)
-    return memoryview(await arrival.take(engine.deps.tensors_runner))
+    def progressed(num_bytes: int) -> None:
+        nonlocal staged
+        if num_bytes > staged and not limit.expired():
+            staged = num_bytes
+            limit.reschedule(asyncio.get_running_loop().time() + limit_s)
+            event = ev.SeedProgressed(
+                learner_id=learner_id,
+                incarnation=incarnation,
+                fragment=fragment,
+                staged_bytes=num_bytes,
+            )
+            engine.handle(event)
+
+    try:
+        async with asyncio.timeout(limit_s) as limit:
+            yield progressed
+    except TimeoutError:
+        why = f"no chunk of the push arrived within {limit_s:g} s"
+        raise DilocoError(Reason.NO_PROGRESS, why) from None
+    finally:
+        staged = math.inf  # A late report must not touch the timeout.
 
 
 def _seed_answer(engine: Engine, reason: Reason, message: str) -> pb.PushResponse:

@@ -15,11 +15,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from decoupled_diloco.codecs import codec_in_force
+from decoupled_diloco.codecs import Payload, codec_in_force
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.rpc.wire import version_to
+from decoupled_diloco.rpc.wire import malformed, version_to
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import shard_pb2 as pb
@@ -30,6 +30,7 @@ from decoupled_diloco.v1.synchronizer_pb2 import (
     PushResponse,
     WatchResponse,
 )
+from decoupled_diloco.v1.types_pb2 import Encoding
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.capacity.flattening import NO_KERNELS, Hub
 from synchronizer_server.compat.watch import RangeFetch
@@ -41,16 +42,18 @@ from synchronizer_server.fragments.kept import FragmentVersion
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.rebasing import update_from
-from synchronizer_server.fragments.updates import FULL_CODEC, Update, without_values
+from synchronizer_server.fragments.updates import Update, without_values
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.fragments import Handle, Spawn
+from synchronizer_server.leader.fragments import Fragments, Handle, Spawn
 from synchronizer_server.leader.laggards import warn_of_laggards
-from synchronizer_server.leader.shard_pushes import ShardPushes, relay_range
+from synchronizer_server.leader.shard_pushes import cut_into, relay_range, send_range, take_measures
 from synchronizer_server.leader.shard_updates import relay_fetch, whole_update
 from synchronizer_server.merge.flattening import may_skip_flattening
 from synchronizer_server.rpc.stripes import StripedPushes, WatchStripes
 from synchronizer_server.runner import completed
-from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
+from synchronizer_server.shards.announcing import RangedPush
+from synchronizer_server.shards.group import LOST, RETRY_S, Group, Prepared, Shards
+from synchronizer_server.shards.links import ShardLink
 from synchronizer_server.shards.snapshots import SnapshotTransfer
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.cut import Cut
@@ -65,7 +68,7 @@ _CONNECTING: Final = "connecting to the shards"
 _LOGGED: Final = (RoundState.MERGED, RoundState.PERSISTING)
 
 
-class ShardedFragments:
+class ShardedFragments(Fragments):
     """The `Fragments` of a synchronizer with shards.
 
     Attributes:
@@ -82,6 +85,7 @@ class ShardedFragments:
         *,
         stripes: StripedPushes,
     ) -> None:
+        super().__init__()
         self._stripes = stripes
         self._deps = deps
         self._shards = shards
@@ -89,9 +93,8 @@ class ShardedFragments:
         self._handle = handle
         self._spawn = spawn
         self.group: Group | None = None
-        self.shard_pushes = ShardPushes(deps, self.connected, handle)
-        self.must_step_down = asyncio.Event()
-        self.num_sums_lost = 0
+        self._expected: dict[PendingPush, RangedPush] = {}
+        self._validating: dict[PendingPush, asyncio.Task[None]] = {}
         self._update_bytes: dict[int, int] = {}
         self._relaying = asyncio.Lock()  # only one whole fragment is put together at a time
         self._run: tuple[RunDescription, Layout] | None = None
@@ -260,11 +263,6 @@ class ShardedFragments:
 
     # -- pushes -----------------------------------------------------------------------------------
 
-    async def stage_seed(self, key: ev.PushKey, payload: memoryview) -> None:
-        """See `Fragments`."""
-        parts = await self.shard_pushes.cut(key.fragment, FULL_CODEC, payload)
-        await self.shard_pushes.store_seed(key, *parts)
-
     def on_pull(self, global_step: int) -> None:
         """See `Fragments`."""
         if global_step not in self._outcomes:
@@ -274,7 +272,7 @@ class ShardedFragments:
         self, key: ev.PushKey, header: PushHeader, requests: AsyncIterator[PushRequest]
     ) -> PushResponse:
         """Passes it on to its shard; see `Fragments`."""
-        link = self.shard_pushes.link_to(header.shard)
+        link = self._link_to(header.shard)
         if not header.transfer_id:
             return await relay_range(link, header, requests)
         # The shard takes the chunks of a striped range in any order, and knows when it has all.
@@ -284,16 +282,69 @@ class ShardedFragments:
             has_arrived = response.outcome == PUSH_OUTCOME_ACCEPTED
         return response
 
-    async def stage(self, transfer: PendingPush, payload: memoryview) -> None:
+    def _link_to(self, shard: int) -> ShardLink:
+        """Returns the link to the shard that a learner names. Raises MALFORMED or UNAVAILABLE."""
+        links = self.connected().links
+        if shard >= len(links):
+            raise malformed(f"a range of shard {shard}; there are {len(links)} shards")
+        return links[shard]
+
+    async def stage(
+        self,
+        transfer: PendingPush,
+        encodings: Sequence[Encoding],
+        on_progress: Callable[[int], None],
+        payloads: Sequence[Payload] = (),
+    ) -> None:
+        """See `Fragments`. ``payloads`` has the ranges, if the leader is to send them."""
+        key = transfer.key
+        group = self.connected()
+        if transfer.answer.done():
+            raise DilocoError(Reason.NOT_ASKED, "the push was left out")
+        push = self._expected[transfer] = group.expect(key, encodings, on_progress)
+        for part, encoding, payload in zip(push.ranges, encodings, payloads, strict=False):
+            await send_range(group.links[part.shard], key, encoding, payload)
+        await push.validate()
+        if key.global_step:
+            take_measures(transfer, push, self._deps.committer.merger)
+
+    async def stage_whole(self, transfer: PendingPush, payload: memoryview) -> None:
+        """Splits the payload, and sends each shard its range; see `Fragments`."""
+
+        async def split_and_send() -> None:
+            ranges = self.connected().ranges(transfer.key.fragment)
+            cut = partial(cut_into, ranges, transfer.encoding.codec, payload)
+            encodings, payloads = zip(*await self._deps.tensors_runner.submit(cut), strict=True)
+            await self.stage(transfer, encodings, lambda _: None, payloads)
+
+        # The shards take a range only once, so a learner that resumes waits for the first attempt.
+        if transfer not in self._validating:
+            self._validating[transfer] = asyncio.create_task(split_and_send())
+        await asyncio.shield(self._validating[transfer])
+
+    async def store_seed(self, transfer: PendingPush) -> None:
         """See `Fragments`."""
-        fragment = transfer.key.fragment
-        codec = transfer.encoding.codec
-        encodings, payloads = await self.shard_pushes.cut(fragment, codec, payload)
-        self._spawn(self.shard_pushes.validate(transfer, encodings, lambda _: None, payloads))
+        group = self.connected()
+        push = self._expected[transfer]
+        if push.links is not group.links:
+            raise DilocoError(Reason.UNAVAILABLE, "the shards have reconnected; push again")
+        stored = group.prepare_seed(push)
+        # Even if this call ends first, the leader must know what the shards wrote last.
+        stored.add_done_callback(partial(self._on_seed_stored, transfer.key.fragment))
+        if await asyncio.shield(stored) is None:
+            raise DilocoError(Reason.UNAVAILABLE, group.lost.result().message)
+
+    def _on_seed_stored(self, fragment: int, stored: asyncio.Future[Prepared | None]) -> None:
+        if not stored.cancelled() and (prepared := stored.result()) is not None:
+            version = Version(self._deps.claim.term, 0, prepared.digest)
+            self._deps.committer.stage_seed(fragment, without_values(version))
 
     def forget(self, transfer: PendingPush) -> None:
         """See `Fragments`."""
-        if (push := self.shard_pushes.expected.pop(transfer, None)) is not None:
+        if (task := self._validating.pop(transfer, None)) is not None:
+            # Its stream may be gone, and then nothing else retrieves its error.
+            task.add_done_callback(lambda _: task.cancelled() or task.exception())
+        if (push := self._expected.pop(transfer, None)) is not None:
             push.forget()
 
     def add(
@@ -316,7 +367,8 @@ class ShardedFragments:
         if transfer.summands is not None:
             order.summed_weights.extend(transfer.summands.weights)
             order.summed_norms = transfer.summands.norms.tobytes()
-        self.connected().add(self.shard_pushes.expected.pop(transfer), order)
+        self.connected().add(self._expected[transfer], order)
+        self.forget(transfer)
         transfer.settle(answer)
 
     def is_kept(self, global_step: int) -> asyncio.Future[bool]:
@@ -359,9 +411,6 @@ class ShardedFragments:
     async def prepare_roll_back(self, fragment: int, target: Version) -> None:
         """See `Fragments`."""
         await self.connected().check(fragment, target)
-
-    def cancel_roll_back(self, fragment: int) -> None:
-        """Does nothing, because the shards keep nothing for a rollback."""
 
     async def roll_back(self, global_step: int, fragment: int, target: Version) -> Merged:
         """Runs the first phase of a rollback, as soon as the shards serve."""
@@ -434,7 +483,7 @@ class ShardedFragments:
         self, fetch: RangeFetch, stripes: WatchStripes
     ) -> AsyncGenerator[WatchResponse, None]:
         """Passes it on to its shard; see `Fragments`."""
-        link = self.shard_pushes.link_to(fetch.wanted.shard)
+        link = self._link_to(fetch.wanted.shard)
         return stripes.spread(WatchResponse, relay_fetch(link, fetch.for_shard()))
 
     async def keep_only(self, versions: Collection[FragmentVersion]) -> None:

@@ -1,22 +1,25 @@
-"""Stages a payload that travels apart from its header: in ranges, in parts, or as a relay's sum."""
+"""Gets the payload of a push to the hub's ranges, and reports their verdict to the core.
+
+A push waits for staging room, arrives, and is validated. Its clock in the core stands still during
+the first and the last of these, which are not the learner's doing. A relay's sum is staged alike.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import math
+from collections.abc import Awaitable, Sequence
 from typing import Any
 
-from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Range, ranges_of
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core import events as ev
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.staging import check_encoding, check_ranges
+from synchronizer_server.fragments.staging import Announced, decode_payload
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.shard_pushes import ShardPushes
 
 
 def ranges_at_hub(engine: Engine, fragment: int) -> Sequence[Range]:
@@ -25,27 +28,17 @@ def ranges_at_hub(engine: Engine, fragment: int) -> Sequence[Range]:
     return ranges_of(engine.layout, fragment, len(engine.fragments.addresses) or 1)
 
 
-def announced_ranges(
-    engine: Engine, header: pb.PushHeader, codec: str
-) -> Sequence[types_pb2.Encoding]:
+def decode_push(engine: Engine, header: pb.PushHeader, codec: str) -> Announced:
     """Checks the encodings in the header of an outer gradient or of a seed.
 
-    Returns:
-        The encoding of each range that will arrive on other streams, with its parts. An island's
-        push to a leader without shards is one such range. Empty if the payload follows the header.
-
     Raises:
-        DilocoError: as `check_encoding`; UNAVAILABLE while the shards do not serve.
+        DilocoError: as `decode_payload`; UNAVAILABLE while the shards do not serve.
     """
     if header.ranges:
         engine.fragments.check_serving()
-        check_ranges(header, ranges_at_hub(engine, header.fragment), codec)
-        return header.ranges
-    size = engine.merger.num_elements(header.fragment)
-    check_encoding(header.encoding, codec, header.fragment, size)
-    if header.encoding.parts and engine.fragments.addresses:
+    elif header.encoding.parts and engine.fragments.addresses:
         raise malformed("a push has parts but no ranges, and this synchronizer has shards")
-    return [header.encoding] if header.encoding.parts else []
+    return decode_payload(header, ranges_at_hub(engine, header.fragment), codec)
 
 
 async def stage_ranges(
@@ -55,61 +48,66 @@ async def stage_ranges(
     if transfer.room is None:
         transfer.num_holders = len(encodings)
     await wait_for_room(engine, transfer)
-    if (shards := engine.fragments.shard_pushes) is not None:
-        engine.spawn(_stage_at_shards(engine, shards, transfer, encodings))
-    else:
-        _stage_at_leader(engine, transfer, encodings[0])
+    # A learner whose header's stream has broken sends that header again, but not its ranges.
+    if not (transfer.answer.done() or transfer.is_announced):
+        transfer.is_announced = True
+        engine.spawn(_receive_ranges(engine, transfer, encodings))
 
 
-def _stage_at_leader(engine: Engine, transfer: PendingPush, encoding: types_pb2.Encoding) -> None:
-    """Starts to receive a push at a leader without shards, once the push has staging room."""
-    key = transfer.key
-    transfer.streams += 1
-    if transfer.answer.done() or transfer.streams > 1:
-        return
-    began = engine.deps.clock()
+async def _receive_ranges(
+    engine: Engine, transfer: PendingPush, encodings: Sequence[types_pb2.Encoding]
+) -> None:
+    clock = engine.deps.clock
+    size = transfer.encoding.payload_bytes
+    began = clock()
+    arrived_at = math.inf
+    num_arrived = 0
 
     def progressed(num_bytes: int) -> None:
-        transfer.report(ev.PushProgressed(key=key, staged_bytes=num_bytes))
+        nonlocal arrived_at, num_arrived
+        num_arrived = num_bytes
+        if not transfer.answer.done():
+            transfer.report(ev.PushProgressed(key=transfer.key, staged_bytes=num_bytes))
+        if num_bytes == size:
+            arrived_at = min(arrived_at, clock())
+            _hold_for_validation(engine, transfer)
 
-    arrival = engine.arrivals.expect(key, encoding, progressed)
-    transfer.answer.add_done_callback(lambda _: engine.arrivals.forget(arrival))
-
-    async def stage() -> None:
-        await arrival.ended
-        seconds = engine.deps.clock() - began
-        engine.rounds.codecs.observe(key.learner_id, arrival.num_received, seconds)
-        try:
-            with validating(engine, transfer):
-                payload = await arrival.take(engine.deps.tensors_runner)
-                await engine.fragments.stage(transfer, memoryview(payload))
-        except DilocoError as error:
-            if not transfer.answer.done():
-                transfer.report(failed(key, error))
-
-    engine.spawn(stage())
+    is_valid = await _report(
+        engine, transfer, engine.fragments.stage(transfer, encodings, progressed)
+    )
+    # Abandoned pushes are measured too, since they reveal a link that has become slow.
+    seconds = min(arrived_at, clock()) - began
+    engine.rounds.codecs.observe(
+        transfer.key.learner_id, size if is_valid else num_arrived, seconds
+    )
 
 
-async def _stage_at_shards(
-    engine: Engine,
-    shards: ShardPushes,
-    transfer: PendingPush,
-    encodings: Sequence[types_pb2.Encoding],
-) -> None:
-    began = engine.deps.clock()
+async def stage_whole(engine: Engine, transfer: PendingPush, payload: memoryview) -> None:
+    """Validates a payload that has come on the stream of its header."""
+    _hold_for_validation(engine, transfer)
+    try:
+        await _report(engine, transfer, engine.fragments.stage_whole(transfer, payload))
+    except BaseException:
+        hold(engine, transfer, "")  # The stream has broken, and the learner must resume.
+        raise
+
+
+async def _report(engine: Engine, transfer: PendingPush, staging: Awaitable[None]) -> bool:
+    """Waits for a validation, and tells the core. Returns whether the push is valid."""
     key = transfer.key
-    num_bytes = transfer.encoding.payload_bytes
-
-    def progressed(staged_bytes: int) -> None:
-        if transfer.answer.done():
-            return
-        transfer.report(ev.PushProgressed(key=key, staged_bytes=staged_bytes))
-        if staged_bytes == num_bytes and not transfer.is_whole:
-            transfer.is_whole = True
-            hold(engine, transfer, ev.WAIT_FOR_VALIDATION)
-
-    if await shards.validate(transfer, encodings, progressed):
-        engine.rounds.codecs.observe(key.learner_id, num_bytes, engine.deps.clock() - began)
+    event: ev.Event
+    try:
+        await staging
+        event = ev.PushStaged(key=key, norm=transfer.norm)
+    except DilocoError as error:
+        is_refused = error.reason is not Reason.UNAVAILABLE  # A lost shard is not the push's fault.
+        event = ev.PushFailed(
+            key=key, reason=error.reason, message=error.message, refused=is_refused
+        )
+    # If the push was answered meanwhile, its key may already belong to a later push.
+    if not transfer.answer.done():
+        transfer.report(event)
+    return isinstance(event, ev.PushStaged)
 
 
 def failed(key: ev.PushKey, error: DilocoError) -> ev.PushFailed:
@@ -131,8 +129,7 @@ async def wait_for_room(engine: Engine, transfer: PendingPush) -> None:
         await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
 
 
-@contextmanager
-def validating(engine: Engine, transfer: PendingPush) -> Iterator[None]:
+def _hold_for_validation(engine: Engine, transfer: PendingPush) -> None:
     """Stops a push's clock while its validation runs or waits behind other tensor work.
 
     It does so only once, or a learner could stop its clock for ever by reopening its stream.
@@ -140,11 +137,6 @@ def validating(engine: Engine, transfer: PendingPush) -> Iterator[None]:
     if not transfer.is_whole:
         transfer.is_whole = True
         hold(engine, transfer, ev.WAIT_FOR_VALIDATION)
-    try:
-        yield
-    except BaseException:
-        hold(engine, transfer, "")
-        raise
 
 
 def hold(engine: Engine, transfer: PendingPush, cause: str) -> None:

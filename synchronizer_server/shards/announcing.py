@@ -33,7 +33,7 @@ class RangedPush:
         results: by shard, the result of that command.
         staged_bytes: by shard, the bytes that have arrived.
         squares: the squares of the whole push, once it is validated.
-        sample: its sampled elements likewise; None if a shard is too old to send them.
+        sample: its sampled elements likewise.
     """
 
     key: PushKey

@@ -15,6 +15,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
+from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.identity import relay_id
 from decoupled_diloco.v1 import shard_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -24,7 +25,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.rounds import Pending
 from synchronizer_server.core.weights import contribution_weight
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.staging import check_ranges
+from synchronizer_server.fragments.staging import decode_payload
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.shard_pushes import take_measures
 from synchronizer_server.leader.sites.routing import Batch, RelayedPush, Site
@@ -51,7 +52,9 @@ async def push_through_relays(engine: Engine, transfer: PendingPush, header: pb.
         return False
     if (push := batch.pushes[key]) is None:
         ranges = ranges_at_hub(engine, key.fragment)
-        check_ranges(header, ranges, engine.deps.settings.codec_up)
+        if not header.ranges:
+            raise malformed("a relayed push has no ranges")
+        decode_payload(header, ranges, engine.deps.settings.codec_up)
         if header.base.digest != engine.updates.version(key.fragment).digest:
             engine.sites.release(key)  # The hub must rebase it.
             return False
@@ -125,7 +128,7 @@ async def _weigh(engine: Engine, batch: Batch, push: RelayedPush) -> None:
     try:
         if not await _validate(engine, batch, push):
             return
-        norm = take_measures(transfer, push.ranges, engine.merger)
+        take_measures(transfer, push.ranges, engine.merger)
     except DilocoError:
         # The hub judges the payload itself, so that a faulty relay cannot get a learner blamed.
         if not push.released.done():
@@ -136,7 +139,7 @@ async def _weigh(engine: Engine, batch: Batch, push: RelayedPush) -> None:
     if not push.released.done():
         engine.handle(ev.PushProgressed(key=key, staged_bytes=transfer.encoding.payload_bytes))
     if not push.released.done():
-        engine.handle(ev.PushRelayed(key=key, norm=norm))
+        engine.handle(ev.PushRelayed(key=key, norm=transfer.norm))
     push.is_weighed = True
     batch.changed.set()
     if not batch.is_summing:
@@ -277,7 +280,7 @@ class _Sum:
         num_bytes = sum(x.payload_bytes for x in encodings)
         whole = types_pb2.Encoding(codec=codec, payload_bytes=num_bytes)
         header = pb.PushHeader(fragment=self._key.fragment, encoding=whole, ranges=encodings)
-        check_ranges(header, self._ranges.ranges, engine.deps.settings.codec_up)
+        decode_payload(header, self._ranges.ranges, engine.deps.settings.codec_up)
         transfer = self._transfer = engine.pending_pushes.take(self._key, whole, self._report)
         await stage_ranges(engine, transfer, encodings)
         began = engine.deps.clock()

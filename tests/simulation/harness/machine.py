@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.range_files import RangeFile
-from decoupled_diloco.storage.store_format import RECORD_NAME
+from decoupled_diloco.storage.store_format import RECORD_NAME, TERM_NAME
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.files import TEMPORARY_SUFFIX
 from synchronizer_server.store.volume import Pause
@@ -202,7 +202,9 @@ def kind_of(path: Path) -> str:
     name = path.name.removesuffix(TEMPORARY_SUFFIX)
     if (file := RangeFile.parse(name)) is not None:
         return "entry" if file.is_entry else "checkpoint"
-    return "record" if RECORD_NAME.fullmatch(name) else "file"
+    return (
+        "record" if RECORD_NAME.fullmatch(name) and TERM_NAME.fullmatch(path.parts[-2]) else "file"
+    )
 
 
 class SimulatedRunner(Runner):
