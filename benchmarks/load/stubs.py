@@ -229,6 +229,20 @@ class CountedTransport:
     def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
         return self._stream("Watch", self._calls.watch(request))
 
+    def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+        return self._stream("FetchRange", self._calls.fetch_range(request))
+
+    async def offer_stripes(self, request: pb.OfferStripesRequest) -> pb.OfferStripesResponse:
+        return await self._counted("OfferStripes", self._calls.offer_stripes, request)
+
+    async def lend_cut(self, request: pb.LendCutRequest) -> pb.LendCutResponse:
+        return await self._counted("LendCut", self._calls.lend_cut, request)
+
+    async def get_seed_progress(
+        self, request: pb.GetSeedProgressRequest
+    ) -> pb.GetSeedProgressResponse:
+        return await self._counted("GetSeedProgress", self._calls.get_seed_progress, request)
+
     async def lease_data(self, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
         return await self._counted("LeaseData", self._calls.lease_data, request)
 

@@ -20,16 +20,8 @@ from decoupled_diloco.v1 import buffers_pb2, probe_pb2, replication_pb2, shard_p
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.admin_pb2 import GetRunRequest, GetStatusResponse
 from decoupled_diloco.v1.probe_pb2_grpc import ProbeServiceStub
-from decoupled_diloco.v1.types_pb2 import UpdateName
 
 M = TypeVar("M", bound=Message)
-
-EMPTY_FETCH: Final = UpdateName()
-"""The ``fetch`` of a ``WatchRequest`` that selects another operation by a further field.
-
-A hub that cannot serve that operation yet treats the call as the fetch of an unknown update, and
-sends nothing. It would otherwise send the whole model.
-"""
 
 TOO_OLD_REMEDY: Final = (
     "upgrade the whole run to 0.8.0 first, or stop it and upgrade all its processes at once"

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
-from decoupled_diloco.compat.wire import EMPTY_FETCH
+from decoupled_diloco.compat import watch
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.rpc.rotating import RotatingConnection
@@ -143,9 +143,7 @@ class ExtraConnections:
         others._owns_control = False
         return others
 
-    async def choose(
-        self, num_bytes: int, striping: Striping = DIRECT, *, asks_again: bool = False
-    ) -> list[ExtraConnection]:
+    async def choose(self, num_bytes: int, striping: Striping = DIRECT) -> list[ExtraConnection]:
         """Returns the extra connections for a payload, including the resting ones.
 
         The first large payload waits for up to three round trips, which measure the link.
@@ -154,12 +152,10 @@ class ExtraConnections:
             num_bytes: size of the payload.
             striping: limits the number of connections. Transfers that get only some of the
                 connections take turns.
-            asks_again: whether to repeat an earlier negotiation, because the synchronizer may have
-                been replaced by another release.
         """
         if num_bytes < MIN_STRIPED_BYTES or self._wanted == 1 or not striping.most:
             return []
-        if not self._number or asks_again:
+        if not self._number:
             try:
                 self._set_number(await self._negotiate())
             except DilocoError:
@@ -198,22 +194,20 @@ class ExtraConnections:
 
     async def _probe(self) -> int:
         """Measures one round trip, and returns the connections that the synchronizer allows."""
-        request = pb.WatchRequest(watcher_id="probe", fetch=EMPTY_FETCH, asks_for_stripes=True)
+        request = pb.OfferStripesRequest(watcher_id="probe")
         loop = asyncio.get_running_loop()
-        offer = pb.StripeOffer(max_connections=1)
         began = loop.time()
-        call = self._control.stream(
-            lambda link: link.synchronizer.Watch(request, timeout=_PROBE_DEADLINE_S)
+        offer = await self._control.ask(
+            lambda link: watch.ask(
+                link.synchronizer, request, pb.OfferStripesResponse, _PROBE_DEADLINE_S
+            )
         )
-        async with contextlib.aclosing(call) as responses:
-            async for response in responses:
-                offer = response.stripe_offer
         self.round_trip_s = min(self.round_trip_s, loop.time() - began)
-        return offer.max_connections
+        return offer.stripe_offer.max_connections
 
 
 class DownloadStripes(Collector):
-    """The stripes of a stream of responses. They are calls of Watch, whatever the main stream is.
+    """The stripes of a stream of responses. They are calls of ``OpenStripe``.
 
     Args:
         watcher_id: names the caller.
@@ -226,11 +220,8 @@ class DownloadStripes(Collector):
     def __init__(self, watcher_id: str, incarnation: types_pb2.Incarnation | None = None) -> None:
         super().__init__()
         self.transfer_id = new_transfer_id()
-        self._request = pb.WatchRequest(
-            watcher_id=watcher_id,
-            incarnation=incarnation,
-            fetch=EMPTY_FETCH,
-            transfer_id=self.transfer_id,
+        self._request = pb.OpenStripeRequest(
+            watcher_id=watcher_id, incarnation=incarnation, transfer_id=self.transfer_id
         )
         self._numbers = itertools.count(1)
         self._readers: dict[ExtraConnection, asyncio.Task[None]] = {}
@@ -272,10 +263,14 @@ class DownloadStripes(Collector):
                 return
 
     async def _call(self, extra: ExtraConnection) -> None:
-        request = pb.WatchRequest(stripe=next(self._numbers))
+        request = pb.OpenStripeRequest(stripe=next(self._numbers))
         request.MergeFrom(self._request)
         self.add(request.stripe)
-        call = extra.calls.stream(lambda link: link.synchronizer.Watch(request))
+        call = watch.stream(
+            extra.calls.stream(lambda link: link.synchronizer.OpenStripe(request)),
+            request,
+            lambda older: extra.calls.stream(lambda link: link.synchronizer.Watch(older)),
+        )
         async with contextlib.aclosing(call) as responses:
             await self.read(request.stripe, responses)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from decoupled_diloco.codecs import Codec, Stager, get_codec
-from decoupled_diloco.compat.wire import EMPTY_FETCH
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Coded
 from decoupled_diloco.layout import Range
@@ -18,7 +17,7 @@ _MAX_DELTAS: Final = 64
 
 def range_request(
     watcher_id: str, fragment: int, shard: int, held: Version | None, result: Version
-) -> pb.WatchRequest:
+) -> pb.FetchRangeRequest:
     """Returns the request for the updates that bring a range from ``held`` to ``result``."""
     wanted = pb.RangeRequest(
         shard=shard,
@@ -26,7 +25,7 @@ def range_request(
         held=None if held is None else version_to(held),
         result=version_to(result),
     )
-    return pb.WatchRequest(watcher_id=watcher_id, fetch=EMPTY_FETCH, range=wanted)
+    return pb.FetchRangeRequest(watcher_id=watcher_id, range=wanted)
 
 
 class _Payload(NamedTuple):

@@ -1848,13 +1848,13 @@ class WatchRequest(_message.Message):
     checks_xxh3: _builtins.bool
     """Read only by release 0.8.0."""
     asks_for_stripes: _builtins.bool
-    """Asks only for a StripeOffer. Set it with an empty fetch."""
+    """OfferStripes in release 0.8.0."""
     transfer_id: _builtins.int
     """Random and not 0 if the watcher opens stripes: extra calls that carry chunks of this watch."""
     num_stripes: _builtins.int
     """Stripes that the watcher is opening now; the first large update waits briefly for them."""
     stripe: _builtins.int
-    """Above 0, makes this call the stripe with this number of the watch that has the same transfer_id."""
+    """OpenStripe in release 0.8.0."""
     max_chunk_bytes: _builtins.int
     """The largest chunk that the watcher accepts; 0 is 1 MiB. Only a fast link gets larger ones."""
     wants_one_caught_up: _builtins.bool
@@ -1864,13 +1864,11 @@ class WatchRequest(_message.Message):
     fetches_parts: _builtins.bool
     """True if the watcher fetches updates in parts. A leader without shards then announces them too."""
     reader_id: _builtins.int
-    """Random and not 0 to ask only for a Cut. Repeated with the same id, it renews that cut and
-    frees the versions in held. Set it with an empty fetch: a hub that lends no cuts sends nothing.
-    """
+    """LendCut in release 0.8.0."""
     ends_cut: _builtins.bool
-    """With reader_id: gives the cut back."""
+    """Part of LendCut in release 0.8.0."""
     asks_for_seed: _builtins.bool
-    """Asks only for SeedProgress, which is not sent once the run has a model. Set an empty fetch too."""
+    """GetSeedProgress in release 0.8.0."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Incarnation of a learner; unset for an observer, which never contributes."""
@@ -1885,16 +1883,11 @@ class WatchRequest(_message.Message):
 
     @_builtins.property
     def fetch(self) -> _types_pb2.UpdateName:
-        """Makes this call a fetch: the chunks of this one payload, or none where it is not kept; then
-        the stream ends.
-        """
+        """Release 0.8.0 sets it, empty, for each call that has an RPC of its own now."""
 
     @_builtins.property
     def range(self) -> Global___RangeRequest:
-        """Makes this call the fetch of a range, from its shard or through the leader. The answer is one
-        or more deltas or the whole range, each as a header with kind and encoding, and its chunks. It
-        is STALE_BASE if the shard has moved on to a later version. Set it with an empty fetch.
-        """
+        """FetchRange in release 0.8.0."""
 
     @_builtins.property
     def guessed(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
@@ -1934,6 +1927,256 @@ class WatchRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___WatchRequest: _TypeAlias = WatchRequest  # noqa: Y015
+
+@_typing.final
+class FetchRangeRequest(_message.Message):
+    """Asks for the updates of one range or part. Release 0.8.0 carries this and the next calls in
+    Watch, so their fields have the numbers that they have in WatchRequest and WatchResponse.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WATCHER_ID_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    TRANSFER_ID_FIELD_NUMBER: _builtins.int
+    NUM_STRIPES_FIELD_NUMBER: _builtins.int
+    MAX_CHUNK_BYTES_FIELD_NUMBER: _builtins.int
+    RANGE_FIELD_NUMBER: _builtins.int
+    watcher_id: _builtins.str
+    """Learner id, or any name of an observer."""
+    transfer_id: _builtins.int
+    """Random and not 0 if the caller opens stripes."""
+    num_stripes: _builtins.int
+    """Stripes that the caller is opening now."""
+    max_chunk_bytes: _builtins.int
+    """The largest chunk that the caller accepts; 0 is 1 MiB."""
+    @_builtins.property
+    def incarnation(self) -> _types_pb2.Incarnation:
+        """Incarnation of a learner; unset for an observer."""
+
+    @_builtins.property
+    def range(self) -> Global___RangeRequest:
+        """The elements and the versions."""
+
+    def __init__(
+        self,
+        *,
+        watcher_id: _builtins.str = ...,
+        incarnation: _types_pb2.Incarnation | None = ...,
+        transfer_id: _builtins.int = ...,
+        num_stripes: _builtins.int = ...,
+        max_chunk_bytes: _builtins.int = ...,
+        range: Global___RangeRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "range", b"range"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "max_chunk_bytes", b"max_chunk_bytes", "num_stripes", b"num_stripes", "range", b"range", "transfer_id", b"transfer_id", "watcher_id", b"watcher_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FetchRangeRequest: _TypeAlias = FetchRangeRequest  # noqa: Y015
+
+@_typing.final
+class OfferStripesRequest(_message.Message):
+    """Asks how many connections may share a transfer."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WATCHER_ID_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    watcher_id: _builtins.str
+    """Learner id, or any name of an observer."""
+    @_builtins.property
+    def incarnation(self) -> _types_pb2.Incarnation:
+        """If set, the leader refuses the call once this incarnation is fenced."""
+
+    def __init__(
+        self,
+        *,
+        watcher_id: _builtins.str = ...,
+        incarnation: _types_pb2.Incarnation | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "watcher_id", b"watcher_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OfferStripesRequest: _TypeAlias = OfferStripesRequest  # noqa: Y015
+
+@_typing.final
+class OfferStripesResponse(_message.Message):
+    """The answer to OfferStripes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STRIPE_OFFER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def stripe_offer(self) -> Global___StripeOffer:
+        """What the server allows."""
+
+    def __init__(
+        self,
+        *,
+        stripe_offer: Global___StripeOffer | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["stripe_offer", b"stripe_offer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["stripe_offer", b"stripe_offer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OfferStripesResponse: _TypeAlias = OfferStripesResponse  # noqa: Y015
+
+@_typing.final
+class OpenStripeRequest(_message.Message):
+    """Opens a stripe of the caller's stream that has the same transfer_id."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WATCHER_ID_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    TRANSFER_ID_FIELD_NUMBER: _builtins.int
+    STRIPE_FIELD_NUMBER: _builtins.int
+    watcher_id: _builtins.str
+    """As in the request of the main stream."""
+    transfer_id: _builtins.int
+    """As in the request of the main stream."""
+    stripe: _builtins.int
+    """The number of this stripe, from 1."""
+    @_builtins.property
+    def incarnation(self) -> _types_pb2.Incarnation:
+        """As in the request of the main stream."""
+
+    def __init__(
+        self,
+        *,
+        watcher_id: _builtins.str = ...,
+        incarnation: _types_pb2.Incarnation | None = ...,
+        transfer_id: _builtins.int = ...,
+        stripe: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "stripe", b"stripe", "transfer_id", b"transfer_id", "watcher_id", b"watcher_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OpenStripeRequest: _TypeAlias = OpenStripeRequest  # noqa: Y015
+
+@_typing.final
+class LendCutRequest(_message.Message):
+    """Borrows a cut. Repeated with the same reader_id, it renews or returns that cut."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    WATCHER_ID_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    LAYOUT_FINGERPRINT_FIELD_NUMBER: _builtins.int
+    READER_ID_FIELD_NUMBER: _builtins.int
+    ENDS_CUT_FIELD_NUMBER: _builtins.int
+    run_id: _builtins.str
+    """Run to read; empty takes whichever run is served."""
+    watcher_id: _builtins.str
+    """Any name of the reader."""
+    layout_fingerprint: _builtins.str
+    """Fingerprint of the reader's layout; empty if it does not know one."""
+    reader_id: _builtins.int
+    """Random and not 0."""
+    ends_cut: _builtins.bool
+    """Gives the cut back."""
+    @_builtins.property
+    def held(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
+        """The versions that the reader has, which the hub need not keep."""
+
+    def __init__(
+        self,
+        *,
+        run_id: _builtins.str = ...,
+        watcher_id: _builtins.str = ...,
+        held: _abc.Iterable[_types_pb2.FragmentVersion] | None = ...,
+        layout_fingerprint: _builtins.str = ...,
+        reader_id: _builtins.int = ...,
+        ends_cut: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ends_cut", b"ends_cut", "held", b"held", "layout_fingerprint", b"layout_fingerprint", "reader_id", b"reader_id", "run_id", b"run_id", "watcher_id", b"watcher_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LendCutRequest: _TypeAlias = LendCutRequest  # noqa: Y015
+
+@_typing.final
+class LendCutResponse(_message.Message):
+    """The answer to LendCut."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CUT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def cut(self) -> Global___Cut:
+        """Unset while the run has no model, and once the leader is stopping."""
+
+    def __init__(
+        self,
+        *,
+        cut: Global___Cut | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cut", b"cut"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cut", b"cut"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LendCutResponse: _TypeAlias = LendCutResponse  # noqa: Y015
+
+@_typing.final
+class GetSeedProgressRequest(_message.Message):
+    """Asks how far the upload of the first model is."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WATCHER_ID_FIELD_NUMBER: _builtins.int
+    watcher_id: _builtins.str
+    """Learner id, or any name of an observer."""
+    def __init__(
+        self,
+        *,
+        watcher_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["watcher_id", b"watcher_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSeedProgressRequest: _TypeAlias = GetSeedProgressRequest  # noqa: Y015
+
+@_typing.final
+class GetSeedProgressResponse(_message.Message):
+    """The answer to GetSeedProgress."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEED_PROGRESS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def seed_progress(self) -> Global___SeedProgress:
+        """Unset once the run has a model."""
+
+    def __init__(
+        self,
+        *,
+        seed_progress: Global___SeedProgress | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["seed_progress", b"seed_progress"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["seed_progress", b"seed_progress"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSeedProgressResponse: _TypeAlias = GetSeedProgressResponse  # noqa: Y015
 
 @_typing.final
 class RangeRequest(_message.Message):
@@ -2013,15 +2256,15 @@ class WatchResponse(_message.Message):
 
     @_builtins.property
     def stripe_offer(self) -> Global___StripeOffer:
-        """The only response to asks_for_stripes."""
+        """The answer to OfferStripes in release 0.8.0."""
 
     @_builtins.property
     def cut(self) -> Global___Cut:
-        """The only response to reader_id."""
+        """The answer to LendCut in release 0.8.0."""
 
     @_builtins.property
     def seed_progress(self) -> Global___SeedProgress:
-        """The only response to asks_for_seed."""
+        """The answer to GetSeedProgress in release 0.8.0."""
 
     def __init__(
         self,

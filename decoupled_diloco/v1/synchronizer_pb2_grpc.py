@@ -56,6 +56,31 @@ class SynchronizerServiceStub(object):
                 request_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.WatchRequest.SerializeToString,
                 response_deserializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.WatchResponse.FromString,
                 _registered_method=True)
+        self.FetchRange = channel.unary_stream(
+                '/decoupled_diloco.v1.SynchronizerService/FetchRange',
+                request_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.FetchRangeRequest.SerializeToString,
+                response_deserializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.WatchResponse.FromString,
+                _registered_method=True)
+        self.OfferStripes = channel.unary_unary(
+                '/decoupled_diloco.v1.SynchronizerService/OfferStripes',
+                request_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.OfferStripesRequest.SerializeToString,
+                response_deserializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.OfferStripesResponse.FromString,
+                _registered_method=True)
+        self.OpenStripe = channel.unary_stream(
+                '/decoupled_diloco.v1.SynchronizerService/OpenStripe',
+                request_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.OpenStripeRequest.SerializeToString,
+                response_deserializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.WatchResponse.FromString,
+                _registered_method=True)
+        self.LendCut = channel.unary_unary(
+                '/decoupled_diloco.v1.SynchronizerService/LendCut',
+                request_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.LendCutRequest.SerializeToString,
+                response_deserializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.LendCutResponse.FromString,
+                _registered_method=True)
+        self.GetSeedProgress = channel.unary_unary(
+                '/decoupled_diloco.v1.SynchronizerService/GetSeedProgress',
+                request_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.GetSeedProgressRequest.SerializeToString,
+                response_deserializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.GetSeedProgressResponse.FromString,
+                _registered_method=True)
         self.Recover = channel.stream_stream(
                 '/decoupled_diloco.v1.SynchronizerService/Recover',
                 request_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.RecoverRequest.SerializeToString,
@@ -115,6 +140,47 @@ class SynchronizerServiceServicer(object):
 
     def Watch(self, request, context):
         """Streams the versions that the watcher lacks, then every new version.
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FetchRange(self, request, context):
+        """The updates of one range or part, from its shard or through the leader: one or more deltas or
+        the whole range, each as a header and its chunks. It is STALE_BASE if the shard has moved on.
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def OfferStripes(self, request, context):
+        """How many connections may share a transfer. It also serves to test a route.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def OpenStripe(self, request, context):
+        """Carries some chunks of another stream of responses, over a connection of its own.
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def LendCut(self, request, context):
+        """Borrows, renews or returns a cut: the model at one global step, kept while it is read.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetSeedProgress(self, request, context):
+        """How far the upload of the first model is.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -184,6 +250,31 @@ def add_SynchronizerServiceServicer_to_server(servicer, server):
                     servicer.Watch,
                     request_deserializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.WatchRequest.FromString,
                     response_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.WatchResponse.SerializeToString,
+            ),
+            'FetchRange': grpc.unary_stream_rpc_method_handler(
+                    servicer.FetchRange,
+                    request_deserializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.FetchRangeRequest.FromString,
+                    response_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.WatchResponse.SerializeToString,
+            ),
+            'OfferStripes': grpc.unary_unary_rpc_method_handler(
+                    servicer.OfferStripes,
+                    request_deserializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.OfferStripesRequest.FromString,
+                    response_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.OfferStripesResponse.SerializeToString,
+            ),
+            'OpenStripe': grpc.unary_stream_rpc_method_handler(
+                    servicer.OpenStripe,
+                    request_deserializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.OpenStripeRequest.FromString,
+                    response_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.WatchResponse.SerializeToString,
+            ),
+            'LendCut': grpc.unary_unary_rpc_method_handler(
+                    servicer.LendCut,
+                    request_deserializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.LendCutRequest.FromString,
+                    response_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.LendCutResponse.SerializeToString,
+            ),
+            'GetSeedProgress': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSeedProgress,
+                    request_deserializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.GetSeedProgressRequest.FromString,
+                    response_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.GetSeedProgressResponse.SerializeToString,
             ),
             'Recover': grpc.stream_stream_rpc_method_handler(
                     servicer.Recover,
@@ -325,6 +416,141 @@ class SynchronizerService(object):
             '/decoupled_diloco.v1.SynchronizerService/Watch',
             decoupled__diloco_dot_v1_dot_synchronizer__pb2.WatchRequest.SerializeToString,
             decoupled__diloco_dot_v1_dot_synchronizer__pb2.WatchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FetchRange(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/decoupled_diloco.v1.SynchronizerService/FetchRange',
+            decoupled__diloco_dot_v1_dot_synchronizer__pb2.FetchRangeRequest.SerializeToString,
+            decoupled__diloco_dot_v1_dot_synchronizer__pb2.WatchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def OfferStripes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/decoupled_diloco.v1.SynchronizerService/OfferStripes',
+            decoupled__diloco_dot_v1_dot_synchronizer__pb2.OfferStripesRequest.SerializeToString,
+            decoupled__diloco_dot_v1_dot_synchronizer__pb2.OfferStripesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def OpenStripe(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/decoupled_diloco.v1.SynchronizerService/OpenStripe',
+            decoupled__diloco_dot_v1_dot_synchronizer__pb2.OpenStripeRequest.SerializeToString,
+            decoupled__diloco_dot_v1_dot_synchronizer__pb2.WatchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LendCut(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/decoupled_diloco.v1.SynchronizerService/LendCut',
+            decoupled__diloco_dot_v1_dot_synchronizer__pb2.LendCutRequest.SerializeToString,
+            decoupled__diloco_dot_v1_dot_synchronizer__pb2.LendCutResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetSeedProgress(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/decoupled_diloco.v1.SynchronizerService/GetSeedProgress',
+            decoupled__diloco_dot_v1_dot_synchronizer__pb2.GetSeedProgressRequest.SerializeToString,
+            decoupled__diloco_dot_v1_dot_synchronizer__pb2.GetSeedProgressResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -41,7 +41,26 @@ class SynchronizerServiceStub:
     Push: _grpc.StreamUnaryMultiCallable[_synchronizer_pb2.PushRequest, _synchronizer_pb2.PushResponse]
     """One outer gradient (or, when seeding, one fragment), header first, then chunks."""
     Watch: _grpc.UnaryStreamMultiCallable[_synchronizer_pb2.WatchRequest, _synchronizer_pb2.WatchResponse]
-    """Streams the versions that the watcher lacks, then every new version."""
+    """Streams the versions that the watcher lacks, then every new version.
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+    """
+    FetchRange: _grpc.UnaryStreamMultiCallable[_synchronizer_pb2.FetchRangeRequest, _synchronizer_pb2.WatchResponse]
+    """The updates of one range or part, from its shard or through the leader: one or more deltas or
+    the whole range, each as a header and its chunks. It is STALE_BASE if the shard has moved on.
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    """
+    OfferStripes: _grpc.UnaryUnaryMultiCallable[_synchronizer_pb2.OfferStripesRequest, _synchronizer_pb2.OfferStripesResponse]
+    """How many connections may share a transfer. It also serves to test a route."""
+    OpenStripe: _grpc.UnaryStreamMultiCallable[_synchronizer_pb2.OpenStripeRequest, _synchronizer_pb2.WatchResponse]
+    """Carries some chunks of another stream of responses, over a connection of its own.
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    """
+    LendCut: _grpc.UnaryUnaryMultiCallable[_synchronizer_pb2.LendCutRequest, _synchronizer_pb2.LendCutResponse]
+    """Borrows, renews or returns a cut: the model at one global step, kept while it is read."""
+    GetSeedProgress: _grpc.UnaryUnaryMultiCallable[_synchronizer_pb2.GetSeedProgressRequest, _synchronizer_pb2.GetSeedProgressResponse]
+    """How far the upload of the first model is."""
     Recover: _grpc.StreamStreamMultiCallable[_synchronizer_pb2.RecoverRequest, _synchronizer_pb2.RecoverResponse]
     """Inner state of a healthy peer for a recovering learner, relayed as a bounded stream."""
     LeaseData: _grpc.UnaryUnaryMultiCallable[_synchronizer_pb2.LeaseDataRequest, _synchronizer_pb2.LeaseDataResponse]
@@ -67,7 +86,26 @@ class SynchronizerServiceAsyncStub(SynchronizerServiceStub):
     Push: _aio.StreamUnaryMultiCallable[_synchronizer_pb2.PushRequest, _synchronizer_pb2.PushResponse]  # type: ignore[assignment]
     """One outer gradient (or, when seeding, one fragment), header first, then chunks."""
     Watch: _aio.UnaryStreamMultiCallable[_synchronizer_pb2.WatchRequest, _synchronizer_pb2.WatchResponse]  # type: ignore[assignment]
-    """Streams the versions that the watcher lacks, then every new version."""
+    """Streams the versions that the watcher lacks, then every new version.
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+    """
+    FetchRange: _aio.UnaryStreamMultiCallable[_synchronizer_pb2.FetchRangeRequest, _synchronizer_pb2.WatchResponse]  # type: ignore[assignment]
+    """The updates of one range or part, from its shard or through the leader: one or more deltas or
+    the whole range, each as a header and its chunks. It is STALE_BASE if the shard has moved on.
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    """
+    OfferStripes: _aio.UnaryUnaryMultiCallable[_synchronizer_pb2.OfferStripesRequest, _synchronizer_pb2.OfferStripesResponse]  # type: ignore[assignment]
+    """How many connections may share a transfer. It also serves to test a route."""
+    OpenStripe: _aio.UnaryStreamMultiCallable[_synchronizer_pb2.OpenStripeRequest, _synchronizer_pb2.WatchResponse]  # type: ignore[assignment]
+    """Carries some chunks of another stream of responses, over a connection of its own.
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    """
+    LendCut: _aio.UnaryUnaryMultiCallable[_synchronizer_pb2.LendCutRequest, _synchronizer_pb2.LendCutResponse]  # type: ignore[assignment]
+    """Borrows, renews or returns a cut: the model at one global step, kept while it is read."""
+    GetSeedProgress: _aio.UnaryUnaryMultiCallable[_synchronizer_pb2.GetSeedProgressRequest, _synchronizer_pb2.GetSeedProgressResponse]  # type: ignore[assignment]
+    """How far the upload of the first model is."""
     Recover: _aio.StreamStreamMultiCallable[_synchronizer_pb2.RecoverRequest, _synchronizer_pb2.RecoverResponse]  # type: ignore[assignment]
     """Inner state of a healthy peer for a recovering learner, relayed as a bounded stream."""
     LeaseData: _aio.UnaryUnaryMultiCallable[_synchronizer_pb2.LeaseDataRequest, _synchronizer_pb2.LeaseDataResponse]  # type: ignore[assignment]
@@ -114,7 +152,56 @@ class SynchronizerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _synchronizer_pb2.WatchRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_synchronizer_pb2.WatchResponse], _abc.AsyncIterator[_synchronizer_pb2.WatchResponse]]:
-        """Streams the versions that the watcher lacks, then every new version."""
+        """Streams the versions that the watcher lacks, then every new version.
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+        """
+
+    @_abc_1.abstractmethod
+    def FetchRange(
+        self,
+        request: _synchronizer_pb2.FetchRangeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_synchronizer_pb2.WatchResponse], _abc.AsyncIterator[_synchronizer_pb2.WatchResponse]]:
+        """The updates of one range or part, from its shard or through the leader: one or more deltas or
+        the whole range, each as a header and its chunks. It is STALE_BASE if the shard has moved on.
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        """
+
+    @_abc_1.abstractmethod
+    def OfferStripes(
+        self,
+        request: _synchronizer_pb2.OfferStripesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_synchronizer_pb2.OfferStripesResponse, _abc.Awaitable[_synchronizer_pb2.OfferStripesResponse]]:
+        """How many connections may share a transfer. It also serves to test a route."""
+
+    @_abc_1.abstractmethod
+    def OpenStripe(
+        self,
+        request: _synchronizer_pb2.OpenStripeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_synchronizer_pb2.WatchResponse], _abc.AsyncIterator[_synchronizer_pb2.WatchResponse]]:
+        """Carries some chunks of another stream of responses, over a connection of its own.
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        """
+
+    @_abc_1.abstractmethod
+    def LendCut(
+        self,
+        request: _synchronizer_pb2.LendCutRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_synchronizer_pb2.LendCutResponse, _abc.Awaitable[_synchronizer_pb2.LendCutResponse]]:
+        """Borrows, renews or returns a cut: the model at one global step, kept while it is read."""
+
+    @_abc_1.abstractmethod
+    def GetSeedProgress(
+        self,
+        request: _synchronizer_pb2.GetSeedProgressRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_synchronizer_pb2.GetSeedProgressResponse, _abc.Awaitable[_synchronizer_pb2.GetSeedProgressResponse]]:
+        """How far the upload of the first model is."""
 
     @_abc_1.abstractmethod
     def Recover(

@@ -321,7 +321,11 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
     # -- updates ---------------------------------------------------------------------------
 
     async def fetch(
-        self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
+        self,
+        routes: Routes,
+        fragment: Fragment,
+        header: pb.UpdateHeader,
+        request: pb.FetchRangeRequest,
     ) -> Fetched[PublishedHandle] | None:
         """Fetches an announced update, on all ranks if possible. Returns None if it is outdated."""
         if not self._mover.is_planned(fragment):
@@ -344,7 +348,11 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         return Fetched(sum(x.num_bytes for x in ranges), apply)
 
     async def _fetch_parts(
-        self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
+        self,
+        routes: Routes,
+        fragment: Fragment,
+        header: pb.UpdateHeader,
+        request: pb.FetchRangeRequest,
     ) -> Fetched[PublishedHandle] | None:
         """Has each rank download its parts. Returns None if any finds the update outdated."""
         fetched = self._held.add(Handle())

@@ -11,10 +11,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import aclosing
 from typing import Any, Final, NamedTuple, TypeVar
 
-from decoupled_diloco.compat.wire import EMPTY_FETCH
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -116,7 +114,11 @@ class Connections:
         await self._while_reachable(member.caller, _all_of(uploads))
 
     async def fetch(
-        self, member: Membership, header: pb.UpdateHeader, request: pb.WatchRequest, number: int
+        self,
+        member: Membership,
+        header: pb.UpdateHeader,
+        request: pb.FetchRangeRequest,
+        number: int,
     ) -> int | None:
         """Fetches this rank's parts of an update, and keeps them as the value ``number``.
 
@@ -207,12 +209,12 @@ class Connections:
         """Raises ``DilocoError`` unless the leader accepts this rank as a part of the learner."""
         assert self._dialed is not None, "the transfer has dialed"
         # The question about extra connections serves as a ping. Its answer is ignored.
-        request = pb.WatchRequest(asks_for_stripes=True, fetch=EMPTY_FETCH)
-        request.MergeFrom(caller)
+        request = pb.OfferStripesRequest(
+            watcher_id=caller.watcher_id, incarnation=caller.incarnation
+        )
         try:
-            stream = self._dialed.search.transport.watch(request)
-            async with aclosing(stream) as responses, asyncio.timeout(limit_s):
-                await anext(responses, None)
+            async with asyncio.timeout(limit_s):
+                await self._dialed.search.transport.offer_stripes(request)
         except TimeoutError:
             why = f"no answer within {limit_s:g} s"
         except DilocoError as error:

@@ -157,7 +157,11 @@ class Carrier(Protocol[P, C_contra, R_contra]):
         """Encodes an outer gradient. ``feedback`` is the last residual, which it may overwrite."""
 
     async def fetch(
-        self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
+        self,
+        routes: Routes,
+        fragment: Fragment,
+        header: pb.UpdateHeader,
+        request: pb.FetchRangeRequest,
     ) -> Fetched[P] | None:
         """Fetches an announced update; see `Routes.fetch`."""
 
@@ -267,7 +271,11 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         return encoded._replace(frozen=frozen)
 
     async def fetch(
-        self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
+        self,
+        routes: Routes,
+        fragment: Fragment,
+        header: pb.UpdateHeader,
+        request: pb.FetchRangeRequest,
     ) -> Fetched[torch.Tensor] | None:
         """See `Carrier`."""
         ranges = await routes.fetch(header, request, ranges_at(fragment, header.shard_addresses))

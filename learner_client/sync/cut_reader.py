@@ -18,7 +18,6 @@ from typing import Final
 
 import torch
 
-from decoupled_diloco.compat.wire import EMPTY_FETCH
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.range_updates import RangeUpdate, range_request
@@ -65,8 +64,12 @@ class CutReader:
         self._layout = layout
         self._name = request.watcher_id
         # An id of 0 would mean that no cut is wanted, so the lowest bit is set.
-        self._request = pb.WatchRequest(fetch=EMPTY_FETCH, reader_id=secrets.randbits(64) | 1)
-        self._request.MergeFrom(request)
+        self._request = pb.LendCutRequest(
+            run_id=request.run_id,
+            watcher_id=request.watcher_id,
+            layout_fingerprint=request.layout_fingerprint,
+            reader_id=secrets.randbits(64) | 1,
+        )
         self._held = held
         self._store = store
         self._cut_step: int | None = None
@@ -191,11 +194,10 @@ class CutReader:
 
     async def _request_cut(self, *, ends_cut: bool = False) -> pb.Cut | None:
         """Pins a cut, renews its pin or ends it. Returns None if the leader has no model."""
-        request = pb.WatchRequest(held=held_to(self._held_versions()), ends_cut=ends_cut)
+        request = pb.LendCutRequest(held=held_to(self._held_versions()), ends_cut=ends_cut)
         request.MergeFrom(self._request)
-        async with contextlib.aclosing(self._search.transport.watch(request)) as responses:
-            response = await anext(responses, None)
-        return response.cut if response is not None and response.HasField("cut") else None
+        response = await self._search.transport.lend_cut(request)
+        return response.cut if response.HasField("cut") else None
 
     async def _unpin(self) -> None:
         """Lets the leader free the cut. If this request fails, the pin expires after a while."""

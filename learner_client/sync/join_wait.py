@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import contextlib
 import logging
 import math
 import time
 from typing import Final, TypeVar
 
-from decoupled_diloco.compat.wire import EMPTY_FETCH
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.core.progress import ProgressMeter, Reminder, Watchdog
@@ -71,11 +69,8 @@ async def follow(link: LearnerLink, search: LeaderSearch) -> None:
 
 async def _ask_for_seed(link: LearnerLink) -> pb.SeedProgress | None:
     """Returns how far the seed has come; None if it is complete, or the leader does not say."""
-    request = pb.WatchRequest(
-        watcher_id=link.identity.learner_id, fetch=EMPTY_FETCH, asks_for_seed=True
-    )
-    async with contextlib.aclosing(link.transport.watch(request)) as responses:
-        response = await anext(responses, pb.WatchResponse())
+    request = pb.GetSeedProgressRequest(watcher_id=link.identity.learner_id)
+    response = await link.transport.get_seed_progress(request)
     return response.seed_progress if response.HasField("seed_progress") else None
 
 

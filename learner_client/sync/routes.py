@@ -19,7 +19,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
-from decoupled_diloco.compat.wire import EMPTY_FETCH
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import MAX_SHARDS, Range
 from decoupled_diloco.rpc.extra_connections import (
@@ -298,7 +297,7 @@ class Routes:
     async def fetch(
         self,
         header: pb.UpdateHeader,
-        request: pb.WatchRequest,
+        request: pb.FetchRangeRequest,
         parts: Sequence[Range],
         *,
         may_stripe: bool = True,
@@ -319,7 +318,7 @@ class Routes:
         """
         tasks = []
         for part in parts:
-            part_request = pb.WatchRequest()
+            part_request = pb.FetchRangeRequest()
             part_request.CopyFrom(request)
             part_request.range.shard = part.shard
             if header.max_parts:
@@ -347,7 +346,7 @@ class Routes:
             await cancel(*tasks)
 
     async def _fetch_with_retries(
-        self, address: str, part: Range, request: pb.WatchRequest, stripings: _Stripings
+        self, address: str, part: Range, request: pb.FetchRangeRequest, stripings: _Stripings
     ) -> RangeUpdate:
         """Tries the shard, then the leader, and after a pause both again, without a limit."""
 
@@ -380,7 +379,7 @@ class Routes:
         self,
         stream: AsyncGenerator[pb.WatchResponse, None],
         part: Range,
-        request: pb.WatchRequest,
+        request: pb.FetchRangeRequest,
         patience_s: float | None,
     ) -> RangeUpdate:
         """Collects one range. If ``patience_s`` is None, no timeout applies."""
@@ -462,11 +461,10 @@ class Routes:
 
 
 async def _ping(transport: Transport, name: str) -> None:
-    """Makes an empty fetch. Raises DilocoError if it fails or takes too long."""
-    request = pb.WatchRequest(watcher_id=name, fetch=EMPTY_FETCH)
+    """Raises DilocoError if the server refuses a call or takes too long to answer it."""
     try:
-        async with aclosing(transport.watch(request)) as responses, asyncio.timeout(PATIENCE_S):
-            await anext(responses, None)
+        async with asyncio.timeout(PATIENCE_S):
+            await transport.offer_stripes(pb.OfferStripesRequest(watcher_id=name))
     except TimeoutError:
         raise DilocoError(Reason.UNAVAILABLE, f"no answer within {PATIENCE_S:g} s") from None
 

@@ -8,6 +8,7 @@ without a buffer.
 from __future__ import annotations
 
 import asyncio
+import copy
 import itertools
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
@@ -30,28 +31,31 @@ _SLOWDOWN_FACTOR: Final = 4
 
 
 async def watch(
-    transport: Transport, request: pb.WatchRequest, largest_bytes: int, striping: Striping = DIRECT
+    transport: Transport,
+    request: pb.WatchRequest | pb.FetchRangeRequest,
+    largest_bytes: int,
+    striping: Striping = DIRECT,
 ) -> AsyncGenerator[pb.WatchResponse, None]:
-    """Like `Transport.watch`, but opens stripes if they speed up an update of ``largest_bytes``.
+    """Watches or fetches a range, with stripes if they speed up an update of ``largest_bytes``.
 
     Raises:
         DilocoError: also TRUNCATED if an extra connection is lost in the middle of an update. The
             caller should watch again, which resends that update on one connection.
     """
-    main_request = pb.WatchRequest()
-    main_request.CopyFrom(request)
+    main_request = copy.deepcopy(request)
     stripes = DownloadStripes(
         main_request.watcher_id,
         main_request.incarnation if main_request.HasField("incarnation") else None,
     )
-    # Asking again whether the server accepts stripes costs a round trip. That is acceptable for a
-    # long stream, but not for the fetch of one shard's range, which happens in every round.
-    asks_again = not main_request.HasField("range")
     pool = extra_connections(transport)
-    if pool and (extras := await pool.choose(largest_bytes, striping, asks_again=asks_again)):
+    if pool and (extras := await pool.choose(largest_bytes, striping)):
         main_request.transfer_id = stripes.transfer_id
         main_request.num_stripes = stripes.open(extras)
-    async with aclosing(stripes), aclosing(transport.watch(main_request)) as responses:
+    if isinstance(main_request, pb.WatchRequest):
+        responses = transport.watch(main_request)
+    else:
+        responses = transport.fetch_range(main_request)
+    async with aclosing(stripes), aclosing(responses):
         async for response in responses:
             # A response may be a placeholder, which names the stripe that carries its chunk.
             yield await stripes.resolve(response)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Protocol
 
-from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
+from decoupled_diloco.v1 import admin_pb2, buffers_pb2
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 
 
 class Transport(Protocol):
@@ -19,35 +20,43 @@ class Transport(Protocol):
     async def get_run(self, request: admin_pb2.GetRunRequest) -> admin_pb2.GetRunResponse:
         """Returns the run's settings and layout."""
 
-    async def join(self, request: synchronizer_pb2.JoinRequest) -> synchronizer_pb2.JoinResponse:
+    async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
         """Joins the run."""
 
     def report(
-        self, requests: AsyncIterator[synchronizer_pb2.ReportRequest]
-    ) -> AsyncGenerator[synchronizer_pb2.ReportResponse, None]:
+        self, requests: AsyncIterator[pb.ReportRequest]
+    ) -> AsyncGenerator[pb.ReportResponse, None]:
         """Opens the report stream."""
 
-    async def push(
-        self, requests: AsyncIterator[synchronizer_pb2.PushRequest]
-    ) -> synchronizer_pb2.PushResponse:
+    async def push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
         """Sends one outer gradient; the answer may come before all was sent."""
 
-    def watch(
-        self, request: synchronizer_pb2.WatchRequest
-    ) -> AsyncGenerator[synchronizer_pb2.WatchResponse, None]:
+    def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
         """Opens the stream of updates."""
 
-    async def lease_data(
-        self, request: synchronizer_pb2.LeaseDataRequest
-    ) -> synchronizer_pb2.LeaseDataResponse:
+    def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+        """Opens the stream of the updates of one range or part."""
+
+    async def offer_stripes(self, request: pb.OfferStripesRequest) -> pb.OfferStripesResponse:
+        """Asks how many connections may share a transfer, which also tests the bulk connection."""
+
+    async def lend_cut(self, request: pb.LendCutRequest) -> pb.LendCutResponse:
+        """Borrows, renews or returns a cut."""
+
+    async def get_seed_progress(
+        self, request: pb.GetSeedProgressRequest
+    ) -> pb.GetSeedProgressResponse:
+        """Asks how far the upload of the first model is."""
+
+    async def lease_data(self, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
         """Asks for a range of the training data."""
 
     def recover(
-        self, requests: AsyncIterator[synchronizer_pb2.RecoverRequest]
-    ) -> AsyncGenerator[synchronizer_pb2.RecoverResponse, None]:
+        self, requests: AsyncIterator[pb.RecoverRequest]
+    ) -> AsyncGenerator[pb.RecoverResponse, None]:
         """Opens a recovery, as its recipient or as a donor."""
 
-    async def leave(self, request: synchronizer_pb2.LeaveRequest) -> synchronizer_pb2.LeaveResponse:
+    async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
         """Leaves the run."""
 
     async def offer_buffers(

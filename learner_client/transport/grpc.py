@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
+from decoupled_diloco.compat import watch
 from decoupled_diloco.compat.wire import refuse_older_server
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import PROTOCOL_VERSION
@@ -21,7 +22,8 @@ from decoupled_diloco.rpc.extra_connections import ExtraConnections
 from decoupled_diloco.rpc.rotating import ChannelStubs, RotatingConnection
 from decoupled_diloco.rpc.tensor_lists import packed, unpacked
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
-from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
+from decoupled_diloco.v1 import admin_pb2, buffers_pb2
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 
 T = TypeVar("T")
 
@@ -87,7 +89,7 @@ class GrpcTransport:
             lambda link: link.admin.RecordEvaluation(request, timeout=ADMIN_DEADLINE_S)
         )
 
-    async def join(self, request: synchronizer_pb2.JoinRequest) -> synchronizer_pb2.JoinResponse:
+    async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
         """See ``Transport``."""
         sent = packed(request)
         response = await self._greet(
@@ -97,39 +99,58 @@ class GrpcTransport:
         return unpacked(response)
 
     def report(
-        self, requests: AsyncIterator[synchronizer_pb2.ReportRequest]
-    ) -> AsyncGenerator[synchronizer_pb2.ReportResponse, None]:
+        self, requests: AsyncIterator[pb.ReportRequest]
+    ) -> AsyncGenerator[pb.ReportResponse, None]:
         """See ``Transport``."""
         return self._control.stream(lambda link: link.synchronizer.Report(requests))
 
-    async def push(
-        self, requests: AsyncIterator[synchronizer_pb2.PushRequest]
-    ) -> synchronizer_pb2.PushResponse:
+    async def push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
         """See ``Transport``. The caller sets the deadline, because it knows the size."""
         return await self._bulk.ask(lambda link: link.synchronizer.Push(requests))
 
-    def watch(
-        self, request: synchronizer_pb2.WatchRequest
-    ) -> AsyncGenerator[synchronizer_pb2.WatchResponse, None]:
+    def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
         """See ``Transport``."""
         return self._bulk.stream(lambda link: link.synchronizer.Watch(request))
 
-    async def lease_data(
-        self, request: synchronizer_pb2.LeaseDataRequest
-    ) -> synchronizer_pb2.LeaseDataResponse:
+    def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+        """See ``Transport``."""
+        responses = self._bulk.stream(lambda link: link.synchronizer.FetchRange(request))
+        return watch.stream(responses, request, self.watch)
+
+    async def offer_stripes(self, request: pb.OfferStripesRequest) -> pb.OfferStripesResponse:
+        """See ``Transport``."""
+        return await self._bulk.ask(
+            lambda link: watch.ask(link.synchronizer, request, pb.OfferStripesResponse)
+        )
+
+    async def lend_cut(self, request: pb.LendCutRequest) -> pb.LendCutResponse:
+        """See ``Transport``."""
+        return await self._bulk.ask(
+            lambda link: watch.ask(link.synchronizer, request, pb.LendCutResponse)
+        )
+
+    async def get_seed_progress(
+        self, request: pb.GetSeedProgressRequest
+    ) -> pb.GetSeedProgressResponse:
+        """See ``Transport``."""
+        return await self._bulk.ask(
+            lambda link: watch.ask(link.synchronizer, request, pb.GetSeedProgressResponse)
+        )
+
+    async def lease_data(self, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
         """See ``Transport``."""
         return await self._control.ask(
             lambda link: link.synchronizer.LeaseData(request, timeout=LEASE_DEADLINE_S)
         )
 
     def recover(
-        self, requests: AsyncIterator[synchronizer_pb2.RecoverRequest]
-    ) -> AsyncGenerator[synchronizer_pb2.RecoverResponse, None]:
+        self, requests: AsyncIterator[pb.RecoverRequest]
+    ) -> AsyncGenerator[pb.RecoverResponse, None]:
         """See ``Transport``."""
         self._recovery = self._recovery or self._open_bulk()
         return self._recovery.stream(lambda link: link.synchronizer.Recover(requests))
 
-    async def leave(self, request: synchronizer_pb2.LeaveRequest) -> synchronizer_pb2.LeaveResponse:
+    async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
         """See ``Transport``."""
         return await self._control.ask(
             lambda link: link.synchronizer.Leave(request, timeout=LEAVE_DEADLINE_S)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 from decoupled_diloco.rpc.extra_connections import ExtraConnections, extra_connections
-from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
+from decoupled_diloco.v1 import admin_pb2, buffers_pb2
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.transport.base import Transport
 
 
@@ -53,41 +54,53 @@ class SwitchingTransport:
         """See ``Transport``."""
         return await self._opened().get_run(request)
 
-    async def join(self, request: synchronizer_pb2.JoinRequest) -> synchronizer_pb2.JoinResponse:
+    async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
         """See ``Transport``."""
         return await self._opened().join(request)
 
     def report(
-        self, requests: AsyncIterator[synchronizer_pb2.ReportRequest]
-    ) -> AsyncGenerator[synchronizer_pb2.ReportResponse, None]:
+        self, requests: AsyncIterator[pb.ReportRequest]
+    ) -> AsyncGenerator[pb.ReportResponse, None]:
         """See ``Transport``."""
         return self._opened().report(requests)
 
-    async def push(
-        self, requests: AsyncIterator[synchronizer_pb2.PushRequest]
-    ) -> synchronizer_pb2.PushResponse:
+    async def push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
         """See ``Transport``."""
         return await self._opened().push(requests)
 
-    def watch(
-        self, request: synchronizer_pb2.WatchRequest
-    ) -> AsyncGenerator[synchronizer_pb2.WatchResponse, None]:
+    def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
         """See ``Transport``."""
         return self._opened().watch(request)
 
-    async def lease_data(
-        self, request: synchronizer_pb2.LeaseDataRequest
-    ) -> synchronizer_pb2.LeaseDataResponse:
+    def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+        """See ``Transport``."""
+        return self._opened().fetch_range(request)
+
+    async def offer_stripes(self, request: pb.OfferStripesRequest) -> pb.OfferStripesResponse:
+        """See ``Transport``."""
+        return await self._opened().offer_stripes(request)
+
+    async def lend_cut(self, request: pb.LendCutRequest) -> pb.LendCutResponse:
+        """See ``Transport``."""
+        return await self._opened().lend_cut(request)
+
+    async def get_seed_progress(
+        self, request: pb.GetSeedProgressRequest
+    ) -> pb.GetSeedProgressResponse:
+        """See ``Transport``."""
+        return await self._opened().get_seed_progress(request)
+
+    async def lease_data(self, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
         """See ``Transport``."""
         return await self._opened().lease_data(request)
 
     def recover(
-        self, requests: AsyncIterator[synchronizer_pb2.RecoverRequest]
-    ) -> AsyncGenerator[synchronizer_pb2.RecoverResponse, None]:
+        self, requests: AsyncIterator[pb.RecoverRequest]
+    ) -> AsyncGenerator[pb.RecoverResponse, None]:
         """See ``Transport``."""
         return self._opened().recover(requests)
 
-    async def leave(self, request: synchronizer_pb2.LeaveRequest) -> synchronizer_pb2.LeaveResponse:
+    async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
         """See ``Transport``."""
         return await self._opened().leave(request)
 

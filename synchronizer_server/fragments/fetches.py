@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 
-from decoupled_diloco.codecs import cut_payload, get_codec
+from decoupled_diloco.codecs import agreed_chunk_bytes, cut_payload, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Coded
 from decoupled_diloco.layout import Range
@@ -80,9 +80,10 @@ async def cut_to(
 
 
 async def messages_of(
-    update: Update, chunk_bytes: int, stripes: WatchStripes
+    update: Update, max_chunk_bytes: int, stripes: WatchStripes
 ) -> AsyncGenerator[pb.WatchResponse, None]:
     """Yields the header and the chunks of one result of `updates_for`."""
+    chunk_bytes = agreed_chunk_bytes(max_chunk_bytes)
     encoding = types_pb2.Encoding(
         codec=update.codec,
         num_elements=update.num_elements,

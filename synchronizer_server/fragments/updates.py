@@ -11,7 +11,6 @@ import numpy as np
 from decoupled_diloco.codecs import Payload, get_codec, payload_digest
 from decoupled_diloco.kernels import Coded, Floats, bytes_of
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import DigestKind, Version
 
 FULL_CODEC = "fp32"
@@ -176,11 +175,6 @@ class UpdateHistory:
     def full(self, fragment: int) -> Update:
         """Returns the published version as a full fragment."""
         return self._histories[fragment].full
-
-    def payload_of(self, name: types_pb2.UpdateName) -> Payload:
-        """Returns the payload of a retained update, or nothing if it is not retained."""
-        chain = self._histories[name.fragment].chain if name.fragment < self.num_fragments else ()
-        return next((x.payload for x in chain if x.digest() == name.digest), b"")
 
 
 def saves_bytes(chain: Sequence[Update]) -> bool:

@@ -13,7 +13,6 @@ from decoupled_diloco.rpc.wire import held_from, held_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import Clock
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.compat.watch import CutLoan
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments, Spawn
@@ -61,25 +60,27 @@ class Cuts:
         self._readers: dict[int, _Reader] = {}
         self._is_ticking = False
 
-    async def lend(self, loan: CutLoan, clock: Clock) -> pb.Cut:
+    async def lend(self, loan: pb.LendCutRequest, clock: Clock) -> pb.Cut:
         """Returns the reader's cut; it has no versions if the reader is done or must ask again."""
         held = held_from(loan.held, self._deps.committer.updates.num_fragments)
         if (reader := self._readers.get(loan.reader_id)) is None:
-            return pb.Cut() if loan.ends else await self._begin(loan, held, clock)
+            return pb.Cut() if loan.ends_cut else await self._begin(loan, held, clock)
         reader.asked_at = self._deps.clock()
         arrived = [p for p, version in reader.lacking.items() if held.get(p) == version]
         for fragment in arrived:
             del reader.lacking[fragment]
             num_bytes = 4 * self._deps.committer.num_elements(fragment)
             self._totals.record_update(None, num_bytes, FULL_CODEC)
-        if loan.ends:
+        if loan.ends_cut:
             del self._readers[loan.reader_id]
             return pb.Cut()
         if arrived:
             await reader.yielder.wait(self._deps.settings.retained_updates - 1)
         return reader.cut
 
-    async def _begin(self, loan: CutLoan, held: dict[int, Version], clock: Clock) -> pb.Cut:
+    async def _begin(
+        self, loan: pb.LendCutRequest, held: dict[int, Version], clock: Clock
+    ) -> pb.Cut:
         # No round replaces the final cut, so it costs nothing.
         others = {x.cut.clock.own_step for x in self._readers.values()} - {clock.own_step}
         if (len(others) >= MAX_CUTS and not clock.is_final) or len(self._readers) >= _MAX_READERS:

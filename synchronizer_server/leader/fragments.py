@@ -13,7 +13,6 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import Encoding
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.capacity.flattening import Hub
-from synchronizer_server.compat.watch import RangeFetch
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.kept import FragmentVersion
@@ -187,7 +186,7 @@ class Fragments(ABC):
 
     @abstractmethod
     def fetch_range(
-        self, fetch: RangeFetch, stripes: WatchStripes
+        self, fetch: pb.FetchRangeRequest, stripes: WatchStripes
     ) -> AsyncGenerator[pb.WatchResponse, None]:
         """Answers the fetch of a range or a part that came to the leader. Raises DilocoError."""
 

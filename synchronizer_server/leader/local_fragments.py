@@ -19,7 +19,6 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import Encoding
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.capacity.flattening import Hub
-from synchronizer_server.compat.watch import RangeFetch
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments import fetches
@@ -248,10 +247,10 @@ class LocalFragments(Fragments):
         return self._updates.plan(fragment, held)
 
     async def fetch_range(
-        self, fetch: RangeFetch, stripes: WatchStripes
+        self, fetch: pb.FetchRangeRequest, stripes: WatchStripes
     ) -> AsyncGenerator[pb.WatchResponse, None]:
         """See `Fragments`."""
-        wanted = fetch.wanted
+        wanted = fetch.range
         runner = self._committer.digest_runner
         if wanted.shard:
             raise malformed(_NO_SHARDS)

@@ -11,6 +11,7 @@ import numpy as np
 
 from decoupled_diloco import memory
 from decoupled_diloco.codecs import get_codec
+from decoupled_diloco.compat import watch
 from decoupled_diloco.kernels import Coded
 from decoupled_diloco.rpc.range_updates import RangeUpdate, range_request
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -25,10 +26,11 @@ from synchronizer_server.shards.transfer import responses_of
 
 
 def relay_fetch(
-    link: ShardLink, request: pb.WatchRequest
+    link: ShardLink, request: pb.FetchRangeRequest
 ) -> AsyncGenerator[pb.WatchResponse, None]:
     """Fetches a range from its shard, chunk by chunk. Raises the shard's DilocoError."""
-    return responses_of(link.payloads.Watch(request))
+    responses = responses_of(link.payloads.FetchRange(request))
+    return watch.stream(responses, request, lambda older: responses_of(link.payloads.Watch(older)))
 
 
 async def whole_update(

@@ -8,6 +8,7 @@ round record, and only then do the shards make that version current. No learner 
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
@@ -25,6 +26,7 @@ from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1.synchronizer_pb2 import (
     PUSH_OUTCOME_ACCEPTED,
+    FetchRangeRequest,
     PushHeader,
     PushRequest,
     PushResponse,
@@ -33,7 +35,6 @@ from decoupled_diloco.v1.synchronizer_pb2 import (
 from decoupled_diloco.v1.types_pb2 import Encoding
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.capacity.flattening import NO_KERNELS, Hub
-from synchronizer_server.compat.watch import RangeFetch
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
@@ -480,11 +481,13 @@ class ShardedFragments(Fragments):
         return [update]
 
     def fetch_range(
-        self, fetch: RangeFetch, stripes: WatchStripes
+        self, fetch: FetchRangeRequest, stripes: WatchStripes
     ) -> AsyncGenerator[WatchResponse, None]:
         """Passes it on to its shard; see `Fragments`."""
-        link = self._link_to(fetch.wanted.shard)
-        return stripes.spread(WatchResponse, relay_fetch(link, fetch.for_shard()))
+        link = self._link_to(fetch.range.shard)
+        passed_on = copy.deepcopy(fetch)  # A newer shard may understand its unknown fields.
+        passed_on.ClearField("transfer_id")  # The caller's stripes end here.
+        return stripes.spread(WatchResponse, relay_fetch(link, passed_on))
 
     async def keep_only(self, versions: Collection[FragmentVersion]) -> None:
         """See `Fragments`."""

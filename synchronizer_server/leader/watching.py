@@ -1,75 +1,48 @@
-"""Sends a watcher the updates that it lacks, then every newly published version."""
+"""Serves what learners and readers download: updates, ranges, their stripes, and cuts."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from functools import partial
+from collections.abc import AsyncGenerator
 
+from decoupled_diloco.codecs import agreed_chunk_bytes
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.raw_chunks import raw_messages
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.rpc.wire import held_from, incarnation_from, version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from synchronizer_server.compat.watch import (
-    CutLoan,
-    PayloadFetch,
-    RangeFetch,
-    SeedQuery,
-    Stripe,
-    StripeQuery,
-    Subscription,
-    decode_watch,
-)
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_sender
 from synchronizer_server.leader.yielding import Yielder
 from synchronizer_server.replication.progress import SLOWEST_DISK_BYTES_PER_S
+from synchronizer_server.rpc.access import Download
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER, MAX_STRIPES
 from synchronizer_server.rpc.stripes import OFFER, WatchStripes
 
 
-async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.WatchResponse]:
-    """Serves one watcher at its own pace, from the retained updates and without a queue.
+async def offer_stripes(engine: Engine, request: pb.OfferStripesRequest) -> pb.OfferStripesResponse:
+    """Says how many stripes the leader allows. Raises DilocoError for a fenced learner."""
+    _learner(engine, request)
+    return OFFER
 
-    Raises:
-        DilocoError: FENCED, UNKNOWN_LEARNER, RUN_MISMATCH, LAYOUT_MISMATCH or MALFORMED; the
-            engine's `close_error` when it stops.
-    """
+
+async def lend_cut(engine: Engine, request: pb.LendCutRequest) -> pb.LendCutResponse:
+    """Lends a cut, if there is a model. Raises DilocoError RUN_MISMATCH or LAYOUT_MISMATCH."""
     check_id(request.watcher_id, "watcher_id")
-    learner_id = _learner(engine, request)
-    is_seeded = engine.core.state.seeded
-    lends_cuts = is_seeded and not engine.closed
-    operation = decode_watch(request, lends_cuts=lends_cuts)
     _check_run(engine, request)
-    match operation:
-        case StripeQuery():
-            yield pb.WatchResponse(stripe_offer=OFFER)
-            return
-        case SeedQuery():
-            if is_seeded:  # The error shows a joining learner the shards' progress.
-                engine.fragments.check_serving()
-            else:
-                yield pb.WatchResponse(seed_progress=_seed_progress(engine))
-            return
-        case CutLoan():
-            yield pb.WatchResponse(cut=await engine.cuts.lend(operation, engine.clock_message()))
-            return
-        case Stripe():
-            messages = _serve_stripe(engine, operation, learner_id)
-        case RangeFetch():
-            messages = _serve_range(engine, operation, learner_id)
-        case PayloadFetch():
-            messages = _serve_payload(engine, operation, learner_id)
-        case Subscription():
-            check_fenced = partial(_learner, engine, request)
-            messages = _serve_updates(engine, operation, learner_id, check_fenced)
-    async with contextlib.aclosing(messages):
-        async for message in messages:
-            yield message
+    if not engine.core.state.seeded or engine.closed:
+        return pb.LendCutResponse()
+    return pb.LendCutResponse(cut=await engine.cuts.lend(request, engine.clock_message()))
+
+
+async def get_seed_progress(engine: Engine) -> pb.GetSeedProgressResponse:
+    """Says how far the seed is. While shards load, a DilocoError shows their progress."""
+    if engine.core.state.seeded:
+        engine.fragments.check_serving()
+        return pb.GetSeedProgressResponse()
+    return pb.GetSeedProgressResponse(seed_progress=_seed_progress(engine))
 
 
 def _seed_progress(engine: Engine) -> pb.SeedProgress:
@@ -86,9 +59,11 @@ def _seed_progress(engine: Engine) -> pb.SeedProgress:
     )
 
 
-async def _serve_stripe(
-    engine: Engine, stripe: Stripe, learner_id: str | None
+async def open_stripe(
+    engine: Engine, stripe: pb.OpenStripeRequest
 ) -> AsyncGenerator[pb.WatchResponse, None]:
+    """Serves a stripe until its main stream ends."""
+    learner_id = _learner(engine, stripe)
     most = MAX_STRIPES if learner_id else MAX_OBSERVERS * (MAX_CONNECTIONS - 1)
     with engine.limits.hold("stripe", learner_id or "", most):
         messages = engine.striped_watches.serve(learner_id, stripe)
@@ -97,11 +72,12 @@ async def _serve_stripe(
                 yield message
 
 
-async def _serve_range(
-    engine: Engine, fetch: RangeFetch, learner_id: str | None
+async def fetch_range(
+    engine: Engine, fetch: pb.FetchRangeRequest
 ) -> AsyncGenerator[pb.WatchResponse, None]:
     """Serves a range or a part to a caller that cannot reach its shard, or if there is none."""
-    wanted = fetch.wanted
+    learner_id = _learner(engine, fetch)
+    wanted = fetch.range
     # While a site has no relay, its updates are counted when they are announced.
     site = engine.sites.of(learner_id) if engine.sites.route(learner_id) else None
     most = MAX_PER_PEER * (max(engine.fragments.max_parts, 1) if wanted.stop else 1)
@@ -117,29 +93,23 @@ async def _serve_range(
                 yield message
 
 
-async def _serve_payload(
-    engine: Engine, fetch: PayloadFetch, learner_id: str | None
+async def watch(
+    engine: Engine, subscription: pb.WatchRequest
 ) -> AsyncGenerator[pb.WatchResponse, None]:
-    with _hold_watch(engine, learner_id):
-        # Counted separately, because the learner's watch may be blocked until this fetch ends.
-        budget_key = f"fetches of {learner_id or ''}"
-        await engine.outflow.room(budget_key, _most_bytes(engine, learner_id))
-        payload = engine.updates.payload_of(fetch.name)
-        with engine.outflow.sending(budget_key, len(payload)):
-            for message in raw_messages(pb.WatchResponse, payload):
-                yield message
+    """Serves one watcher at its own pace, from the retained updates and without a queue.
 
-
-async def _serve_updates(
-    engine: Engine,
-    subscription: Subscription,
-    learner_id: str | None,
-    check_fenced: Callable[[], object],
-) -> AsyncGenerator[pb.WatchResponse, None]:
+    Raises:
+        DilocoError: FENCED, UNKNOWN_LEARNER, RUN_MISMATCH, LAYOUT_MISMATCH or MALFORMED; the
+            engine's `close_error` when it stops.
+    """
+    learner_id = _learner(engine, subscription)
+    _check_run(engine, subscription)
     watcher: _Watcher | None = None
     wants_caught_up = True
     with (
-        _hold_watch(engine, learner_id),
+        engine.limits.hold(
+            "watch", learner_id or "", MAX_PER_PEER if learner_id else MAX_OBSERVERS
+        ),
         engine.striped_watches.sending(learner_id, subscription) as stripes,
     ):
         while True:
@@ -163,12 +133,7 @@ async def _serve_updates(
                     await published.wait()
                 if engine.closed:
                     raise engine.close_error
-                check_fenced()
-
-
-def _hold_watch(engine: Engine, learner_id: str | None) -> contextlib.AbstractContextManager[None]:
-    most = MAX_PER_PEER if learner_id else MAX_OBSERVERS
-    return engine.limits.hold("watch", learner_id or "", most)
+                _learner(engine, subscription)  # It may have been fenced meanwhile.
 
 
 class _Watcher:
@@ -177,7 +142,7 @@ class _Watcher:
     def __init__(
         self,
         engine: Engine,
-        subscription: Subscription,
+        subscription: pb.WatchRequest,
         learner_id: str | None,
         stripes: WatchStripes,
     ) -> None:
@@ -186,8 +151,9 @@ class _Watcher:
         self._learner_id = learner_id
         self._yielder = Yielder(engine.core.state, engine.deps.clock)
         self._subscription = subscription
+        self._max_chunk_bytes = agreed_chunk_bytes(subscription.max_chunk_bytes)
         self._announces = False
-        self._candidates = held_from(subscription.candidates, engine.updates.num_fragments)
+        self._candidates = held_from(subscription.guessed, engine.updates.num_fragments)
         self._held = self._candidates | held_from(subscription.held, engine.updates.num_fragments)
 
     def stale_fragments(self) -> list[int]:
@@ -213,7 +179,8 @@ class _Watcher:
         if (announcement := self._announce(fragment)) is not None:
             yield pb.WatchResponse(header=announcement)
             return
-        await engine.outflow.room(name, _most_bytes(engine, self._learner_id))
+        most_bytes = engine.deps.max_peer_bytes if name else engine.deps.max_staged_bytes
+        await engine.outflow.room(name, most_bytes)
         planned = await engine.fragments.updates_for(fragment, held)
         with engine.outflow.sending(name, sum(len(update.payload) for update in planned)):
             for update in planned:
@@ -272,7 +239,7 @@ class _Watcher:
 
     def _chunk_bytes(self) -> int:
         carried = self._engine.rounds.codecs.chunk_bytes(self._learner_id or "")
-        return min(carried, self._subscription.max_chunk_bytes)
+        return min(carried, self._max_chunk_bytes)
 
     def _header(self, update: Update) -> pb.UpdateHeader:
         return pb.UpdateHeader(
@@ -290,19 +257,16 @@ class _Watcher:
         )
 
 
-def _most_bytes(engine: Engine, learner_id: str | None) -> int:
-    return engine.deps.max_peer_bytes if learner_id else engine.deps.max_staged_bytes
-
-
-def _learner(engine: Engine, request: pb.WatchRequest) -> str | None:
-    """Returns the id of the watching learner or relay, or None for an observer."""
+def _learner(engine: Engine, request: Download) -> str | None:
+    """Returns the id of the calling learner or relay, or None for an observer."""
+    check_id(request.watcher_id, "watcher_id")
     if not request.HasField("incarnation"):
         return None
     require_sender(engine, request.watcher_id, incarnation_from(request.incarnation))
     return request.watcher_id
 
 
-def _check_run(engine: Engine, request: pb.WatchRequest) -> None:
+def _check_run(engine: Engine, request: pb.WatchRequest | pb.LendCutRequest) -> None:
     run_id = engine.deps.settings.run_id
     if request.run_id and request.run_id != run_id:
         raise DilocoError(

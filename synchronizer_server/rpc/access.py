@@ -25,6 +25,8 @@ MAX_BYTES: Final = 512 * 1024
 A decoded message may take 30 times its wire size in memory.
 """
 
+Download = pb.WatchRequest | pb.FetchRangeRequest | pb.OfferStripesRequest | pb.OpenStripeRequest
+
 LearnerIdOf = Callable[[Any], str | None]
 """Returns the learner id that a message claims, or None if it claims none."""
 
@@ -39,7 +41,6 @@ class Rule:
         learner_id_of: returns the learner that a message names; only that learner may send it.
             A relay names itself with its `relay_id`.
         relays: the roles that may pass on the messages of any learner.
-        stripe_roles: further roles that may call it, but only for the stripes of another stream.
         weight: the number of messages that a call counts as in the rate limit.
         is_light: whether a call with this request counts as only one message instead.
         max_bytes: size limit of its messages, other than chunks.
@@ -53,7 +54,6 @@ class Rule:
     viewer_prefix: str = ""
     learner_id_of: LearnerIdOf = lambda _: None
     relays: frozenset[Role] = frozenset()
-    stripe_roles: frozenset[Role] = frozenset()
     weight: float = 1.0
     is_light: Callable[[Any], bool] = lambda _: False
     max_bytes: int = MAX_BYTES
@@ -80,19 +80,14 @@ def _header(message: pb.PushRequest | buffers_pb2.OfferBuffersRequest) -> str | 
     return str(message.header.learner_id) if message.WhichOneof("kind") == "header" else None
 
 
-def _watcher(message: pb.WatchRequest) -> str | None:
+def _watcher(message: Download) -> str | None:
     """An observer, which has no incarnation, may take any name."""
     return str(message.watcher_id) if message.HasField("incarnation") else None
 
 
-def is_for_stripes(message: object) -> bool:
-    """Whether a request opens a stripe or asks for some. Neither reveals anything by itself."""
-    return isinstance(message, pb.WatchRequest) and bool(message.stripe or message.asks_for_stripes)
-
-
-def _is_frequent(message: pb.WatchRequest) -> bool:
-    """Every rank fetches a part of each update and tests its route. A reader fetches all ranges."""
-    return bool(message.range.stop or message.range.is_of_cut) or is_for_stripes(message)
+def _is_frequent(message: pb.FetchRangeRequest | pb.WatchRequest) -> bool:
+    """Every rank fetches a part of each update, and a reader fetches all ranges of a cut."""
+    return bool(message.range.stop or message.range.is_of_cut)
 
 
 def _site(message: pb.RelayRequest) -> str | None:
@@ -110,6 +105,8 @@ _READERS: Final = frozenset({Role.LEARNER, Role.VIEWER, Role.OPERATOR})
 OPERATORS: Final = frozenset({Role.OPERATOR})
 """The roles that may change a run. Every such call is logged."""
 
+_STRIPES: Final = Rule(roles=_READERS | _RELAYS | _SYNCHRONIZERS, learner_id_of=_watcher)
+
 RULES: Final[dict[str, Rule]] = {
     # It names every tensor of the model.
     _SYNCHRONIZER + "Join": Rule(
@@ -126,11 +123,19 @@ RULES: Final[dict[str, Rule]] = {
     _SYNCHRONIZER + "Watch": Rule(
         roles=_READERS | _RELAYS,
         learner_id_of=_watcher,
-        stripe_roles=_SYNCHRONIZERS,
         weight=HEAVY,
-        is_light=_is_frequent,
+        # Release 0.8.0 makes the three calls below through Watch.
+        is_light=lambda x: _is_frequent(x) or bool(x.stripe or x.asks_for_stripes),
         max_bytes=4 * MAX_BYTES,  # with a digest for every fragment
     ),
+    _SYNCHRONIZER + "FetchRange": Rule(
+        roles=_READERS | _RELAYS, learner_id_of=_watcher, weight=HEAVY, is_light=_is_frequent
+    ),
+    # A standby stripes its replication stream. Neither call reveals anything by itself.
+    _SYNCHRONIZER + "OfferStripes": _STRIPES,
+    _SYNCHRONIZER + "OpenStripe": _STRIPES,
+    _SYNCHRONIZER + "LendCut": Rule(roles=_READERS, weight=HEAVY, max_bytes=4 * MAX_BYTES),
+    _SYNCHRONIZER + "GetSeedProgress": Rule(roles=_READERS, weight=HEAVY),
     _SYNCHRONIZER + "Recover": Rule(roles=_LEARNERS, learner_id_of=_hello, is_bulk=True),
     _SYNCHRONIZER + "LeaseData": Rule(roles=_LEARNERS, learner_id_of=_field),
     _SYNCHRONIZER + "Leave": Rule(roles=_LEARNERS, learner_id_of=_field),
@@ -179,7 +184,8 @@ def _relayed(rule: Rule) -> Rule:
 
 
 SHARD_RULES: Final = RULES | {
-    _SYNCHRONIZER + name: _relayed(RULES[_SYNCHRONIZER + name]) for name in ("Push", "Watch")
+    _SYNCHRONIZER + name: _relayed(RULES[_SYNCHRONIZER + name])
+    for name in ("Push", "Watch", "FetchRange", "OfferStripes", "OpenStripe")
 }
 """The rules at a relay, and at a shard, where the leader also sends and fetches for learners."""
 

@@ -34,7 +34,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.buffers_pb2 import OfferBuffersRequest
 from decoupled_diloco.v1.probe_pb2 import ProbeRequest
 from decoupled_diloco.v1.shard_pb2 import WriteRequest
-from synchronizer_server.rpc.access import DENY_ALL, OPERATORS, PUBLIC, RULES, Rule, is_for_stripes
+from synchronizer_server.rpc.access import DENY_ALL, OPERATORS, PUBLIC, RULES, Rule
 from synchronizer_server.rpc.answers import Context, refuse
 from synchronizer_server.rpc.limits import HELLO_S, PeerLimits, Throttle
 from synchronizer_server.rpc.refusals import Refusals
@@ -84,15 +84,13 @@ class _Call:
     is_refused: bool = False
     writing_since: float = math.inf
 
-    def check_role(self, *, may_be_stripe: bool) -> None:
+    def check_role(self) -> None:
         """Refuses a caller whose role may not use this method.
 
         Raises:
             DilocoError: PERMISSION_DENIED.
         """
-        if self.peer is None or (may_be_stripe and self.peer.role in self.rule.stripe_roles):
-            return
-        if not self.rule.allows(self.peer):
+        if self.peer is not None and not self.rule.allows(self.peer):
             roles = " or ".join(sorted(self.rule.roles)) or "no role"
             if self.rule.viewer_prefix:
                 roles += f" (whose name begins with {self.rule.viewer_prefix!r})"
@@ -119,10 +117,9 @@ class _Call:
         """Refuses a message that names a learner other than its sender.
 
         Raises:
-            DilocoError: IDENTITY_MISMATCH; PERMISSION_DENIED if its sender may only open stripes.
+            DilocoError: IDENTITY_MISMATCH.
         """
         if self.peer is not None:
-            self.check_role(may_be_stripe=is_for_stripes(message))
             learner_id = self.rule.learner_id_of(message)
             if learner_id is not None and self.peer.role not in self.rule.relays:
                 require_learner(self.peer, learner_id)
@@ -243,7 +240,7 @@ class Guard(grpc.aio.ServerInterceptor):
             await self._hold_back(call, rule.weight)
             peer.check_time(self._now())
             self._check_still(call)
-            call.check_role(may_be_stripe=True)
+            call.check_role()
         except DilocoError as error:
             self._refusals.refused(method, error, name)
             await refuse(context, error)

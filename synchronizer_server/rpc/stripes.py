@@ -28,14 +28,15 @@ from decoupled_diloco.rpc.stripes import (
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.shard_pb2 import ReadRequest
-from synchronizer_server.compat.watch import RangeFetch, Stripe, Subscription
 from synchronizer_server.rpc.limits import HELLO_S
 from synchronizer_server.tasks import first_of
 
 T = TypeVar("T")
-MainRequest = Subscription | RangeFetch | pb.WatchRequest | pb.RecoverHello | ReadRequest
+MainRequest = pb.WatchRequest | pb.FetchRangeRequest | pb.RecoverHello | ReadRequest
 
-OFFER: Final = with_flags(pb.StripeOffer(max_connections=MAX_CONNECTIONS))
+OFFER: Final = pb.OfferStripesResponse(
+    stripe_offer=with_flags(pb.StripeOffer(max_connections=MAX_CONNECTIONS))
+)
 
 
 class Rendezvous(Generic[T]):
@@ -247,16 +248,22 @@ class StripedWatches(Rendezvous[WatchStripes]):
                     yield message
 
     async def serve(
-        self, watcher: str | None, stripe: Stripe
+        self, watcher: str | None, stripe: pb.OpenStripeRequest
     ) -> AsyncGenerator[pb.WatchResponse, None]:
-        """Yields the chunks of a stripe. Raises DilocoError NO_PROGRESS without a main stream."""
+        """Yields the chunks of a stripe.
+
+        Raises:
+            DilocoError: NO_PROGRESS without a main stream; MALFORMED for the number 0.
+        """
+        if not stripe.stripe:
+            raise malformed("stripes are numbered from 1")
         stripes = await self.find((watcher, stripe.transfer_id), HELLO_S)
         if stripes is None:
             raise DilocoError(
                 Reason.NO_PROGRESS,
                 f"the watch of this stripe was not opened within {HELLO_S:g} s; open both at once",
             )
-        async with aclosing(stripes.serve(stripe.number, pb.WatchResponse)) as messages:
+        async with aclosing(stripes.serve(stripe.stripe, pb.WatchResponse)) as messages:
             async for message in messages:
                 yield message
 

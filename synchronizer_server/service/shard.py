@@ -7,6 +7,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import NoReturn, Protocol
 
+from decoupled_diloco.compat import watch
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.stripes import STANDBY
 from decoupled_diloco.rpc.wire import malformed, version_from
@@ -14,7 +15,6 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
-from synchronizer_server.compat.watch import RangeFetch, Stripe, StripeQuery, decode_watch
 from synchronizer_server.fragments.fetches import messages_of
 from synchronizer_server.fragments.staging import most_pushes, read_header, stream_kind
 from synchronizer_server.fragments.updates import Update
@@ -23,7 +23,7 @@ from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.lanes import Lanes
 from synchronizer_server.rpc.limits import MAX_STRIPES, StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.rpc.stripes import OFFER, StripedWatches, WatchStripes
+from synchronizer_server.rpc.stripes import OFFER, StripedWatches
 from synchronizer_server.shards.inbox import Inbox
 from synchronizer_server.shards.ranges import Ranges
 from synchronizer_server.shards.session import Shard, not_connected
@@ -150,8 +150,30 @@ class RangeService(rpc.SynchronizerServiceServicer):
     async def Watch(
         self, request: pb.WatchRequest, context: Context
     ) -> AsyncIterator[pb.WatchResponse]:
+        """Serves a caller of release 0.8.0. Only the leader has watchers."""
+        if not request.HasField("fetch"):
+            await refuse(context, _not_leading())
+        async for message in answers(context, watch.serve(self, request, context)):
+            yield message
+
+    async def FetchRange(
+        self, request: pb.FetchRangeRequest, context: Context
+    ) -> AsyncIterator[pb.WatchResponse]:
         """Sends the range of an update."""
-        async for message in answers(context, self._fetch(request)):
+        async for message in answers(context, self._updates(request)):
+            yield message
+
+    async def OfferStripes(
+        self, request: pb.OfferStripesRequest, context: Context
+    ) -> pb.OfferStripesResponse:
+        """Says how many connections may share a transfer."""
+        return OFFER
+
+    async def OpenStripe(
+        self, request: pb.OpenStripeRequest, context: Context
+    ) -> AsyncIterator[pb.WatchResponse]:
+        """Serves one stripe."""
+        async for message in answers(context, self._stripe(request)):
             yield message
 
     async def Recover(
@@ -194,37 +216,25 @@ class RangeService(rpc.SynchronizerServiceServicer):
             self._holder.totals.bytes_up += header.encoding.payload_bytes
         return response
 
-    async def _fetch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
-        if not request.HasField("fetch"):
-            raise _not_leading()
-        watcher_id = request.watcher_id
-        match decode_watch(request, lends_cuts=False):
-            case StripeQuery():
-                yield pb.WatchResponse(stripe_offer=OFFER)
-            case Stripe() as stripe:
-                check_id(watcher_id, "watcher_id")
-                with self._limits.hold("fetch stripe", watcher_id, MAX_STRIPES):
-                    async with aclosing(self._fetches.serve(watcher_id, stripe)) as messages:
-                        async for message in messages:
-                            yield message
-            case RangeFetch() as fetch:
-                with self._fetches.sending(watcher_id, fetch) as stripes:
-                    async for message in self._updates(fetch, stripes):
-                        yield message
-            case _:
-                return  # A learner is testing its route.
-
-    async def _updates(
-        self, fetch: RangeFetch, stripes: WatchStripes
+    async def _stripe(
+        self, request: pb.OpenStripeRequest
     ) -> AsyncGenerator[pb.WatchResponse, None]:
-        async with aclosing(self._holder.updates(fetch.wanted)) as updates:
-            async for update in updates:
-                if update is None:
-                    yield pb.WatchResponse()
-                    continue
-                async for message in messages_of(update, fetch.max_chunk_bytes, stripes):
+        check_id(request.watcher_id, "watcher_id")
+        with self._limits.hold("fetch stripe", request.watcher_id, MAX_STRIPES):
+            async with aclosing(self._fetches.serve(request.watcher_id, request)) as messages:
+                async for message in messages:
                     yield message
-                self._holder.totals.bytes_down += len(update.payload)
+
+    async def _updates(self, fetch: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+        with self._fetches.sending(fetch.watcher_id, fetch) as stripes:
+            async with aclosing(self._holder.updates(fetch.range)) as updates:
+                async for update in updates:
+                    if update is None:
+                        yield pb.WatchResponse()
+                        continue
+                    async for message in messages_of(update, fetch.max_chunk_bytes, stripes):
+                        yield message
+                    self._holder.totals.bytes_down += len(update.payload)
 
     async def _elsewhere(self, request: object, context: Context) -> NoReturn:
         await refuse(context, _not_leading())
@@ -234,7 +244,7 @@ class RangeService(rpc.SynchronizerServiceServicer):
     ) -> AsyncIterator[NoReturn]:
         yield await self._elsewhere(request_iterator, context)
 
-    Join = LeaseData = Leave = _elsewhere
+    Join = LeaseData = Leave = LendCut = GetSeedProgress = _elsewhere
     Report = Relay = _stream_elsewhere
     # Only the name of the first argument differs, and gRPC passes it by position.
     OfferBuffers = _elsewhere  # type: ignore[assignment]

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
+from decoupled_diloco.compat import watch
 from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
+from synchronizer_server.leader import watching
 from synchronizer_server.leader.data_leases import lease_data
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.joining import JoinHandler
-from synchronizer_server.leader.watching import watch
 from synchronizer_server.rpc.answers import Context, answer, answers
 from synchronizer_server.service.buffers import fetch_buffers, offer_buffers
 from synchronizer_server.service.push import push
@@ -52,8 +53,42 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
         self, request: pb.WatchRequest, context: Context
     ) -> AsyncIterator[pb.WatchResponse]:
         """Serves one watcher."""
-        async for message in answers(context, watch(self._engine, request)):
+        if request.HasField("fetch"):
+            messages = watch.serve(self, request, context)
+        else:
+            messages = watching.watch(self._engine, request)
+        async for message in answers(context, messages):
             yield message
+
+    async def FetchRange(
+        self, request: pb.FetchRangeRequest, context: Context
+    ) -> AsyncIterator[pb.WatchResponse]:
+        """Sends the updates of a range or a part."""
+        async for message in answers(context, watching.fetch_range(self._engine, request)):
+            yield message
+
+    async def OfferStripes(
+        self, request: pb.OfferStripesRequest, context: Context
+    ) -> pb.OfferStripesResponse:
+        """Says how many connections may share a transfer."""
+        return await answer(context, watching.offer_stripes(self._engine, request))
+
+    async def OpenStripe(
+        self, request: pb.OpenStripeRequest, context: Context
+    ) -> AsyncIterator[pb.WatchResponse]:
+        """Serves one stripe."""
+        async for message in answers(context, watching.open_stripe(self._engine, request)):
+            yield message
+
+    async def LendCut(self, request: pb.LendCutRequest, context: Context) -> pb.LendCutResponse:
+        """Lends, renews or takes back a cut."""
+        return await answer(context, watching.lend_cut(self._engine, request))
+
+    async def GetSeedProgress(
+        self, request: pb.GetSeedProgressRequest, context: Context
+    ) -> pb.GetSeedProgressResponse:
+        """Says how far the upload of the first model is."""
+        return await answer(context, watching.get_seed_progress(self._engine))
 
     async def Leave(self, request: pb.LeaveRequest, context: Context) -> pb.LeaveResponse:
         """Removes a learner from the run."""

@@ -110,7 +110,7 @@ async def test_mutated_messages_to_shards_change_nothing_and_block_no_round(monk
     monkeypatch.setattr("synchronizer_server.shards.session._DESCRIPTION_S", 0.5)
     counts = await fuzz_shards(messages=600, seed=1)
     assert counts.rounds == counts.batches > 0
-    assert set(counts.messages) >= {"Control", "Push", "Read", "Watch", "Write"}
+    assert set(counts.messages) >= {"Control", "Push", "Read", "FetchRange", "Write"}
     assert {("Control", "OK"), ("Control", "MALFORMED")} <= set(counts.answers)
 
 

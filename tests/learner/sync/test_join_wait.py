@@ -54,9 +54,9 @@ def test_join_outlasts_its_timeout_only_while_new_parameters_arrive(is_new):
 def test_join_outlasts_its_timeout_only_while_the_seed_of_another_advances(num_advances):
     meter, synced, polls = ProgressMeter(), Future(), itertools.count(1)
 
-    async def watch(_request):
+    async def get_seed_progress(_request):
         progress = pb.SeedProgress(learner_id="b", mark=min(next(polls), num_advances))
-        yield pb.WatchResponse(seed_progress=progress)
+        return pb.GetSeedProgressResponse(seed_progress=progress)
 
     async def main():
         clock, layout = asyncio.get_running_loop().time, SimpleNamespace(num_fragments=4)
@@ -66,7 +66,7 @@ def test_join_outlasts_its_timeout_only_while_the_seed_of_another_advances(num_a
             ),
             identity=SimpleNamespace(learner_id="a"),
             runtime=SimpleNamespace(has_time=True, clock=clock, sleep=asyncio.sleep),
-            transport=SimpleNamespace(watch=watch),
+            transport=SimpleNamespace(get_seed_progress=get_seed_progress),
             routes=SimpleNamespace(num_chunks=0),
         )
         search = LeaderSearch("", name="a", transport=lambda: link.transport)

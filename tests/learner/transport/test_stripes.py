@@ -219,11 +219,7 @@ async def test_a_small_payload_is_sent_without_a_probe():
 
 @pytest.mark.asyncio
 async def test_a_synchronizer_that_offers_no_stripes_gets_none(monkeypatch):
-    def as_released(engine, request):
-        request.ClearField("asks_for_stripes")
-        return watching.watch(engine, request)
-
-    monkeypatch.setattr("synchronizer_server.service.synchronizer.watch", as_released)
+    monkeypatch.setattr(watching, "OFFER", pb.OfferStripesResponse())
     async with seeded(connections=8) as rig:
         rig.check_held(await rig.observer.catch_up())
         assert len(rig.links) == 2

@@ -142,8 +142,6 @@ class SimulatedLearner(Process):
 
     def check_watch(self, request: pb.WatchRequest) -> None:
         """Checks that the watcher dropped no fragment, as it does if an update does not fit."""
-        if request.HasField("fetch"):
-            return
         dropped = self.held.keys() - {held.fragment for held in request.held}
         assert not dropped, f"{self.name} got updates that do not fit fragments {dropped}"
 

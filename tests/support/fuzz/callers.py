@@ -17,7 +17,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.identity import Identity, Proof, Role, relay_id
-from synchronizer_server.rpc.access import RULES, is_for_stripes
+from synchronizer_server.rpc.access import RULES
 from tests.support.fuzz.calls import WENT, Answer, path_of
 from tests.support.fuzz.fleet import STRANGERS, World
 from tests.support.fuzz.mutate import decoded
@@ -116,9 +116,7 @@ def owed(caller: Caller, method: MethodDescriptor, messages: Sequence[bytes]) ->
         return None
     rule = RULES[path_of(method)]
     message = decoded(GetMessageClass(method.input_type), messages[0]) if messages else None
-    may_be_stripe = message is None or is_for_stripes(message)
-    is_stripe = may_be_stripe and caller.identity.role in rule.stripe_roles
-    if not (is_stripe or rule.allows(caller.identity)):
+    if not rule.allows(caller.identity):
         return Reason.PERMISSION_DENIED
     speaker = None if message is None else rule.learner_id_of(message)
     return None if speaker in {None, _id_of(caller.identity)} else Reason.IDENTITY_MISMATCH

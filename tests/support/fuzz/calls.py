@@ -25,7 +25,9 @@ process that gets no processor for a while gets none of them meanwhile."""
 LINGER_S: Final = 0.01
 """How long who watches, or waits for what others do, is listened to."""
 
-WAITING: Final = frozenset({"Watch", "Recover", "TakeSnapshot", "RollBackFragment", "FetchBuffers"})
+WAITING: Final = frozenset(
+    {"Watch", "OpenStripe", "Recover", "TakeSnapshot", "RollBackFragment", "FetchBuffers"}
+)
 """What has no end, or only one that others bring about."""
 
 OK: Final = "OK"

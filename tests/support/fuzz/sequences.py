@@ -181,10 +181,39 @@ class Sequences:
         )  # fmt: skip
         if self._rng.random() < 0.7:
             request.incarnation.CopyFrom(learner.incarnation)
-        request.fetches = self._rng.random() < 0.5
-        if self._look.updates and self._rng.random() < 0.2:
-            request.fetch.fragment, request.fetch.digest = self._rng.choice(self._look.updates)
+        request.fetches_ranges = self._rng.random() < 0.5
+        if self._rng.random() < 0.2:
+            request.fetch.SetInParent()
         return [request]
+
+    def _caller(self) -> dict[str, object]:
+        learner = self._stranger()
+        is_learner = self._rng.random() < 0.7
+        incarnation = learner.incarnation if is_learner else None
+        return {"watcher_id": learner.learner_id, "incarnation": incarnation}
+
+    def fetch_range(self) -> list[Message]:
+        wanted = pb.RangeRequest()
+        if held := self._held():
+            chosen = self._rng.choice(held)
+            wanted = pb.RangeRequest(fragment=chosen.fragment, result=chosen.version)
+        return [pb.FetchRangeRequest(range=wanted, **self._caller())]
+
+    def offer_stripes(self) -> list[Message]:
+        return [pb.OfferStripesRequest(**self._caller())]
+
+    def open_stripe(self) -> list[Message]:
+        return [pb.OpenStripeRequest(stripe=1, transfer_id=1, **self._caller())]
+
+    def lend_cut(self) -> list[Message]:
+        request = pb.LendCutRequest(
+            watcher_id="reader", reader_id=self._rng.randint(1, 2), held=self._held()[:1],
+            ends_cut=self._rng.random() < 0.5,
+        )  # fmt: skip
+        return [request]
+
+    def get_seed_progress(self) -> list[Message]:
+        return [pb.GetSeedProgressRequest(watcher_id=self._stranger().learner_id)]
 
     def recover(self) -> list[Message]:
         learner = self._stranger()
@@ -335,6 +364,11 @@ BUILDERS: Final[dict[str, Callable[[Sequences], list[Message]]]] = {
     "Report": Sequences.report,
     "Push": Sequences.push,
     "Watch": Sequences.watch,
+    "FetchRange": Sequences.fetch_range,
+    "OfferStripes": Sequences.offer_stripes,
+    "OpenStripe": Sequences.open_stripe,
+    "LendCut": Sequences.lend_cut,
+    "GetSeedProgress": Sequences.get_seed_progress,
     "Recover": Sequences.recover,
     "LeaseData": Sequences.lease_data,
     "Leave": Sequences.leave,

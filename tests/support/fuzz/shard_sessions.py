@@ -57,7 +57,10 @@ SHARE: Final = Share(0, 2)
 """Every fragment is below one slab, so this shard holds the even ones whole, and no odd one."""
 
 _TENSORS: Final = [TensorSpec(name=f"w{i}", shape=(4, 24), dtype="float32") for i in range(6)]
-_REDIRECTED: Final = sorted(set(SHARD_METHODS) - {"Control", "Read", "Write", "Push", "Watch"})
+_REDIRECTED: Final = sorted(
+    set(SHARD_METHODS)
+    - {"Control", "Read", "Write", "Push", "Watch", "FetchRange", "OfferStripes", "OpenStripe"}
+)
 _WITH_RESULT: Final = ("hello", "prepare", "load", "check")
 
 
@@ -172,7 +175,7 @@ class Script:
             yield Step("Read", [pb.ReadRequest(run_id=run_id, version=wanted, held=held)])
         for base in (None, older):
             part = SHARE.range_of(self._layout, 0)
-            yield Step("Watch", [range_request("a", 0, part.shard, base, newest)])
+            yield Step("FetchRange", [range_request("a", 0, part.shard, base, newest)])
         yield Step(self._redirected, [])
 
 
@@ -373,7 +376,7 @@ async def fuzz_session(target: Target, rng: random.Random, counts: Counts) -> No
             steps.insert(rng.randrange(len(steps)), step)
     # Most mutated commands end the session, so all calls before one are mutated more often.
     mutated = {rng.randrange(len(steps))}
-    mutated |= {i for i, x in enumerate(steps) if x.rpc in {"Read", "Watch"}}
+    mutated |= {i for i, x in enumerate(steps) if x.rpc in {"Read", "FetchRange"}}
     session = Session(target.channel, mutator, counts)
     try:
         await target.play(steps, session, mutated, mutates_squares=rng.random() < 0.05)

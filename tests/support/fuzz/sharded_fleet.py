@@ -106,8 +106,10 @@ class Strangers:
         await self._send("Push", self._channels[-1], first)
         for _ in range(CALLS_PER_STRANGER):
             index, part = rng.choice(list(enumerate(self._group.ranges(pull.fragment))))
-            rpc = rng.choice(("Push", "Push", "Watch", "Watch", "Control", "Read", "Write"))
-            is_relayed = rpc in {"Push", "Watch"} and rng.random() < 0.5
+            rpc = rng.choice(
+                ("Push", "Push", "FetchRange", "FetchRange", "Control", "Read", "Write")
+            )
+            is_relayed = rpc in {"Push", "FetchRange"} and rng.random() < 0.5
             valid = self._valid(rpc, header, index, part)
             await self._send(
                 rpc, self._channels[-1 if is_relayed else part.shard], mutator.sequence(valid)
@@ -128,7 +130,7 @@ class Strangers:
                     chunk_at(bytes(64), 0),
                     chunk_at(bytes(64), 32),
                 ]
-            case "Watch":
+            case "FetchRange":
                 return [range_request(whole.learner_id, fragment, part.shard, seed, version)]
             case "Read":
                 request = shard_pb2.ReadRequest(

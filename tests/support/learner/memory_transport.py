@@ -17,7 +17,8 @@ import grpc.aio
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import error_from_rpc
-from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
+from decoupled_diloco.v1 import admin_pb2, buffers_pb2
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from tests.simulation.harness.context import AbortedError, MemoryContext, Metadata
 
 T = TypeVar("T")
@@ -82,41 +83,53 @@ class InMemoryTransport:
         admin = self._admin
         return await self._unary(lambda context: admin.GetRun(request, context))
 
-    async def join(self, request: synchronizer_pb2.JoinRequest) -> synchronizer_pb2.JoinResponse:
+    async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
         """See ``Transport``."""
         return await self._unary(lambda context: self._service.Join(request, context))
 
     def report(
-        self, requests: AsyncIterator[synchronizer_pb2.ReportRequest]
-    ) -> AsyncGenerator[synchronizer_pb2.ReportResponse, None]:
+        self, requests: AsyncIterator[pb.ReportRequest]
+    ) -> AsyncGenerator[pb.ReportResponse, None]:
         """See ``Transport``."""
         return self._stream(lambda context: self._service.Report(requests, context), requests)
 
-    async def push(
-        self, requests: AsyncIterator[synchronizer_pb2.PushRequest]
-    ) -> synchronizer_pb2.PushResponse:
+    async def push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
         """See ``Transport``."""
         return await self._unary(lambda context: self._service.Push(requests, context), requests)
 
-    def watch(
-        self, request: synchronizer_pb2.WatchRequest
-    ) -> AsyncGenerator[synchronizer_pb2.WatchResponse, None]:
+    def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
         """See ``Transport``."""
         return self._stream(lambda context: self._service.Watch(request, context))
 
-    async def lease_data(
-        self, request: synchronizer_pb2.LeaseDataRequest
-    ) -> synchronizer_pb2.LeaseDataResponse:
+    def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+        """See ``Transport``."""
+        return self._stream(lambda context: self._service.FetchRange(request, context))
+
+    async def offer_stripes(self, request: pb.OfferStripesRequest) -> pb.OfferStripesResponse:
+        """See ``Transport``."""
+        return await self._unary(lambda context: self._service.OfferStripes(request, context))
+
+    async def lend_cut(self, request: pb.LendCutRequest) -> pb.LendCutResponse:
+        """See ``Transport``."""
+        return await self._unary(lambda context: self._service.LendCut(request, context))
+
+    async def get_seed_progress(
+        self, request: pb.GetSeedProgressRequest
+    ) -> pb.GetSeedProgressResponse:
+        """See ``Transport``."""
+        return await self._unary(lambda context: self._service.GetSeedProgress(request, context))
+
+    async def lease_data(self, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
         """See ``Transport``."""
         return await self._unary(lambda context: self._service.LeaseData(request, context))
 
     def recover(
-        self, requests: AsyncIterator[synchronizer_pb2.RecoverRequest]
-    ) -> AsyncGenerator[synchronizer_pb2.RecoverResponse, None]:
+        self, requests: AsyncIterator[pb.RecoverRequest]
+    ) -> AsyncGenerator[pb.RecoverResponse, None]:
         """See ``Transport``."""
         return self._stream(lambda context: self._service.Recover(requests, context), requests)
 
-    async def leave(self, request: synchronizer_pb2.LeaveRequest) -> synchronizer_pb2.LeaveResponse:
+    async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
         """See ``Transport``."""
         return await self._unary(lambda context: self._service.Leave(request, context))
 

@@ -267,11 +267,21 @@ class ScriptedSynchronizer(
     def seed(self, fragment: int, vector: torch.Tensor) -> None:
         self.published[fragment] = (Version(self.term, 0, digest(vector)), vector)
 
+    async def OfferStripes(self, request, context):
+        await self._check(context, "Watch", None)
+        return synchronizer_pb2.OfferStripesResponse()
+
+    async def LendCut(self, request, context):
+        await self._check(context, "Watch", None)
+        return synchronizer_pb2.LendCutResponse()  # as a leader without a model does
+
+    async def GetSeedProgress(self, request, context):
+        await self._check(context, "Watch", None)
+        return synchronizer_pb2.GetSeedProgressResponse()
+
     async def Watch(self, request, context):
         is_learner = request.HasField("incarnation")
         await self._check(context, "Watch", request.incarnation if is_learner else None)
-        if request.reader_id or request.asks_for_seed:
-            return  # as a leader without a model does
         if self.refuse_watch is not None:
             error, self.refuse_watch = self.refuse_watch, None
             await abort(context, error)

@@ -81,11 +81,20 @@ def test_only_operators_change_a_run_and_only_learners_train():
     changing.remove("/decoupled_diloco.v1.AdminService/RecordEvaluation")  # only the curves
     assert {frozenset(RULES[name].roles) for name in changing} == {frozenset({Role.OPERATOR})}
     for name, rule in RULES.items():
-        is_reading = name.endswith(("/Watch", "/FetchBuffers", "/GetRun", "/Probe"))
+        is_reading = any(x in name for x in ("Watch", "/Fetch", "/Get", "Stripe", "Cut", "/Probe"))
         if Role.LEARNER in rule.roles and not is_reading:
             sums = {Role.RELAY} if name.endswith("/Push") else set()
             assert rule.roles == {Role.LEARNER} | sums, name
     assert RULES["/decoupled_diloco.v1.ReplicationService/Replicate"].roles == {Role.SYNCHRONIZER}
+
+
+def test_a_synchronizer_gets_stripes_of_its_own_streams_and_no_parameters():
+    allowed = {
+        name.rpartition("/")[2]
+        for name, rule in RULES.items()
+        if "SynchronizerService" in name and Role.SYNCHRONIZER in rule.roles
+    }
+    assert allowed == {"OfferStripes", "OpenStripe"}
 
 
 def naming(method: MethodDescriptor, learner_id: str) -> list[Message]:

@@ -95,7 +95,7 @@ async def test_64_ranks_fetch_from_a_leader_at_once_without_delay(tmp_path, file
         fetch.range.stop = SLAB
 
         async def fetched(channel):
-            responses = SynchronizerServiceStub(channel).Watch(fetch)
+            responses = SynchronizerServiceStub(channel).FetchRange(fetch)
             return sum([len(x.chunk.data) async for x in responses])
 
         async with connections(replica.address, files("learner/a"), NUM_RANKS) as channels:
@@ -106,6 +106,8 @@ async def test_64_ranks_fetch_from_a_leader_at_once_without_delay(tmp_path, file
 @pytest.mark.parametrize(
     ("request_", "is_delayed"),
     [
+        (pb.FetchRangeRequest(range={"stop": SLAB}), False),
+        (pb.FetchRangeRequest(range={"shard": 1}), True),
         (pb.WatchRequest(range={"stop": SLAB}), False),
         (pb.WatchRequest(asks_for_stripes=True), False),
         (pb.WatchRequest(range={"shard": 1}), True),
@@ -118,7 +120,7 @@ async def test_only_the_calls_of_ranks_count_as_one_message(monkeypatch, request
         served.limits._clock = lambda: 0.0
         monkeypatch.setattr(served.refusals, "delayed", lambda *x: delays.append(x))
         for _ in range(int(per_s * BURST_S / HEAVY) + 1):
-            call = served.stub.Watch(request_)
+            call = getattr(served.stub, request_.DESCRIPTOR.name.removesuffix("Request"))(request_)
             reading = asyncio.ensure_future(call.read())
             await until(lambda x=reading: x.done() or delays)
             reading.cancel()

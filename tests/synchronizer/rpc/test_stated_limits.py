@@ -217,7 +217,8 @@ async def answer_to(channel, method, num_bytes):
 
 
 async def test_every_method_reads_a_message_of_its_stated_size():
-    larger = {"Watch": 2 * MIB} | dict.fromkeys(("Join", "Relay", "Replicate", "Control"), 4 * MIB)
+    larger = {"Watch": 2 * MIB, "LendCut": 2 * MIB}
+    larger |= dict.fromkeys(("Join", "Relay", "Replicate", "Control"), 4 * MIB)
     sizes = {
         method: (larger | {"Probe": KIB}).get(method.rpartition("/")[2], 512 * KIB)
         for method in RULES

@@ -153,7 +153,9 @@ async def test_mutated_calls_are_answered_or_refused_and_rounds_continue(tmp_pat
                     mutated = mutator.sequence(push)
                     codes.add((await exchange(channel, METHODS["Push"], mutated, ends=True)).code)
                     codes.add(
-                        (await exchange(channel, METHODS["Watch"], [mutator.message(fetch)])).code
+                        (
+                            await exchange(channel, METHODS["FetchRange"], [mutator.message(fetch)])
+                        ).code
                     )
                 codes.add((await exchange(channel, METHODS["Watch"], [b""])).code)
             rounds.inbox.settings = fleet.settings

@@ -9,7 +9,6 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1.types_pb2 import UpdateName
 from learner_client.published.served import download
 from learner_client.sync.routes import Routes
 from synchronizer_server.leader import cuts
@@ -49,9 +48,8 @@ async def exported(fleet, monkeypatch, before_fetch):
 
 
 async def ask(fleet, reader_id):
-    request = pb.WatchRequest(watcher_id="reader", fetch=UpdateName(), reader_id=reader_id)
-    (response,) = [x async for x in fleet.stub.Watch(request)]
-    return response.cut
+    request = pb.LendCutRequest(watcher_id="reader", reader_id=reader_id)
+    return (await fleet.stub.LendCut(request)).cut
 
 
 @pytest.mark.integration
