@@ -101,7 +101,6 @@ class Look:
         is_committing: whether the oldest round in flight needs no learner any more.
         pulling: the learners that each round waits for, by global step.
         pushes: global step of each push that is kept.
-        updates: fragment and digest of the newest updates, which can be fetched.
         held: resources held for callers, by kind.
         failure: its fatal error and any logged errors; empty if there are none.
     """
@@ -115,7 +114,6 @@ class Look:
     is_committing: bool
     pulling: dict[int, set[str]]
     pushes: list[int]
-    updates: list[tuple[int, bytes]]
     held: dict[str, int]
     failure: str
 
@@ -229,7 +227,6 @@ class Leader:
         assert not self._running.done(), self._failure()
         engine, state = self.engine, self.engine.core.state
         pulling = [x for x in state.rounds if x.state is RoundState.PULLING]
-        newest = [x.chain[-1] for x in engine.updates._histories if x.chain]
         undrained = [x for x in state.roster if x.state is not LearnerState.DRAINED]
         return Look(
             protected=self._protected(),
@@ -241,7 +238,6 @@ class Leader:
             is_committing=bool(state.rounds) and state.rounds[0].state in _COMMITTING,
             pulling={x.global_step: set(x.pending) for x in pulling},
             pushes=[x.key.global_step for x in engine.pending_pushes],
-            updates=[(x.fragment, x.digest()) for x in newest],
             held={
                 "silent streams": engine.limits.num_silent,
                 "recoveries": len(engine.recoveries._open),

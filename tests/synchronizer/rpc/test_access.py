@@ -102,7 +102,9 @@ def naming(method: MethodDescriptor, learner_id: str) -> list[Message]:
     made = []
     kind: Any = GetMessageClass(method.input_type)
     for field in method.input_type.fields:
-        if field.name in {"learner_id", "watcher_id"}:
+        # Without an incarnation, a watcher_id is any name of an observer.
+        is_watcher = field.name == "watcher_id" and "incarnation" in kind.DESCRIPTOR.fields_by_name
+        if field.name == "learner_id" or is_watcher:
             message = kind(**{field.name: learner_id})
             if "incarnation" in method.input_type.fields_by_name:
                 message.incarnation.number = 1
@@ -117,7 +119,7 @@ def naming(method: MethodDescriptor, learner_id: str) -> list[Message]:
 )
 def test_every_learner_id_is_checked_against_the_sender(name):
     messages = naming(METHODS[name], "somebody")
-    assert messages or name.endswith(("/GetRun", "/Probe"))
+    assert messages or name.endswith(("/GetRun", "/Probe", "/LendCut", "/GetSeedProgress"))
     assert all(RULES[name].learner_id_of(message) == "somebody" for message in messages)
 
 
