@@ -42,9 +42,8 @@ from learner_client.services.batches import Batches, LoopBatches
 from learner_client.services.ending import Ending
 from learner_client.services.hooks import StepHooks
 from learner_client.services.probe import LoopProbe
-from learner_client.services.schedule import GlobalSchedule
+from learner_client.services.schedule import GlobalSchedule, describe_short_steps
 from learner_client.services.script import Guess, Script, ScriptWarning
-from learner_client.services.step_length import describe_short_steps
 from learner_client.services.trainer_record import TrainerRecord
 from learner_client.services.watchdog import Watchdog
 from learner_client.session import CLOSE_S, ProcessState, Session, View

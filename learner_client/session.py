@@ -22,6 +22,7 @@ from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.saved_state import saved_state_from
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.core.connection import Event, State
+from learner_client.core.progress import Reminder
 from learner_client.core.reports import Signals
 from learner_client.data.leases.values import LeaseProgress
 from learner_client.model import pretrained
@@ -31,7 +32,6 @@ from learner_client.monitoring.status import LearnerStatus, not_joined, status_o
 from learner_client.options import LearnerOptions
 from learner_client.state.grants import Grant
 from learner_client.state.view import View, count_not_final, grant_of, is_finished, view_of
-from learner_client.step.waiting import PATIENCE_S, catch_up_patiently
 from learner_client.sync import join_wait
 from learner_client.sync.buffer_sync import Fetched
 from learner_client.sync.carrier import DividedModel
@@ -43,6 +43,8 @@ __all__ = ["CLOSE_S", "ProcessState", "Session", "View"]
 
 _LOG = logging.getLogger("learner_client.learner")
 CLOSE_S: Final = 5.0
+_PATIENCE_S: Final = 10.0
+"""A wait without a timeout ends after a period of this many seconds in which nothing arrived."""
 
 
 class Session:
@@ -190,7 +192,7 @@ class Session:
             raise UsageError(Reason.CONFIG_INVALID, f"num_tokens is {num_tokens}; at least 0")
         if self.exchange.connection.failure is not None:
             raise self.exchange.connection.failure
-        self.exchange.record_signals(signals)
+        self.exchange.signals = signals
         self.states.before_step()
         self._check_model()
         if has_diverged := self._components.divergence.needs_restore():
@@ -260,7 +262,7 @@ class Session:
                 "fragments, so this model is not the run's; `diloco export` writes that one",
             )
         self._boundary.write_published()
-        limit_s = PATIENCE_S if timeout_s is None else timeout_s
+        limit_s = _PATIENCE_S if timeout_s is None else timeout_s
         self._buffers.adopt(limit_s if self._task is None else 0.0, is_finished=self.view.finished)
 
     def _catch_up(self, until: Callable[[bool], bool], timeout_s: float | None) -> bool:
@@ -269,9 +271,17 @@ class Session:
             return self._boundary.catch_up(until, 0.0)  # No other thread could bring an update.
         if timeout_s is not None:
             return self._boundary.catch_up(until, timeout_s)
-        return catch_up_patiently(
-            self._components.name, self._boundary, self.exchange, until, lambda: worker.num_chunks
-        )
+        reminder = Reminder(time.monotonic)
+        while True:  # Without a timeout, it waits while the model is behind and chunks arrive.
+            num_chunks = worker.num_chunks
+            if self._boundary.catch_up(until, _PATIENCE_S):
+                return True
+            is_behind = count_not_final(self.exchange) or not self.exchange.is_caught_up
+            if worker.num_chunks == num_chunks or not is_behind:
+                return False
+            if reminder.is_due():
+                text = "%s: updates are still arriving; the model is at global step %d"
+                _LOG.info(text, self._components.name, self.exchange.core.global_step)
 
     # -- leave -------------------------------------------------------------------------------
 

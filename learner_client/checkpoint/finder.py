@@ -21,6 +21,7 @@ from decoupled_diloco.storage.run_identity import uid_at
 from decoupled_diloco.storage.snapshots import USED_SUFFIX, SnapshotName, line_of, part_name
 from decoupled_diloco.values.urls import Url
 from learner_client.checkpoint import locations
+from learner_client.checkpoint.compat import USED_IN_ANY_TERM
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.saved_state import ResumePoint, saved_state_from
 from learner_client.checkpoint.snapshots import SnapshotDirectory
@@ -30,9 +31,8 @@ from learner_client.checkpoint.training_state import (
     model_mismatch,
     read_label,
 )
-from learner_client.compat.checkpoints import USED_IN_ANY_TERM
 from learner_client.core.origin import Origin
-from learner_client.core.sources import EXACT, Source
+from learner_client.core.sources import EXACT, StateSource
 
 _LOG: Final = logging.getLogger("learner_client")
 _SUFFIX: Final = ".safetensors"
@@ -129,22 +129,22 @@ class Finder:
                 plain,
             )
 
-    def candidates(self, snapshots: SnapshotDirectory | None) -> dict[Source, Location]:
-        """Returns the files that may exist. For `Source.OTHER`, `read` searches beside the path."""
+    def candidates(self, snapshots: SnapshotDirectory | None) -> dict[StateSource, Location]:
+        """Returns the files that may exist. For ``OTHER``, `read` searches beside the path."""
         found = self._in_snapshot(snapshots)
         origin = self._origin
         if (given := self._given()) is not None and self._is_unused(given):
-            found[Source.GIVEN] = given
+            found[StateSource.GIVEN] = given
         elif isinstance(given, Url):
             _LOG.info("%s: %s is missing or has been used", self._learner_id, given)
         own = self.own_path(origin.run_uid)
         if own is not None and origin.run_uid:
-            found |= {Source.OWN: own, Source.OTHER: own}
+            found |= {StateSource.OWN: own, StateSource.OTHER: own}
         elif own is not None and not self._is_folder_taken:  # A new run has no subfolder yet.
-            found[Source.OWN] = own
+            found[StateSource.OWN] = own
         return found
 
-    def read(self, source: Source, path: Location) -> Found | None:
+    def read(self, source: StateSource, path: Location) -> Found | None:
         """Reads a candidate, or returns None if there is no such file.
 
         Raises:
@@ -152,7 +152,7 @@ class Finder:
         """
         run = self._run
         is_exact = source in EXACT
-        if source is Source.OTHER:
+        if source is StateSource.OTHER:
             if (newest := self._newest_beside(path)) is None:
                 return None
             path = newest
@@ -182,7 +182,7 @@ class Finder:
         self.locate(replace(self._run, origin=origin, fingerprint=None), may_retry=False)
         for path in self._in_snapshot(snapshots).values():
             with self.noting_failure():
-                return self.read(Source.EARLIER_SNAPSHOT, path)
+                return self.read(StateSource.EARLIER_SNAPSHOT, path)
         return None
 
     def use_up(self, given: Location) -> None:
@@ -212,7 +212,7 @@ class Finder:
             _LOG.warning("%s: the checkpoint is not used: %s", self._learner_id, failure)
             self.failures.append(failure)
 
-    def _in_snapshot(self, snapshots: SnapshotDirectory | None) -> dict[Source, Location]:
+    def _in_snapshot(self, snapshots: SnapshotDirectory | None) -> dict[StateSource, Location]:
         """Returns the learner's file in the snapshot that was restored last, and marks it."""
         if snapshots is None or not (name := self._origin.restored_snapshot):
             return {}
@@ -224,7 +224,9 @@ class Finder:
             is_parents = self._is_inherited(part) and uid_at(folder) != self._origin.run_uid
             if not is_parents and self._is_unused(part) and self._mark_used(part):
                 self._marked.add(restore)
-        return {Source.SNAPSHOT if restore in self._marked else Source.EARLIER_SNAPSHOT: part}
+        return {
+            StateSource.SNAPSHOT if restore in self._marked else StateSource.EARLIER_SNAPSHOT: part
+        }
 
     def _given(self) -> Location | None:
         """Returns the file that ``resume_from`` names, directly or by its snapshot."""

@@ -14,6 +14,11 @@ private    generators, data position, ``stateful`` objects  ``rng``, ``extra``  
 A file holds all four. A peer, or another learner's file, provides only the shareable part. Files
 and peers both read that part with `Registry._inner_tensors` and load it with `Registry._prepared`,
 so that neither can miss a piece of it.
+
+Only the training thread calls a registry's methods that read or write the state. At a start, it
+runs `restore` for a file or `take` for a peer, and `finish_restore` after the join. Both check the
+whole state before they write any of it. Between steps, `capture` and `outgoing` make host copies,
+which other threads write or send until `release` frees them.
 """
 
 from __future__ import annotations
@@ -31,6 +36,7 @@ from decoupled_diloco import machine
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.checkpoint import resharding
+from learner_client.checkpoint.compat import numbered_groups_in
 from learner_client.checkpoint.generators import capture_rng, check_rng, restore_rng
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import CopyNeed
@@ -47,7 +53,6 @@ from learner_client.checkpoint.training_state import (
     tensors_of,
 )
 from learner_client.checkpoint.transfer import Incoming, IncomingTensors, OutgoingTensors
-from learner_client.compat.checkpoints import numbered_groups_in
 from learner_client.data.position import DataPosition
 from learner_client.errors import some_of
 from learner_client.model.boxes import Box, whole_box
@@ -90,6 +95,7 @@ class Registry:
 
     Attributes:
         can_save: whether files can hold the states. Peers need only the optimizer.
+        is_partitioned: whether the optimizer divides the parameters among ranks.
         objects: the objects in ``stateful``, with the data position and the learning rates.
         copies: finds the copies of the weights, which a checkpoint holds too.
         saved_copies: the published copies of a checkpoint, from `restore` until `finish_restore`.
@@ -112,7 +118,7 @@ class Registry:
         self._optimizer = inner_state if isinstance(inner_state, OptimizerState) else None
         optimizers = () if self._optimizer is None else self._optimizer.optimizers
         self._optimizers = [x for each in optimizers for x in layers_of(each) if not wrapped_by(x)]
-        self._is_partitioned = self._optimizer is not None and self._optimizer.is_partitioned
+        self.is_partitioned = self._optimizer is not None and self._optimizer.is_partitioned
         self._groups = GroupValues((), dict) if self._optimizer is None else self._optimizer.groups
         self.copies = WeightCopies(optimizers, weight_copies)
         self.objects = StatefulObjects(stateful or {}, position, self._optimizers, self._devices)
@@ -232,8 +238,7 @@ class Registry:
     def outgoing(self, donate: pb.Donate) -> OutgoingTensors:
         """Copies the optimizer's state for a peer. Call it on the training thread."""
         self.release()
-        inner = self._inner_tensors()
-        return OutgoingTensors(inner if self._plain_optimizer is None else copied(inner))
+        return OutgoingTensors(self.copy_inner(self._inner_tensors()))
 
     def incoming(self, header: pb.RecoverHeader, max_bytes: int, errand: Errand) -> Incoming:
         """Returns the receiver for a donor's header. Raises as `IncomingTensors`.
@@ -245,7 +250,7 @@ class Registry:
     def take(self, received: NotedTensors) -> None:
         """Restores what `incoming` has received, whole or not at all. Raises ``DilocoError``."""
         shapes = {key: x.shape for key, x in received.items()}
-        self._check_not_empty(shapes)
+        self.check_not_empty(shapes)
         state = noted({key: received[key] for key in resharding.select(shapes, {})}, received.notes)
         state.is_disposable = True
         received.clear()
@@ -253,13 +258,18 @@ class Registry:
 
     # -- shared with an island's ranks -----------------------------------------------------
 
+    def copy_inner(self, tensors: Tensors) -> Tensors:
+        """Copies live optimizer state to the host. A script's own ``capture`` has done so."""
+        return tensors if self._plain_optimizer is None else copied(tensors)
+
     def _devices(self) -> DeviceOrder:
         return DeviceOrder(self._model.parameters())
 
     def _box_of(self, _name: str, tensor: torch.Tensor) -> Box:
         return whole_box(tensor.shape)
 
-    def _check_not_empty(self, keys: Collection[str]) -> None:
+    def check_not_empty(self, keys: Collection[str]) -> None:
+        """Raises ``LAYOUT_MISMATCH`` if a peer's state has no keys, although it should."""
         if not keys and self._optimizer is not None and self._optimizer.is_stateful():
             raise DilocoError(
                 Reason.LAYOUT_MISMATCH,
@@ -417,7 +427,7 @@ class Registry:
             if isinstance(tensor, nn.Parameter):
                 shards[name] = TensorShard(stored, shape, boxes[name])
         size = self._world_size
-        inner = reader.inner(shards, world_size=size, is_partitioned=self._is_partitioned)
+        inner = reader.inner(shards, world_size=size, is_partitioned=self.is_partitioned)
         restore_inner = self._prepared(inner)
         has_groups = GROUPS in inner.notes
         own = reader.file()

@@ -1,4 +1,9 @@
-"""Saves and restores a training loop's other objects, such as a scaler or a loader."""
+"""Saves and restores a training loop's other objects, such as a scaler or a loader.
+
+`StatefulObjects.capture` runs with every checkpoint. A restore has two phases. Tensors that are
+shaped like the model, such as averaged weights, are written with it, because an island reshards
+them. `StatefulObjects.restore` loads the rest after the join, before the schedulers first move.
+"""
 
 from __future__ import annotations
 

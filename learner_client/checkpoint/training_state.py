@@ -26,11 +26,11 @@ from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.files import storage_errors, write_atomically
 from decoupled_diloco.values.urls import Url, path_or_url
 from learner_client.checkpoint import locations
+from learner_client.checkpoint.compat import upgrade_tensors
 from learner_client.checkpoint.files import write_slices
 from learner_client.checkpoint.generators import capture_rng, check_rng, restore_rng
 from learner_client.checkpoint.outline import Tensors, json_from
 from learner_client.checkpoint.saved_state import check_saved_state
-from learner_client.compat.checkpoints import upgrade_tensors
 from learner_client.core.origin import Origin
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io

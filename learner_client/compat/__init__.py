@@ -1,4 +1,5 @@
 """Converts what earlier releases stored into today's form, once, when it is read.
 
-Conversions that need the live model or optimizer lie in ``model.compat``.
+``checkpoint.compat`` reads checkpoint files, and ``model.compat`` has the conversions that need the
+live optimizer.
 """

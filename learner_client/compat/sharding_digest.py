@@ -1,7 +1,6 @@
 """The digest by which two islands find out that they are sharded alike.
 
-Release 0.4.0 hashed the ``repr`` of its own objects. A donor and a recipient may be of different
-releases, so this module writes the same text.
+A donor and a recipient may be of different releases, so this hashes the text that 0.8.0 does.
 """
 
 from __future__ import annotations

@@ -25,8 +25,7 @@ class ScriptSettings(ClientSettings):
     def frozen_mode(self, learner_id: str | None) -> str | None:
         """Returns the default of ``frozen_weights``, given the script's ``learner_id`` argument.
 
-        A script that passes an id may also run on release 0.1.0, which cannot join a run that
-        shares frozen weights. Such a script therefore shares them only when it asks to.
+        A script that passes an id shares frozen weights only when it asks to.
         """
         return self.frozen_weights or ("auto" if learner_id is None else None)
 

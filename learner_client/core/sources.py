@@ -9,7 +9,7 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 
-class Source(Enum):
+class StateSource(Enum):
     """Where the state may come from. The value describes it in a log."""
 
     DECLARED = "the script, which restores it by itself"
@@ -29,12 +29,12 @@ class Source(Enum):
             return "snapshot"
         if self in CHECKPOINTS:
             return "checkpoint"
-        return "script" if self is Source.DECLARED else self.name.lower()
+        return "script" if self is StateSource.DECLARED else self.name.lower()
 
 
-EXACT: Final = (Source.GIVEN, Source.SNAPSHOT)
+EXACT: Final = (StateSource.GIVEN, StateSource.SNAPSHOT)
 """The files from which a learner continues exactly, with its data leases. The better is first."""
-CHECKPOINTS: Final = (Source.OWN, Source.EARLIER_SNAPSHOT, Source.OTHER)
+CHECKPOINTS: Final = (StateSource.OWN, StateSource.EARLIER_SNAPSHOT, StateSource.OTHER)
 """The files that may be older than the fleet's current state. The best is first."""
 
 RECENT_SYNCS: Final = 5
@@ -85,7 +85,7 @@ class Offer:
         may_be_discarded: whether it may hold rounds that a restore of the run has undone.
     """
 
-    source: Source
+    source: StateSource
     num_steps: float = math.inf
     num_global_steps: float = math.inf
     age_syncs: float = math.inf
@@ -96,7 +96,7 @@ class Offer:
 class Choice(NamedTuple):
     """The best source, and why it is the best."""
 
-    source: Source
+    source: StateSource
     reason: str
 
     def __str__(self) -> str:
@@ -112,36 +112,42 @@ def best_source(offers: Iterable[Offer], recover: str) -> Choice:
     """
     found = {offer.source: offer for offer in offers}
     if recover == "params":
-        found = {k: x for k, x in found.items() if k not in (Source.OWN, Source.OTHER, Source.PEER)}
-    if Source.DECLARED in found:
-        return Choice(Source.DECLARED, "it has called load_state_dict or assume_restored")
+        found = {
+            k: x
+            for k, x in found.items()
+            if k not in (StateSource.OWN, StateSource.OTHER, StateSource.PEER)
+        }
+    if StateSource.DECLARED in found:
+        return Choice(StateSource.DECLARED, "it has called load_state_dict or assume_restored")
     if exact := next((source for source in EXACT if source in found), None):
         return Choice(exact, "the run continues from there")
-    script = found.get(Source.SCRIPT)
-    peer = found.get(Source.PEER)
+    script = found.get(StateSource.SCRIPT)
+    peer = found.get(StateSource.PEER)
     files = [found[source] for source in CHECKPOINTS if source in found]
     if script is not None:
         files = [x for x in files if _beats_script(x, script)]
     if files:
         return _checkpoint_or_peer(files[0], peer, recover)
     if peer is not None:
-        return Choice(Source.PEER, "no checkpoint is used")
+        return Choice(StateSource.PEER, "no checkpoint is used")
     if script is not None:
-        return Choice(Source.SCRIPT, "no checkpoint has more steps, and no peer gave its state")
+        return Choice(
+            StateSource.SCRIPT, "no checkpoint has more steps, and no peer gave its state"
+        )
     why = "recover is params" if recover == "params" else "no checkpoint or peer has a state"
-    return Choice(Source.FRESH, why)
+    return Choice(StateSource.FRESH, why)
 
 
 def _beats_script(file: Offer, script: Offer) -> bool:
-    if file.source is Source.OWN and script.may_be_discarded:
+    if file.source is StateSource.OWN and script.may_be_discarded:
         return True  # Unlike a trainer's, the learner's own checkpoint is checked for that.
-    return file.source is not Source.OTHER and file.num_steps > script.num_steps
+    return file.source is not StateSource.OTHER and file.num_steps > script.num_steps
 
 
 def _checkpoint_or_peer(file: Offer, peer: Offer | None, recover: str) -> Choice:
-    if file.source is not Source.OTHER and recover != "peer":
+    if file.source is not StateSource.OTHER and recover != "peer":
         return Choice(file.source, f"recover is {recover}")
-    if file.source is not Source.OTHER and file.age_syncs < RECENT_SYNCS:
+    if file.source is not StateSource.OTHER and file.age_syncs < RECENT_SYNCS:
         return Choice(file.source, f"that is less than {RECENT_SYNCS} syncs old")
     if peer is None:
         return Choice(file.source, "no peer gave its state")
@@ -150,10 +156,14 @@ def _checkpoint_or_peer(file: Offer, peer: Offer | None, recover: str) -> Choice
         return Choice(file.source, "that was trained over more global steps than the peer's state")
     seconds, num_syncs = peer.wait
     is_long = seconds > _LONG_S and num_syncs > _LONG_SYNCS
-    if file.source is not Source.OTHER and is_long and file.age_syncs <= _AGE_PER_WAIT * num_syncs:
+    if (
+        file.source is not StateSource.OTHER
+        and is_long
+        and file.age_syncs <= _AGE_PER_WAIT * num_syncs
+    ):
         return Choice(
             file.source,
             f"that is {file.age_syncs:.1f} syncs old, and a peer's state would "
             f"take {num_syncs:.1f} more to arrive",
         )
-    return Choice(Source.PEER, f"its state is newer than {file.source.value}")
+    return Choice(StateSource.PEER, f"its state is newer than {file.source.value}")

@@ -253,7 +253,9 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         frozen = sorted(set.intersection(*(set(x.frozen) for x in replies)))
         encodings = _order_like(parts, (x.encodings for x in replies))
         if payloads is None:
-            returned = _order_like(parts, (x.payloads for x in replies))
+            returned = _order_like(
+                parts, ([bulk.data for bulk in reply.payloads] for reply in replies)
+            )
             return _join_parts(fragment, wanted, parts, encodings, returned)._replace(frozen=frozen)
         by_shard: dict[int, list[types_pb2.Encoding]] = {}
         for part, encoding in zip(parts, encodings, strict=True):
@@ -316,7 +318,8 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
 
         The argument keeps the handle alive, even if the push is cancelled while this job runs.
         """
-        return self._calls.run(self._shares.read_payloads, self._held.number(payloads))
+        replies = self._calls.run(self._shares.read_payloads, self._held.number(payloads))
+        return [[bulk.data for bulk in reply] for reply in replies]
 
     # -- updates ---------------------------------------------------------------------------
 
@@ -444,7 +447,9 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         hashed = hashlib.sha256()
         number = self._held.number(published)
         for part in self._mover.parts(fragment):
-            hashed.update(self._calls.run(self._shares.read_range, number, part.rank)[part.rank])
+            hashed.update(
+                self._calls.run(self._shares.read_range, number, part.rank)[part.rank].data
+            )
         return hashed.digest()
 
 

@@ -1,4 +1,9 @@
-"""A model that is spread over ranks in any parallelism, as rank 0's learner sees it."""
+"""A model that is spread over ranks in any parallelism, as rank 0's learner sees it.
+
+Every rank builds the same objects here, in the same order. `WholeModel` learns which rank holds
+which box, `FragmentExchange` moves boxes between the model and the ranks' ranges, and `Shares`
+computes on those ranges. Rank 0 directs them through `FragmentMover` and `IslandCarrier`.
+"""
 
 from __future__ import annotations
 

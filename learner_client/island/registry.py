@@ -1,28 +1,36 @@
-"""Saves, restores and transfers the training state of all ranks of an island.
+"""Saves and restores the checkpoints of an island. `peer_state` serves its peers.
 
-Rank 0's learner calls the public methods. Each sends an order, which makes all training threads run
-the same private method, so the private methods may use collectives. Whatever can fail on one rank
-runs in `_on_each`, so that all ranks raise together and none is left waiting. The `rpc` package
-explains the methods of ``ranks``.
+Rank 0's learner calls the methods of `Registry`, on its training thread. Each sends an *order*, so
+that all training threads run the same private method, which may therefore use collectives. Work
+that can fail on one rank runs in `on_each`, so that all ranks raise and none is left waiting.
 
-Each rank copies and writes only its own state. Rank 0's file has an index of which rank saved which
-box of each tensor, so an island of another size can load it. A peer gets whole tensors instead, as
-one stream of bytes. ``calls.held`` keeps such a stream under a ``number``, and ``released`` lists
-the values there that may be freed.
+Saving a checkpoint:
 
-A state's *notes* are its JSON metadata. *Merged* parameters are the ones that the run synchronizes.
+1. `capture` orders `_save`. Each rank copies its own shards to the host, unless an equal replica on
+   its machine does. The ranks share an index of which rank has which box of each tensor.
+2. Training goes on. Each other rank writes its file on the thread of ``_pool``.
+3. Rank 0's `PeriodicWriter` writes the main file, with the index. It commits that file only after
+   the other ranks have reported theirs, so the index never names a missing file.
+
+Restoring one, which an island of any size may have written:
+
+1. Rank 0 has read the main file. `restore` orders `_load`, and broadcasts the index.
+2. Each rank reads and checks the boxes that it holds. Meanwhile, the threads of ``_pool`` tell
+   rank 0 of the progress, so that its join does not time out.
+3. Only if all ranks have succeeded, all write their model and optimizer.
+
+The thread of ``_pool`` uses its own process group, ``_background_ranks``, and touches only copies.
+*Merged* parameters are the ones that the run synchronizes.
 """
 
 from __future__ import annotations
 
 import contextlib
 import contextvars
-import functools
 import secrets
 import socket
 import threading
-import zlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
@@ -34,7 +42,6 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.threads import thread_pool
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.urls import path_or_url
-from learner_client.checkpoint import resharding
 from learner_client.checkpoint.checksums import digest_of_values, digests_of
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import CopyNeed
@@ -48,26 +55,20 @@ from learner_client.checkpoint.rank_files import (
     remove_leftovers,
 )
 from learner_client.checkpoint.registry import Errand, Extent, Registry
-from learner_client.checkpoint.resharding import Kind, Shape, TensorShard, Whole
+from learner_client.checkpoint.resharding import Kind
 from learner_client.checkpoint.training_state import COPY_MARK, INDEX, OBJECT_MARK, TrainingState
 from learner_client.checkpoint.transfer import Incoming, OutgoingTensors
-from learner_client.compat.sharding_digest import digest_sharding
 from learner_client.core.progress import ProgressMeter, note_progress
-from learner_client.core.rank_table import RankTable
-from learner_client.island.byte_streams import ByteStream, SpreadTensor
 from learner_client.island.parameters import IslandParameters
+from learner_client.island.peer_state import PeerState
 from learner_client.island.rpc.calls import Calls
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.saved_copies import CopyNumbers, IslandCopies
-from learner_client.island.state_kinds import StateKinds, whole_key
-from learner_client.island.state_transfer import StateTransfers
-from learner_client.model.boxes import Box, shape_of, volume
-from learner_client.model.group_values import GROUPS, rename_parameters
+from learner_client.island.state_kinds import StateKinds
+from learner_client.model.boxes import Box
 from learner_client.model.handles import Published
-from learner_client.model.inner_state import copied, parameter_of
 from learner_client.model.placed import PlacedModel
-from learner_client.model.safetensors_io import NotedTensors, Spec, notes_of
-from learner_client.model.sharding import Holders, Sharding, sharding_of
+from learner_client.model.safetensors_io import NotedTensors, notes_of
 from learner_client.model.views import box_of
 
 T = TypeVar("T")
@@ -94,16 +95,12 @@ class IslandRegistry(Registry):
         # One thread, so that the ranks use `_background_ranks` in the same order.
         self._pool = thread_pool(1, "island-checkpoint")
         self._calls = calls
-        self._transfers = StateTransfers(calls, parameters.carrier)
+        self._peers = PeerState(ranks, calls, parameters, self)
         self.saved_copies: IslandCopies = parameters.saved_copies
         self._whole_model = model = parameters.model
-        self._own_shards = {
-            k: TensorShard(*self._whole_name_and_shape(k), box) for k, box in model.boxes.items()
-        }
         self._always_merged = {x.name for x in model.tensors}
         self._exchange = parameters.exchange
         ranks.orders.add(self._measure, self._save, self._follow_load, self._repair)
-        ranks.orders.add(self._copy_for_peer, self._follow_allocate, self._restore_from_peer)
 
     def close(self) -> None:
         """Waits until this rank's files are written."""
@@ -152,36 +149,20 @@ class IslandRegistry(Registry):
 
     @property
     def max_lanes(self) -> int:
-        """The number of ranks that can receive a peer's state themselves; 0 if only rank 0 can."""
-        return self._transfers.max_lanes
+        """See `PeerState`."""
+        return self._peers.max_lanes
 
     def outgoing(self, donate: pb.Donate) -> OutgoingTensors:
-        """Has the ranks copy the optimizer's state for a peer, and returns its sender."""
-        held = self._calls.held
-        # This object stays empty. The ranks keep their copies for as long as it exists.
-        handle = held.add(NotedTensors())
-        handle.notes = self._ranks.run(
-            self._copy_for_peer, held.number(handle), held.take_released()
-        )
-        return self._transfers.outgoing(handle, donate)
+        """See `PeerState`."""
+        return self._peers.outgoing(donate)
 
     def incoming(self, header: pb.RecoverHeader, max_bytes: int, errand: Errand) -> Incoming:
-        """Returns the receiver of a peer's state. The ranks allocate once its shapes are known."""
-
-        def expect(specs: Sequence[Spec], handle: NotedTensors) -> None:
-            self._check_not_empty([name for name, _, _ in specs])
-            rows = [(key, shape, _name_of(dtype)) for key, shape, dtype in specs]
-            number = self._calls.held.number(self._calls.held.add(handle))
-            with self._ranks.order(self._follow_allocate, number):
-                self._allocate_for_peer(number, header=(rows, handle.notes))
-
-        return self._transfers.incoming(
-            header, max_bytes, lambda specs, handle: errand(lambda: expect(specs, handle))
-        )
+        """See `PeerState`."""
+        return self._peers.incoming(header, max_bytes, errand)
 
     def take(self, received: NotedTensors) -> None:
-        """Has all ranks load the state that `incoming` has received, whole or not at all."""
-        self._ranks.run(self._restore_from_peer, self._calls.held.number(received))
+        """See `PeerState`."""
+        self._peers.take(received)
 
     def repair(self) -> None:
         """Has all ranks reset the parts of their optimizer's state that are not finite."""
@@ -200,7 +181,7 @@ class IslandRegistry(Registry):
         """Returns, by rank, the bytes that `_save` would copy and the memory limits that apply."""
         sizes = self._copied_sizes(self._always_merged.union(frozen))
         signature = digest_of_values(
-            socket.gethostname(), sorted(self._own_shards.items()), sorted(sizes.items())
+            socket.gethostname(), sorted(self._whole_model.boxes.items()), sorted(sizes.items())
         )
         rows = self._ranks.share((signature, sum(sizes.values()), machine.memory_groups()))
         signatures = [x for x, _, _ in rows]
@@ -228,14 +209,14 @@ class IslandRegistry(Registry):
         All ranks but rank 0 write their files in a thread, and delete their older files, except the
         files of the checkpoint ``keep``.
         """
-        self._free(released)
+        self.free(released)
         object_weights, extra = self.objects.capture()
-        changed_frozen, _ = self._ranks.share_distinct(sorted(self._on_each(self._changed_frozen)))
+        changed_frozen, _ = self._ranks.share_distinct(sorted(self.on_each(self._changed_frozen)))
         # Frozen parameters are saved too if the script has changed them on any rank.
         merged = self._always_merged.union(frozen, *changed_frozen)
-        live = self._on_each(lambda: self._tensors(merged) | object_weights)
-        boxes = self._on_each(lambda: self._boxes(live))
-        inner, kinds = self._describe_inner()
+        live = self.on_each(lambda: self._tensors(merged) | object_weights)
+        boxes = self.on_each(lambda: self._boxes(live))
+        inner, kinds = self.describe_inner()
         buffers = {k: x for k, x in live.items() if _is_buffer(k, x)}
         all_weights = [x for name, x in live.items() if name not in buffers]
         saving_rank = self._first_equal_rank((boxes, kinds, notes_of(inner)), all_weights)
@@ -243,12 +224,12 @@ class IslandRegistry(Registry):
             live = buffers  # Buffers, such as BatchNorm's statistics, differ even between replicas.
             inner = {}
             kinds = {}
-        state = self._on_each(lambda: self._copy(live, inner, extra))
+        state = self.on_each(lambda: self._copy(live, inner, extra))
         state = replace(state, learner=self.saved_copies.own_ranges(published))
         index = Index(
             token=checkpoint_id,
             sources=self._ranks.share(saving_rank),
-            is_partitioned=self._is_partitioned,
+            is_partitioned=self.is_partitioned,
             boxes=self._ranks.share_table({name: boxes[name] for name in live}).to_json(),
             kinds=self._ranks.share_table(kinds).to_json(),
         )
@@ -271,7 +252,7 @@ class IslandRegistry(Registry):
         """
         signature = digest_of_values(socket.gethostname(), description)
         has_twin = self._ranks.share(signature).count(signature) > 1
-        weight_digests = self._on_each(lambda: digests_of(weights if has_twin else []))
+        weight_digests = self.on_each(lambda: digests_of(weights if has_twin else []))
         signature = digest_of_values(signature, weight_digests)
         return self._ranks.share(signature).index(signature)
 
@@ -296,8 +277,8 @@ class IslandRegistry(Registry):
             # The script's own sharding, such as ZeRO 3, may have gathered copies to drop.
             self._model.before_write(self._model.blocks)
         # All ranks validate first, so that either all restore or none does.
-        restore = self._on_each(read)
-        self._on_each(restore)
+        restore = self.on_each(read)
+        self.on_each(restore)
         if extent != "published":
             # A rank may hold copies of weights that another rank trains and has just restored.
             self._exchange.refresh()
@@ -327,147 +308,10 @@ class IslandRegistry(Registry):
             done.set()
             sharing.result()
 
-    # -- on every rank: peers --------------------------------------------------------------
-
-    def _copy_for_peer(self, number: int, released: list[int]) -> dict[str, Any]:
-        """Copies this rank's part of the optimizer's state, and returns the metadata for the peer.
-
-        Replicas share the copying, so each element is copied on only one rank.
-        """
-        with self._calls.in_order():
-            self._free(released)
-            inner, kinds = self._describe_inner()
-            boxes = self._ranks.share_table(self._whole_model.boxes)
-            whole_tensors = resharding.combine(
-                boxes, self._ranks.share_table(kinds), self._whole_name_and_shape
-            )
-            assigned = _pick_one_per_box(whole_tensors)
-            own = {
-                key: inner[key]
-                for whole in assigned.values()
-                for key in whole.holders.boxes_of(self._rank)
-            }
-            # A plain optimizer's tensors are live. A script's own ``capture`` has copied already.
-            state = self._on_each(lambda: own if self._plain_optimizer is None else copied(own))
-            # Wide dtypes come first, so that every tensor is aligned in the stream.
-            order = sorted(assigned, key=lambda key: -getattr(torch, assigned[key].dtype).itemsize)
-            self._hold_as_stream(number, {key: assigned[key] for key in order}, state)
-        notes = self._share_notes(notes_of(inner))
-        holders = _partial_holders(whole_tensors, boxes)
-        # If the state differs by rank, the peer must check that it is sharded like this island.
-        needs_layout = self._ranks.is_root and (holders or resharding.has_own_state(whole_tensors))
-        layout = self._sharding_digest if needs_layout else ""
-        return notes | {"layout": layout, "holders": holders}
-
-    def _share_notes(self, own: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns the notes of all ranks, with the names of the whole model. A collective."""
-        model = self._whole_model
-        notes = dict(own)
-        notes["forms"] = {whole_key(model, k): x for k, x in own.get("forms", {}).items()}
-        if GROUPS in own:
-            notes[GROUPS] = rename_parameters(own[GROUPS], lambda name: [model.name_of(name)])
-        distinct, index_by_rank = self._ranks.share_distinct(notes)
-        for index, each in enumerate(distinct):
-            for group in each.get(GROUPS, ()):
-                group["ranks"] = [rank for rank, x in enumerate(index_by_rank) if x == index]
-        return resharding.merged_notes(distinct)
-
-    def _follow_allocate(self, number: int) -> None:
-        """Runs `_allocate_for_peer` on the other ranks, to which rank 0 broadcasts the header."""
-        self._allocate_for_peer(number, header=None)
-
-    def _allocate_for_peer(self, number: int, header: tuple[Any, Any] | None) -> None:
-        """Allocates this rank's part of a peer's state, whose tensors and notes rank 0 knows."""
-        specs, notes = self._ranks.broadcast(header)
-        kinds = {key: (tuple(shape), dtype) for key, shape, dtype in specs}
-
-        def select() -> dict[str, tuple[str, Box]]:
-            """Returns the peer's key and the box to load from it, for each of this rank's keys."""
-            # State that differs by rank fits only an island that is sharded like the donor.
-            is_sharded_alike = notes.get("layout") and notes["layout"] == self._sharding_digest
-            matching_donor_rank = self._rank if is_sharded_alike else None
-            shapes = {key: shape for key, shape, _ in specs}
-            if is_sharded_alike:
-                # A tensor that only some of the donor's ranks had goes to the same ranks here.
-                holders = notes["holders"]
-                shapes = {
-                    key: shape
-                    for key, shape in shapes.items()
-                    if key not in holders or self._rank in holders[key]
-                }
-            optimized_names = (
-                self._own_shards if self._optimizer is None else self._optimizer.local_names()
-            )
-            shards = {name: x for name, x in self._own_shards.items() if name in optimized_names}
-            # State for the model's other parameters is no error, because other ranks load it.
-            return resharding.select(
-                shapes, shards, elsewhere=self._whole_model.specs, rank=matching_donor_rank
-            )
-
-        def allocate() -> NotedTensors:
-            state = NotedTensors()
-            for key, (peer_key, box) in taken.items():
-                _, dtype_name = kinds[peer_key]
-                dtype = getattr(torch, dtype_name)
-                state[key] = torch.empty(shape_of(box), dtype=dtype, device="cpu")
-            state.notes = resharding.own_notes(notes, self._own_shards, self._rank)
-            state.is_disposable = True  # The optimizer may adopt the tensors without a copy.
-            return state
-
-        with self._calls.in_order():
-            taken = self._on_each(select)
-            takers = self._share_takers(taken)
-            # A tensor that no rank loads still has its bytes in the stream.
-            nobody = Holders(Sharding([]), [])
-            wholes = {key: Whole(*x, takers.get(key, nobody)) for key, x in kinds.items()}
-            self._hold_as_stream(number, wholes, self._on_each(allocate))
-
-    def _share_takers(self, taken: Mapping[str, tuple[str, Box]]) -> dict[str, Holders]:
-        """Returns which ranks load which boxes of each of the peer's tensors. A collective.
-
-        ``taken`` has the peer's key and the box for each of this rank's keys.
-        """
-        # A table has one name per value, so a name joins both keys.
-        table = self._ranks.share_table(
-            {f"{key}\n{peer_key}": box for key, (peer_key, box) in taken.items()}
-        )
-        cached_sharding_of = functools.cache(sharding_of)
-        return {
-            peer_key: Holders(
-                cached_sharding_of(*columns.values()), (keys.partition("\n")[0] for keys in columns)
-            )
-            for peer_key, columns in table.grouped(lambda keys: keys.partition("\n")[2]).items()
-        }
-
-    @functools.cached_property
-    def _sharding_digest(self) -> str:
-        """A digest of which rank holds which box of every parameter.
-
-        It visits every tensor of every rank, and only state that differs by rank needs it.
-        """
-        shards_by_rank = (
-            [
-                (own_name, name, self._whole_model.specs[name].shape, box)
-                for name, holders in self._whole_model.placements.items()
-                for own_name, box in holders.boxes_of(rank).items()
-                if volume(box)
-            ]
-            for rank in range(self._world_size)
-        )
-        return digest_sharding(shards_by_rank, is_partitioned=self._is_partitioned)
-
-    def _restore_from_peer(self, number: int) -> None:
-        """Loads the shards that the stream ``number`` has received into this rank's optimizer."""
-        with self._calls.in_order():
-            state = self._calls.held.shares.pop(number).local
-            # All ranks validate first, so that either all restore or none does.
-            restore = self._on_each(lambda: self._prepared(state))
-            self._on_each(restore)
-
     def _repair(self) -> None:
-        self._on_each(super().repair)
+        self.on_each(super().repair)
 
-    # -- on every rank: shared -------------------------------------------------------------
+    # -- on every rank, also for `PeerState` -----------------------------------------------
 
     def _box_of(self, name: str, tensor: Tensor) -> Box:
         return box_of(name, tensor)
@@ -476,30 +320,26 @@ class IslandRegistry(Registry):
         """Returns a parameter's name in the whole model, which is the first of its tied names."""
         return self._whole_model.name_of(name)
 
-    def _whole_name_and_shape(self, name: str) -> tuple[str, Shape]:
-        spec = self._whole_model.specs[self._whole_model.name_of(name)]
-        return spec.name, spec.shape
+    def prepare_inner(self, state: Tensors) -> Callable[[], None]:
+        """Checks this rank's optimizer state, and returns the function that restores it."""
+        return self._prepared(state)
 
-    def _free(self, released: list[int]) -> None:
+    def select_optimized(self, names: Collection[str]) -> Collection[str]:
+        """Returns the parameters whose state this rank keeps; all ``names`` if that is unknown."""
+        return names if self._optimizer is None else self._optimizer.local_names()
+
+    def free(self, released: list[int]) -> None:
         """Frees the copies of the last checkpoint and the last donation."""
         self.release()
         self._calls.held.drop(released)
 
-    def _describe_inner(self) -> tuple[Tensors, dict[str, Kind]]:
+    def describe_inner(self) -> tuple[Tensors, dict[str, Kind]]:
         """Returns this rank's optimizer state, and each tensor's shape, dtype and digest."""
-        inner = self._on_each(self._inner_tensors)
-        kinds = self._on_each(lambda: StateKinds(self._ranks, self._whole_model, inner))
+        inner = self.on_each(self._inner_tensors)
+        kinds = self.on_each(lambda: StateKinds(self._ranks, self._whole_model, inner))
         return inner, kinds.compare()
 
-    def _hold_as_stream(self, number: int, wholes: Mapping[str, Whole], own: Tensors) -> None:
-        """Keeps this rank's shards ``own`` of whole tensors, for jobs to read or fill as bytes."""
-        tensors = [
-            SpreadTensor(key, shape, getattr(torch, dtype), holders)
-            for key, (shape, dtype, holders) in wholes.items()
-        ]
-        self._calls.held.shares[number] = ByteStream(self._calls, tensors, own)
-
-    def _on_each(self, work: Callable[[], T]) -> T:
+    def on_each(self, work: Callable[[], T]) -> T:
         """Runs ``work`` on every rank. If it fails on one, all raise. A collective.
 
         An unexpected error becomes ``CHECKPOINT_FAILED``. So does ``UNAVAILABLE``, as from storage,
@@ -519,40 +359,7 @@ class IslandRegistry(Registry):
         return self._ranks.on_each(guarded)
 
 
-def _pick_one_per_box(wholes: Mapping[str, Whole]) -> dict[str, Whole]:
-    """Picks one replica of each box to send it. The choice varies from tensor to tensor."""
-
-    @functools.cache
-    def turns_of(sharding: Sharding) -> list[Sharding]:
-        replicas = sharding.by_box.values()
-        turns = range(max(map(len, replicas), default=1))
-        return [Sharding(x[turn % len(x)] for x in replicas) for turn in turns]
-
-    picked = {}
-    for key, whole in wholes.items():
-        turns = turns_of(whole.holders.sharding)
-        # Unlike ``hash``, a CRC is the same on all ranks. Scalars are too small to be spread.
-        turn = zlib.crc32(key.encode()) % len(turns) if whole.shape else 0
-        picked[key] = whole._replace(holders=Holders(turns[turn], whole.holders.names))
-    return picked
-
-
-def _partial_holders(wholes: Mapping[str, Whole], boxes: RankTable[Box]) -> dict[str, list[int]]:
-    """Returns the ranks of each state tensor that only some holders of its parameter have."""
-    found = {}
-    for key, (_, _, holders) in wholes.items():
-        sharding = holders.sharding
-        parameter_boxes = boxes.columns.get(parameter_of(holders.name_of(sharding.shards[0])))
-        if parameter_boxes is not None and len(sharding.by_rank) < len(parameter_boxes.by_rank):
-            found[key] = sorted(sharding.by_rank)
-    return found
-
-
 def _is_buffer(name: str, tensor: Tensor) -> bool:
     # The marks denote tensors of ``stateful`` objects, and copies such as master weights.
     is_weight = name.startswith(OBJECT_MARK) or COPY_MARK in name
     return not is_weight and not isinstance(tensor, torch.nn.Parameter)
-
-
-def _name_of(dtype: torch.dtype) -> str:
-    return str(dtype).removeprefix("torch.")

@@ -24,6 +24,7 @@ from decoupled_diloco.values.versions import slab_digests
 from learner_client.island.exchange import FragmentExchange
 from learner_client.island.parts import Part
 from learner_client.island.rpc.calls import Call, Calls
+from learner_client.island.rpc.commands import Bulk
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.tensors import bytes_of
 from learner_client.sync.carrier import OuterGradient, PushFormat, Values
@@ -62,7 +63,7 @@ class EncodedShare(NamedTuple):
 
     encodings: Sequence[types_pb2.Encoding]
     frozen: Sequence[int]
-    payloads: Sequence[Payload] = ()
+    payloads: Sequence[Bulk] = ()
 
 
 class UpdateValues(NamedTuple):
@@ -114,9 +115,9 @@ class Shares:
         """Returns the digests of the slabs in this rank's range, joined."""
         return b"".join(slab_digests(bytes_of(self._shares[published])))
 
-    def read_range(self, _: Call, published: int, rank: int) -> Payload:
+    def read_range(self, _: Call, published: int, rank: int) -> Bulk:
         """Returns the bytes of one rank's range on that rank, and none on the others."""
-        return bytes_of(self._shares[published]) if rank == self._calls.rank else b""
+        return Bulk(bytes_of(self._shares[published]) if rank == self._calls.rank else b"")
 
     def encode(
         self, call: Call, fragment: int, wanted: PushFormat, numbers: PushValues
@@ -146,14 +147,14 @@ class Shares:
             encoded.append((part, *source.encode(within, compress=compress)))
         encodings = [encoding for _, encoding, _ in encoded]
         if numbers.payloads is None:
-            return EncodedShare(encodings, frozen, [payload for _, _, payload in encoded])
+            return EncodedShare(encodings, frozen, [Bulk(payload) for _, _, payload in encoded])
         self._shares[numbers.payloads] = encoded
         return EncodedShare(encodings, frozen)
 
-    def read_payloads(self, _: Call, payloads: int) -> list[Payload]:
+    def read_payloads(self, _: Call, payloads: int) -> list[Bulk]:
         """Returns the payloads that `encode` has kept, so that rank 0 can send them."""
         encoded: Encodings = self._shares[payloads]
-        return [payload for _, _, payload in encoded]
+        return [Bulk(payload) for _, _, payload in encoded]
 
     def apply_fetched(
         self, call: Call, fetched: int, fragment: int, numbers: UpdateValues

@@ -20,7 +20,7 @@ import numpy.typing as npt
 import torch
 import xxhash
 
-from decoupled_diloco.codecs import Payload, iter_chunks
+from decoupled_diloco.codecs import iter_chunks
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.checkpoint.transfer import (
     Incoming,
@@ -31,6 +31,7 @@ from learner_client.checkpoint.transfer import (
 from learner_client.island.byte_streams import ByteStream, Window, Windows
 from learner_client.island.carrier import IslandCarrier
 from learner_client.island.rpc.calls import Call, Calls
+from learner_client.island.rpc.commands import Bulk
 from learner_client.island.rpc.star import ROOT_RANK
 from learner_client.model import safetensors_io
 from learner_client.model.buffer_pool import host_vector
@@ -53,13 +54,13 @@ class _WindowJobs:
         self._shares = calls.held.shares
         calls.jobs.add(self.read, self.keep, self.write)
 
-    def read(self, call: Call, state: int, windows: Windows) -> Payload:
+    def read(self, call: Call, state: int, windows: Windows) -> Bulk:
         """Returns this rank's window."""
-        return bytes_of(self._shares[state].read(call, windows))
+        return Bulk(bytes_of(self._shares[state].read(call, windows)))
 
     def keep(self, call: Call, state: int, windows: Windows, number: int) -> bytes:
         """Keeps this rank's window as the value ``number``, and returns its digest."""
-        self._shares[number] = data = self.read(call, state, windows)
+        self._shares[number] = data = self.read(call, state, windows).data
         return xxhash.xxh3_128_digest(data)
 
     def write(self, call: Call, state: int, windows: Windows, number: int | None = None) -> None:
@@ -155,7 +156,7 @@ class _OutgoingWindows(OutgoingTensors):
                 return
             number = self._calls.held.number(state)
             replies = self._calls.run(self._jobs.read, number, _by_rank(windows))
-            yield from iter_chunks(replies[ROOT_RANK])
+            yield from iter_chunks(replies[ROOT_RANK].data)
 
     def take_chunks(self) -> Iterator[bytes]:
         return map(bytes, self.slices())

@@ -20,17 +20,18 @@ class Capture:
 
     Attributes:
         stamp: identifies when the copy was made.
-        may_be_kept: whether an update may subtract it. Every replica then needs its own.
+        may_be_kept: whether it may be retained, so that an update keeps the steps since. Every
+            replica of an island then needs its own copy.
         num_readers: pushes that are reading it, and one more while it waits for its update. Its
             memory is reused only when this is 0.
-        is_current: False once a newer copy has replaced it.
+        is_newest: False once a newer copy has replaced it.
         vetoes: checks that a push runs first. If one returns True, the pull is declined.
     """
 
     stamp: Stamp
     may_be_kept: bool = True
     num_readers: int = 0
-    is_current: bool = True
+    is_newest: bool = True
     vetoes: Sequence[Veto] = ()
 
 

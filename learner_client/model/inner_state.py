@@ -137,13 +137,6 @@ class OptimizerState:
         """
         return copied(self.live())
 
-    def capture_some(self, is_wanted: Callable[[str], bool]) -> dict[str, torch.Tensor]:
-        """Like `capture`, for the parameters whose names are wanted."""
-        live = self.live()
-        return copied(
-            noted({k: x for k, x in live.items() if is_wanted(parameter_of(k))}, live.notes)
-        )
-
     def live(self) -> NotedTensors:
         """Like `capture`, without a copy. The notes have the forms, the keys and the groups."""
         local = self._local_parameters()

@@ -176,7 +176,7 @@ def _whole_model(
 
 
 def _looks_like_peft(tensors: _Tensors) -> bool:
-    """Recognizes the PEFT models of runs that began before release 0.3.0."""
+    """Recognizes a PEFT model by its names, for a run that describes no adapter."""
     return any(name.startswith("base_model.model.") for name in tensors.parameters)
 
 

@@ -22,14 +22,14 @@ from learner_client.model.placement import default_placement
 from learner_client.model.tensors import local_tensor
 from learner_client.model.wrappers import unwrapped
 from learner_client.published.frozen_base import RecordedWeight, check_frozen_base
-from learner_client.published.sources import TIMEOUT_S, Source, open_published
+from learner_client.published.sources import TIMEOUT_S, ModelLocation, open_published
 
 _LOG = logging.getLogger(__name__)
 
 
 def load_published(
     model: nn.Module,
-    source: Source = "",
+    source: ModelLocation = "",
     *,
     security: Security | None = None,
     timeout_s: float = TIMEOUT_S,
@@ -161,7 +161,7 @@ def _check_parameters(
     unshared = {id(parameters[name]) for name in unshared_names if name in parameters}
     known = loaded.keys() | unshared
     extra = [name for name, parameter in parameters.items() if id(parameter) not in known]
-    # Stores of release 0.1.0 do not list their frozen parameters.
+    # A store need not list its frozen parameters, so only a trainable one is a misfit.
     if trainable := [name for name in extra if parameters[name].requires_grad]:
         raise _misfit(
             trainable[0], f"the run does not hold its trainable parameters {some_of(trainable)}"

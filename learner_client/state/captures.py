@@ -1,7 +1,16 @@
-"""Holds a learner's copies of its fragments, and reuses their buffers.
+"""Holds a learner's copies of its fragments, the *captures*, and reuses their buffers.
 
-A capture's buffer is reused only once the capture has been replaced or dropped, no push reads it,
-and it is not retained for its update.
+The life of a capture:
+
+1. At a step boundary, the training thread `allocate`s it, fills it, and `put`s it. It is now the
+   fragment's *newest* capture, and replaces that of the step before.
+2. The leader pulls, and `begin_push` makes the push a *reader* of the newest capture. Training goes
+   on, so the capture may be replaced while the push still encodes it. The push then `release`s it.
+3. If the run keeps the steps since a push, `begin_push` also *retains* the capture, which counts as
+   one more reader. The round's update subtracts it from the weights, and `drop_retained` follows.
+
+Most captures are never pulled, and end at step 1. A buffer returns to the pool once its capture is
+neither the newest nor read, whichever happens last.
 """
 
 from __future__ import annotations
@@ -66,13 +75,15 @@ class CaptureStore:
 
     def discard(self, capture: Capture) -> None:
         """Marks a capture as outdated, and recycles its buffer unless a push still reads it."""
-        capture.is_current = False
+        capture.is_newest = False
         self._recycle(capture)
 
     def begin_push(self, pull: PullRequest, most_retained: int) -> Capture:
         """Returns the capture for a pull, and retains it if there is room; see `release`."""
         capture = self._newest[pull.fragment]
         capture.num_readers += 1
+        # A round may pull twice. Only the capture that left last may be subtracted, or a step
+        # would reach the model both through the round and as a kept step.
         self.drop_retained(pull.fragment)
         is_after_reset = capture.stamp.local_step > self._overwritten_at_step
         if len(self.retained) < most_retained and capture.may_be_kept and is_after_reset:
@@ -98,7 +109,7 @@ class CaptureStore:
 
     def _recycle(self, capture: Capture) -> None:
         """Returns a capture's buffer to the pool, if nothing can use it any more."""
-        is_unused = not capture.is_current and not capture.num_readers
+        is_unused = not capture.is_newest and not capture.num_readers
         # With ``wait`` set, a copy from the device is pending, and the thread of a cancelled push
         # may yet complete it into this buffer.
         if is_unused and isinstance(capture, HostCapture) and capture.wait is None:

@@ -1,11 +1,19 @@
-"""A learner's state in the run, as both threads see it, with its failure and its warnings."""
+"""A learner's state in the run, as both threads see it, with its failure and its warnings.
+
+The background thread drives it. `on_joined` follows each join, and `on_all_fragments_held` ends
+the training thread's wait for ``synced``. From then on, `on_disconnected` and `on_connected`
+alternate, and training ignores both. Only `fail` reaches the script: the next step raises its
+error. A drain or the run's end arrives through `on_event`, from either thread or from SIGTERM.
+"""
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.telemetry.logs import StartUp
@@ -14,12 +22,37 @@ from learner_client.core.connection import Change, Connection, Event, State
 from learner_client.core.progress import ProgressMeter
 from learner_client.state.errands import Errands
 from learner_client.state.totals import OfflineTime
-from learner_client.state.warnings import PendingWarnings
 
 _LOG = logging.getLogger("learner_client")
 
 _FAILED_STATES = (State.FENCED, State.REFUSED)
 _FINAL_STATES = (*_FAILED_STATES, State.FINISHED, State.DRAINING, State.LEFT)
+_MAX_PENDING: Final = 16
+_MAX_CHARACTERS: Final = 1000
+
+
+class PendingWarnings:
+    """A queue that keeps the newest warnings through an outage. Any thread may add to it."""
+
+    def __init__(self) -> None:
+        self._pending: deque[tuple[Reason, str]] = deque(maxlen=_MAX_PENDING)
+        self.are_kept = False
+
+    def add(self, reason: Reason, message: str) -> None:
+        """Queues a warning."""
+        self._pending.append((reason, message[:_MAX_CHARACTERS]))
+
+    def keep_for_leave(self) -> None:
+        """Holds the warnings back from now on, so that the ``Leave`` request carries them.
+
+        The report stream is about to close, and could lose them.
+        """
+        self.are_kept = True
+
+    def take(self) -> Iterator[tuple[Reason, str]]:
+        """Removes and yields the warnings, oldest first. Only the background thread calls it."""
+        while self._pending:
+            yield self._pending.popleft()
 
 
 class SharedConnection:

@@ -1,7 +1,7 @@
 """The fragments and reports that the training thread and the background thread share.
 
-`Exchange` changes only through its own methods. One lock guards the fields that must change
-together. The lock is held only for a few assignments, never during a tensor copy, a network call or
+One lock guards the fields that must change together. Each other field has one writing
+thread. The lock is held only for a few assignments, never during a tensor copy, a network call or
 a wait. A training step therefore never blocks on the network.
 
 A fragment passes through it as follows:
@@ -31,7 +31,7 @@ from decoupled_diloco.layout.in_flight import most_retained
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.tracing import Tracer
-from learner_client.compat.prefixes import NO_PREFIXES, Prefixes
+from learner_client.compat.prefixes import NO_PREFIXES
 from learner_client.core.connection import Change
 from learner_client.core.learner_core import AnswerDecline, LearnerCore, PullRequest, Stamp
 from learner_client.core.pending import PendingUpdates
@@ -83,6 +83,7 @@ class Exchange:
         self.counts = Counts()
         self.connection = SharedConnection(learner_id, self.counts.offline, on_change)
         self.signals = Signals()
+        """The last step's observations, such as the learning rate, for the next reports."""
         self.trace = Tracer()
         self.is_divided = is_divided
         self.is_caught_up = False
@@ -128,10 +129,6 @@ class Exchange:
         return pushed
 
     # -- background thread -----------------------------------------------------------------
-
-    def adopt_prefixes(self, prefixes: Prefixes) -> None:
-        """Records the prefixes that precede the model's names in the run."""
-        self.prefixes = prefixes
 
     def begin(self, core: LearnerCore, layout: Layout, bases: Mapping[int, Published]) -> None:
         """Installs the layout and the bookkeeping after the first join."""
@@ -249,10 +246,6 @@ class Exchange:
 
     # -- training thread, in this order ----------------------------------------------------
 
-    def record_signals(self, signals: Signals) -> None:
-        """Records this step's observations, such as the learning rate, for the next reports."""
-        self.signals = signals
-
     def count_step(self, num_tokens: int) -> list[Update]:
         """Counts a step and takes the pending updates, in order."""
         with self._lock:
@@ -330,7 +323,9 @@ class Exchange:
     ) -> None:
         """Queues this step's report."""
         with self._lock:
-            self.counts.count_step(num_tokens, loss)
+            self.counts.num_tokens += num_tokens
+            if loss is not None:
+                self.counts.loss = loss
             self.core.report(
                 num_tokens=num_tokens,
                 loss=loss,

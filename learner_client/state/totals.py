@@ -68,17 +68,3 @@ class Counts:
     bytes_up: int = 0
     bytes_down: int = 0
     offline: OfflineTime = field(default_factory=OfflineTime)
-
-    def count_step(self, num_tokens: int, loss: float | None) -> None:
-        """Counts a step's tokens. A step without a loss leaves the last one in place."""
-        self.num_tokens += num_tokens
-        self.loss = self.loss if loss is None else loss
-
-    def count_bytes(self, *, up: int = 0, down: int = 0) -> None:
-        """Counts the payload bytes of pushes and updates."""
-        self.bytes_up += up
-        self.bytes_down += down
-
-    def on_digest_mismatch(self) -> None:
-        """Counts an update that did not lead to the published version."""
-        self.num_digest_mismatches += 1

@@ -1,4 +1,17 @@
-"""The inner-step boundary: applies updates, captures snapshots and copies fragments."""
+"""The inner-step boundary: applies updates, captures snapshots and copies fragments.
+
+All of it runs on the training thread, and is the only place where the library changes the weights.
+`Boundary.begin` writes the model that the join has fetched. After each optimizer step, `cross`:
+
+1. Counts the step, and takes the updates that the background thread has verified since the last.
+2. Writes them into the model. If the local progress is *void*, for example because its data leases
+   were lost, it then overwrites the whole model with the published copy.
+3. Captures a checkpoint, if a snapshot is due. Updates beyond the snapshot's cut wait until then.
+4. Copies the fragments that the leader may pull before the next boundary.
+
+The session then queues the step's report, so a pull that this report causes finds its copy. Between
+steps, `catch_up` writes updates as they arrive, and counts and copies nothing.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,11 @@
 
 The learner and the leader each compute the layout, and compare its fingerprint. A *claim* is a
 synchronizer's signed statement that it leads a term. Joins run in the background event loop.
+
+The first join sends the model's tensors. Its answer has the run's settings, from which the learner
+computes the layout and begins the `Exchange`. The learner joins again whenever a leader does not
+know its incarnation, as after a failover. It then names its last incarnation, its versions and its
+data leases, so that it loses no work. If an answer is lost, the repeated request gets the same one.
 """
 
 from __future__ import annotations
@@ -141,17 +146,15 @@ class Admission:
     async def _adopt_run_prefixes(self) -> bool:
         """Adopts a wrapper's prefix, such as ``module.``, if the run's tensor names have one.
 
-        Only a run that began before release 0.4.0 has one. Returns whether it adopted any, in
-        which case a join that failed for its layout may now succeed.
+        Returns whether it adopted any, in which case a join
+        that failed for its layout may now succeed.
         """
         link = self._link
         if link.exchange.layout is not None:
             return False
         run = await _fetch_if_served(link.transport)
         stored = [] if run is None else [spec.name for spec in run.tensors]
-        link.exchange.adopt_prefixes(
-            prefixes_in(stored, {spec.name for spec in link.carrier.tensors})
-        )
+        link.exchange.prefixes = prefixes_in(stored, {spec.name for spec in link.carrier.tensors})
         return link.exchange.prefixes != NO_PREFIXES
 
     @property
@@ -281,7 +284,7 @@ def begin_exchange(
 def _check_saved(saved: ResumePoint, layout: Layout, settings: RunSettings) -> None:
     """Raises ``LAYOUT_MISMATCH`` unless a saved state has the fragments of ``layout``."""
     if saved.fingerprint != layout.fingerprint:
-        # A release before 0.4.0 may have saved it under a wrapper's prefix, such as ``module.``.
+        # It may have been saved under a wrapper's prefix, such as ``module.``.
         settings = settings.resolved(layout.strategy)
         layout = layout_matching(settings, layout.tensors, saved.fingerprint)
     sizes = {fragment.index: fragment.num_elements for fragment in layout.fragments}

@@ -1,6 +1,10 @@
 """Fetches data leases in the background, before they are needed.
 
 A request either has *wishes*, which ask for more samples of some sources, or returns unused leases.
+
+`Leaser.run` lasts for one connection. It sleeps until the training thread draws samples and sets
+``wanted``, and then sends requests, one at a time, until no source runs low. The `Leaser` outlasts
+the connection, so that the next one repeats a request whose answer was lost.
 """
 
 from __future__ import annotations

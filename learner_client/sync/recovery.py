@@ -28,7 +28,7 @@ from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.transfer import Incoming
 from learner_client.core.retry import RECOVERY_ATTEMPTS, REJOIN
-from learner_client.core.sources import CHECKPOINTS, Choice, Download, Offer, Source
+from learner_client.core.sources import CHECKPOINTS, Choice, Download, Offer, StateSource
 from learner_client.model.safetensors_io import NotedTensors
 from learner_client.state.grants import Grant
 from learner_client.sync import striped_recovery
@@ -107,7 +107,7 @@ class Recoverer:
         if not grant.seed:  # The learner that uploads a run's initial weights has no peer.
             await self._catch_up()
             estimated_wait = self._last_download.wait_for(self._expected_bytes)
-            if self._prefer_peer(Offer(Source.PEER, wait=estimated_wait)):
+            if self._prefer_peer(Offer(StateSource.PEER, wait=estimated_wait)):
                 failure = await self._recover(grant)
         # Training must not start while the model is being written.
         if self._writing_weights is not None:
@@ -151,7 +151,7 @@ class Recoverer:
     def _prefer_peer(self, peer: Offer) -> bool:
         """Returns whether the peer is the best source. If it is not, `choice` records the best."""
         choice = self._choose_source(peer)
-        self.choice = None if choice.source is Source.PEER else choice
+        self.choice = None if choice.source is StateSource.PEER else choice
         return self.choice is None
 
     def _log_failure(self, failure: DilocoError) -> None:
@@ -160,7 +160,7 @@ class Recoverer:
         if failure.reason is Reason.LAYOUT_MISMATCH:
             self.mismatch = failure
         # Offering only a fresh optimizer reveals which state the learner has without a peer.
-        if self._choose_source(Offer(Source.FRESH)).source in CHECKPOINTS:
+        if self._choose_source(Offer(StateSource.FRESH)).source in CHECKPOINTS:
             _LOG.info("%s: keeping the checkpoint's inner state: %s", learner_id, failure)
             return
         had_peer = self._num_attempts > 1 or "donor" in failure.details
@@ -204,7 +204,7 @@ class Recoverer:
         """
         header, state, num_bytes = await self._receive(grant)
         # The choice looks at the optimizer's present state, so it precedes the restore.
-        choice = self._choose_source(Offer(Source.PEER))
+        choice = self._choose_source(Offer(StateSource.PEER))
         await self._restore(state)
         self.choice = choice
         self.fresh_at = header.clock.fresh_at
@@ -339,7 +339,9 @@ class Recoverer:
         donor_global_step = max(header.clock.known_global_steps, default=0)
         estimated_wait = self._last_download.wait_for(missing_bytes)
         if not self._prefer_peer(
-            Offer(Source.PEER, num_global_steps=donor_global_step - fresh_at, wait=estimated_wait)
+            Offer(
+                StateSource.PEER, num_global_steps=donor_global_step - fresh_at, wait=estimated_wait
+            )
         ):
             raise DilocoError(Reason.NO_DONOR, f"{header.donor_id} loses against {self.choice}")
 

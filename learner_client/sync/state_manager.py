@@ -3,6 +3,15 @@
 The `Registry` copies and loads the state, the `Finder` locates files, and `best_source` chooses
 among the *offers* of files, a peer and the script. The manager decides when each of them acts.
 
+A start:
+
+1. `before_join` notes on the training thread whether the optimizer has state already.
+2. In the background, `restore` finds and reads the best file, and `recover` may then fetch a peer's
+   state. Both load it through an errand, which the waiting training thread runs.
+3. `begin` restores the script's other objects, and reports where the state came from.
+
+Each step then calls `before_step` and `after_step`, and a stop `save_at_stop` and `close`.
+
 The state is copied for a periodic checkpoint, for a snapshot, and for a *donation* to a peer that
 is starting. Host memory must hold only one such copy. A checkpoint is therefore abandoned for
 either of the other two, a donation waits for a snapshot, and a snapshot omits a learner that is
@@ -43,7 +52,7 @@ from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExcha
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.settings import RECOVER_MODES
 from learner_client.core.origin import Origin
-from learner_client.core.sources import EXACT, Choice, Offer, Source, best_source
+from learner_client.core.sources import EXACT, Choice, Offer, StateSource, best_source
 from learner_client.model.handles import Published
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
@@ -175,7 +184,7 @@ class StateManager:
 
     def declare_restored(self, saved: ResumePoint | None = None) -> None:
         """Records that the script restores the optimizer, and perhaps the point to resume from."""
-        self._loaded_offer = Offer(Source.DECLARED)
+        self._loaded_offer = Offer(StateSource.DECLARED)
         if saved is not None:
             self._resume(saved)
 
@@ -223,23 +232,23 @@ class StateManager:
                 break
             with (
                 self._exchange.connection.join_progress.tracking(),
-                finder.noting_failure(is_required=source is Source.GIVEN),  # ``resume_from``
+                finder.noting_failure(is_required=source is StateSource.GIVEN),  # ``resume_from``
             ):
                 self._load_if_best(source, finder.read(source, paths.pop(source)))
-        is_from_script = self._choose_source().source in (Source.DECLARED, Source.SCRIPT)
+        is_from_script = self._choose_source().source in (StateSource.DECLARED, StateSource.SCRIPT)
         has_published_copies = self.saved and self.saved.copies
         if is_from_script and not has_published_copies and run.origin and run.fingerprint:
             self._read_published(finder, run.origin)
 
     def _demote_trainer_state(self) -> None:
         """Ranks a trainer's state below other sources, because it may be from discarded rounds."""
-        if self._registry is None or self._loaded_offer not in (None, Offer(Source.DECLARED)):
+        if self._registry is None or self._loaded_offer not in (None, Offer(StateSource.DECLARED)):
             return
         # Lightning loads a declared state only after the join, so its steps cannot be counted yet,
         # and count as infinite. None means that the optimizer has no state.
         num_steps = math.inf if self._loaded_offer else self._num_script_steps
         if num_steps is not None:
-            self._trainer_offer = Offer(Source.SCRIPT, num_steps, may_be_discarded=True)
+            self._trainer_offer = Offer(StateSource.SCRIPT, num_steps, may_be_discarded=True)
             self._loaded_offer = None
 
     def saved_copy(self, fragment: Fragment) -> Published | None:
@@ -258,7 +267,7 @@ class StateManager:
         least_step = 0 if self.saved is None else _newest_step(self.saved.versions)
         try:
             with self._exchange.connection.join_progress.tracking():
-                found = finder.read(Source.OWN, path)
+                found = finder.read(StateSource.OWN, path)
                 if found is not None and _newest_step(found.saved.versions) >= least_step:
                     self._load(found, "published")
         except Exception as error:  # The script's state does not depend on this file.
@@ -266,7 +275,7 @@ class StateManager:
                 "%s: the published weights must be downloaded: %s", self._learner_id, error
             )
 
-    def _load_if_best(self, source: Source, found: Found | None) -> None:
+    def _load_if_best(self, source: StateSource, found: Found | None) -> None:
         """Loads a file if its contents confirm that it is the best source.
 
         From another learner's file, it loads the optimizer state, but no counters or data position.
@@ -278,14 +287,14 @@ class StateManager:
         offer = Offer(source, num_steps=num_steps_in(found.main), num_global_steps=num_global_steps)
         if self._choose_source(offer).source is not source:
             return
-        extent: Final = "optimizer" if source is Source.OTHER else "all"
+        extent: Final = "optimizer" if source is StateSource.OTHER else "all"
         self._load(found, extent)
         self._loaded_offer = offer
         self._loaded_path = found.path
         self._loaded_versions = saved.versions
         self._num_inner_bytes = sum(x.nbytes for x in found.main.inner.values())
         self._checkpoint_id = checkpoint_id_of(found.main)
-        if source is Source.OTHER:
+        if source is StateSource.OTHER:
             self._fresh_at = saved.fresh_at
             self._exchange.trace.borrowed(found.writer, saved.trace)  # For a replay of the run.
         else:
@@ -318,7 +327,7 @@ class StateManager:
         elif self._trainer_offer is not None:
             offers += (self._trainer_offer,)
         elif self._num_script_steps is not None:
-            offers += (Offer(Source.SCRIPT, self._num_script_steps),)
+            offers += (Offer(StateSource.SCRIPT, self._num_script_steps),)
         return best_source(offers, self._options.recover)
 
     # -- in the event loop -----------------------------------------------------------------
@@ -327,7 +336,7 @@ class StateManager:
         """Sets up donation and recovery. ``watcher`` holds the published copies."""
         self._donor = Donor(link, self._registry)
         # An offer without details is ideal. If even that loses, no peer is asked.
-        if self._choose_source(Offer(Source.PEER)).source is Source.PEER:
+        if self._choose_source(Offer(StateSource.PEER)).source is StateSource.PEER:
             self._recoverer = Recoverer(
                 link,
                 self._required_registry,
@@ -366,7 +375,7 @@ class StateManager:
         if self._registry is not None:
             _LOG.info("%s: the optimizer state comes from %s", self._learner_id, choice)
             self._finish_restore()
-        if choice.source is Source.FRESH:
+        if choice.source is StateSource.FRESH:
             self._fresh_at = exchange.core.global_step
             if not is_finished:
                 self._warn_if_state_is_lost()
@@ -402,7 +411,9 @@ class StateManager:
         assert self._exchange.grant is not None, "joined"
         finder = self._finder
         origin = self._exchange.grant.origin
-        is_left_to_script = self._loaded_offer == Offer(Source.DECLARED) and not self._has_trainer
+        is_left_to_script = (
+            self._loaded_offer == Offer(StateSource.DECLARED) and not self._has_trainer
+        )
         if finder is not None and not is_left_to_script:
             if self._snapshot_read is None:
                 pool = thread_pool(1, "checkpoint")
@@ -520,7 +531,7 @@ class StateManager:
         self._load(found, "all but data")
         self._finish_restore()
         self._fresh_at = found.saved.fresh_at
-        self.source = Choice(Source.SNAPSHOT, "the run went back while it was training")
+        self.source = Choice(StateSource.SNAPSHOT, "the run went back while it was training")
         _LOG.info("%s: the optimizer state comes from %s", self._learner_id, self.source)
 
     def _finish_restore(self) -> None:
@@ -564,9 +575,9 @@ class StateManager:
         source = self._loaded_offer and self._loaded_offer.source
         path = self._loaded_path
         if path is not None:
-            whose = "another learner's" if source is Source.OTHER else "its"
+            whose = "another learner's" if source is StateSource.OTHER else "its"
             _LOG.info("%s: resuming from %s checkpoint %s", self._learner_id, whose, path)
-        if path is not None and source is Source.GIVEN:
+        if path is not None and source is StateSource.GIVEN:
             finder.use_up(path)
         if source in EXACT:  # ``resume_from`` or a snapshot, from which it continues exactly.
             journal.write("resumed", part=str(path))

@@ -132,7 +132,7 @@ class Watcher:
             self._held.pop(int(fragment), None)
             self._candidates.drop(int(fragment))
             if error.reason is Reason.DIGEST_MISMATCH:
-                self._link.exchange.counts.on_digest_mismatch()
+                self._link.exchange.counts.num_digest_mismatches += 1
                 _LOG.error("%s: %s", learner_id, error)
             else:
                 _LOG.warning("%s: %s", learner_id, error)
@@ -272,7 +272,7 @@ class Watcher:
         self._held[index] = (result, vector)
         self._candidates.drop(index)
         self._maybe_outdated.discard(index)
-        exchange.counts.count_bytes(down=num_bytes)
+        exchange.counts.bytes_down += num_bytes
         self._link.snapshots.confirm({index: result})
         exchange.offer(
             Update(fragment=index, version=result, vector=vector, num_tokens=self._run_tokens)

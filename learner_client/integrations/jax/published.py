@@ -14,7 +14,7 @@ from learner_client.integrations.jax.buffers import name_buffers
 from learner_client.integrations.jax.trees import PyTree, Tree, convert_like, to_torch
 from learner_client.model.recipes import evaluate
 from learner_client.published import loading
-from learner_client.published.sources import Source
+from learner_client.published.sources import ModelLocation
 
 
 class JaxEvaluator(Evaluator):
@@ -67,7 +67,7 @@ class JaxEvaluator(Evaluator):
 
 def load_published(
     params: PyTree,
-    source: Source = "",
+    source: ModelLocation = "",
     *,
     buffers: PyTree = None,
     axes: Mapping[str, str] | None = None,

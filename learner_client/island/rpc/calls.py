@@ -32,7 +32,7 @@ from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.threads import Thread, thread_pool
-from learner_client.island.rpc.commands import Command, Commands, Request
+from learner_client.island.rpc.commands import Command, Commands, Request, from_json, to_json
 from learner_client.island.rpc.frames import decode_error, encode_error, reaching_ranks
 from learner_client.island.rpc.handle_table import HandleTable
 from learner_client.island.rpc.messages import Addressed, Messenger
@@ -69,7 +69,7 @@ Job = Callable[Concatenate[Call, P], R]
 """Called with a `Call` and the arguments. It may raise ``DilocoError`` only after all exchanges."""
 
 Transfer = Callable[P, Coroutine[Any, Any, R]]
-"""Called with the arguments. Unlike a job's result, its result may not contain a `Payload`."""
+"""Called with the arguments. Unlike a job's result, its result may not contain a `Bulk`."""
 
 
 class _Envelope(NamedTuple):
@@ -313,12 +313,12 @@ class Calls:
         except DilocoError as error:
             self._send_error(number, error)
         else:
-            self._send_result(number, command, result)
+            self._send_result(number, result)
 
-    def _send_result(self, number: int, command: Command, result: object) -> None:
+    def _send_result(self, number: int, result: object) -> None:
         with contextlib.suppress(DilocoError), self._breaking_on_error():
             payloads: list[Payload] = []
-            encoded = command.reply.encode(result, payloads)
+            encoded = to_json(result, payloads)
             with self._send_lock:
                 self._star.send((number, _Reply(encoded, sizes=list(map(len, payloads)))))
             self._messenger.send(ROOT_RANK, _data_tag(number), payloads).wait()
@@ -355,7 +355,7 @@ class Calls:
                 assert isinstance(error, Exception), "a BaseException would have ended the loop"
                 self._send_error(number, error)
             else:
-                self._send_result(number, command, task.result())
+                self._send_result(number, task.result())
 
         self._running_transfers[number] = asyncio.create_task(command.execute(request))
         self._running_transfers[number].add_done_callback(reply)
@@ -444,4 +444,4 @@ def _data_tag(number: int) -> int:
 def _decode_reply(command: Command, reply: _Reply, payloads: list[Payload]) -> Any:  # noqa: ANN401
     if reply.error is not None:
         raise decode_error(reply.error)
-    return command.reply.decode(reply.result, payloads)
+    return from_json(reply.result, command.reply, payloads)

@@ -80,7 +80,7 @@ class Ranks:
         open_files.raise_limit()  # Each other rank needs up to five sockets.
         self.group = self.new_group()
         self._star = self.new_star()
-        self.orders = Commands(has_reply=False)
+        self.orders = Commands()
         self.orders.add(_keep_waiting)
         # While the learner joins a run, its background thread sends orders too.
         self._lock = threading.Lock()

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from learner_client.core.sources import Download, Offer, Source, Wait, best_source
+from learner_client.core.sources import Download, Offer, StateSource, Wait, best_source
 
-OFFERS = {source.name.lower(): Offer(source, 50, 50) for source in Source} | {
-    "current": Offer(Source.OWN, 50, 50, age_syncs=4.9),
-    "borrowed": Offer(Source.OTHER, 50, 50, age_syncs=0),
-    "young": Offer(Source.PEER, num_global_steps=49),
-    "recent": Offer(Source.OWN, 50, 50, age_syncs=5),
-    "old": Offer(Source.OWN, 50, 50, age_syncs=30),
-    "distant": Offer(Source.PEER, wait=Wait(30, 5)),
-    "large": Offer(Source.PEER, wait=Wait(300, 1.5)),
-    "quick": Offer(Source.PEER, wait=Wait(5, 50)),
-    "warmed": Offer(Source.SCRIPT, 0),
+OFFERS = {source.name.lower(): Offer(source, 50, 50) for source in StateSource} | {
+    "current": Offer(StateSource.OWN, 50, 50, age_syncs=4.9),
+    "borrowed": Offer(StateSource.OTHER, 50, 50, age_syncs=0),
+    "young": Offer(StateSource.PEER, num_global_steps=49),
+    "recent": Offer(StateSource.OWN, 50, 50, age_syncs=5),
+    "old": Offer(StateSource.OWN, 50, 50, age_syncs=30),
+    "distant": Offer(StateSource.PEER, wait=Wait(30, 5)),
+    "large": Offer(StateSource.PEER, wait=Wait(300, 1.5)),
+    "quick": Offer(StateSource.PEER, wait=Wait(5, 50)),
+    "warmed": Offer(StateSource.SCRIPT, 0),
 }
 
 

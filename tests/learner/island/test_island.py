@@ -21,7 +21,7 @@ from tests.support.learner.island_ranks import Job, forget_groups
 from tests.support.learner.marking_site import Site
 from tests.support.learner.published_kit import bits, exported, synchronizer
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
-from tests.support.learner.served_synchronizer import served
+from tests.support.learner.served_synchronizer import grant, served
 
 pytestmark = pytest.mark.integration
 PATIENCE_S = 120
@@ -250,10 +250,9 @@ def test_the_ranks_split_the_shard_of_their_learner(job):
 def test_the_ranks_split_leased_samples(job, monkeypatch):
     numbers = itertools.count()
 
-    async def lease(*_):
+    async def lease(_self, request, _context):
         n = next(numbers)
-        granted = {"lease_id": n + 1, "start": 100 * n, "stop": 100 * n + 100}
-        return synchronizer_pb2.LeaseDataResponse(**granted)
+        return grant(request, lease_id=n + 1, start=100 * n, stop=100 * n + 100)
 
     monkeypatch.setattr(ScriptedSynchronizer, "LeaseData", lease)
     with joined(job, "ddp", data_mode="leases", data_length=1000) as server:
@@ -268,12 +267,6 @@ def test_the_ranks_split_leased_samples(job, monkeypatch):
 @pytest.mark.parametrize("data_mode", ["leases", "shards"])
 def test_every_rank_gets_its_own_samples_of_a_mixture(job, monkeypatch, data_mode):
     epochs = itertools.count()
-    join = ScriptedSynchronizer.Join
-
-    async def join_with_sources(*arguments):
-        response = await join(*arguments)
-        response.knows_sources = True
-        return response
 
     async def lease(_self, request, _context):
         response = synchronizer_pb2.LeaseDataResponse()
@@ -283,7 +276,6 @@ def test_every_rank_gets_its_own_samples_of_a_mixture(job, monkeypatch, data_mod
             granted.leases.add(lease_id=epoch + 1, start=start, stop=start + wish.source.length)
         return response
 
-    monkeypatch.setattr(ScriptedSynchronizer, "Join", join_with_sources)
     monkeypatch.setattr(ScriptedSynchronizer, "LeaseData", lease)
     with joined(job, "ddp", data_mode=data_mode) as server:
         batches = job.run(cases.mix)
@@ -303,9 +295,9 @@ def test_every_rank_gets_its_own_samples_of_a_mixture(job, monkeypatch, data_mod
 def test_an_island_that_ignores_epochs_leases_ahead_into_later_ones(job, monkeypatch):
     leased = []
 
-    async def lease(*_):
+    async def lease(_self, request, _context):
         leased.append(len(leased))
-        return synchronizer_pb2.LeaseDataResponse(lease_id=len(leased), epoch=leased[-1], stop=20)
+        return grant(request, lease_id=len(leased), epoch=leased[-1], stop=20)
 
     monkeypatch.setattr(ScriptedSynchronizer, "LeaseData", lease)
     with joined(job, "ddp", data_mode="leases", data_length=20):

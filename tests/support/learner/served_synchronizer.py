@@ -84,6 +84,13 @@ def served(security: Security = PLAINTEXT, **settings) -> Iterator[Served]:
         running.stop()
 
 
+def grant(request, **lease) -> synchronizer_pb2.LeaseDataResponse:
+    """Answers a request's only wish with one lease."""
+    [wish] = request.wishes
+    granted = synchronizer_pb2.SourceLeases(source=wish.source, leases=[lease])
+    return synchronizer_pb2.LeaseDataResponse(granted=[granted])
+
+
 @contextlib.contextmanager
 def served_with_leases(length: int) -> Iterator[Served]:
     """Leases whole epochs of this many samples, and merges nothing."""
@@ -91,10 +98,7 @@ def served_with_leases(length: int) -> Iterator[Served]:
 
     async def lease(_service, request, _context):
         epoch = next(epochs)
-        whole = synchronizer_pb2.DataLease(lease_id=epoch + 1, epoch=epoch, stop=length)
-        [wish] = request.wishes
-        granted = synchronizer_pb2.SourceLeases(source=wish.source, leases=[whole])
-        return synchronizer_pb2.LeaseDataResponse(granted=[granted])
+        return grant(request, lease_id=epoch + 1, epoch=epoch, stop=length)
 
     with (
         mock.patch.object(ScriptedSynchronizer, "LeaseData", lease),

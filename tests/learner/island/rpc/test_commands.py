@@ -15,8 +15,7 @@ from decoupled_diloco.layout import Piece
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.island.byte_streams import Window, Windows
 from learner_client.island.connections import Membership
-from learner_client.island.rpc.commands import Commands, Request
-from learner_client.island.rpc.json_forms import form_of
+from learner_client.island.rpc.commands import Bulk, Commands, Request, from_json, to_json
 from learner_client.island.shares import EncodedShare, PushValues, RelayedChange
 
 
@@ -36,17 +35,18 @@ def send(value):
     ],
 )
 def test_a_value_keeps_its_types(annotation, value):
-    form = form_of(annotation)
-    assert repr(form.decode(send(form.encode(value, [])), [])) == repr(value)
+    assert repr(from_json(send(to_json(value, [])), annotation)) == repr(value)
 
 
 def test_payloads_travel_beside_the_json_without_a_copy():
-    share = EncodedShare([], [2], [memoryview(bytes(999)), b""])
+    share = EncodedShare([], [2], [Bulk(memoryview(bytes(999))), Bulk(b"")])
     payloads = []
-    encoded = send(form_of(EncodedShare).encode(share, payloads))
+    encoded = send(to_json(share, payloads))
     assert encoded == [[], [2], [0, 1]]
-    assert payloads[0] is share.payloads[0]
-    assert form_of(EncodedShare).decode(encoded, payloads) == share
+    decoded = from_json(encoded, EncodedShare, payloads)
+    assert decoded[:2] == share[:2]
+    for sent, received in zip(share.payloads, decoded.payloads, strict=True):
+        assert received.data is sent.data
 
 
 def test_a_handler_gets_local_positional_named_and_default_arguments():
@@ -59,12 +59,13 @@ def test_a_handler_gets_local_positional_named_and_default_arguments():
     assert commands.by_name[request.name].execute(request, "own") == "own 5 1 b'x'"
 
 
-def test_a_type_that_cannot_travel_fails_at_registration():
+def test_a_type_that_cannot_travel_fails_before_it_is_sent():
     def handler(paths: list[Path]) -> None:
         pass
 
+    (commands := Commands()).add(handler)
     with pytest.raises(TypeError, match=r"Path.* cannot travel"):
-        Commands().add(handler)
+        commands.find(handler).encode([[Path()]], {})
 
 
 CALLER = """

@@ -4,7 +4,7 @@
 - Releases 0.3.0 and 0.4.0 stored an island's index as lists of every tensor of every rank.
 
 Two more conversions need the script's model or optimizer, and so happen when a file is restored: a
-wrapper's `prefixes`, and the optimizer states that ``model.compat`` describes.
+wrapper's prefixes (``compat.prefixes``), and the optimizer states that ``model.compat`` describes.
 """
 
 from __future__ import annotations

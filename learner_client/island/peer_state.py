@@ -1,0 +1,296 @@
+"""Gives the optimizer state of an island's ranks to a peer, and takes a peer's.
+
+A peer may have any sharding, so the state travels as one stream of whole tensors. No rank ever
+holds that stream: each has a `ByteStream` of its own shards, in ``calls.held`` under a ``number``.
+
+A donation:
+
+1. At a step boundary, `outgoing` orders `_copy_for_peer`. The ranks agree on one replica for each
+   box, and that one copies it to the host.
+2. Training goes on, while jobs of `state_transfer` read the stream a window at a time.
+3. Rank 0 drops the handle. The next order lists it as ``released``, and the ranks free the copies.
+
+A recovery, during which the training threads wait for the join:
+
+1. The peer's header arrives in the background, with the shapes and the *notes*, its JSON metadata.
+   As an errand, rank 0's training thread orders `_allocate_for_peer`.
+2. Jobs write the arriving windows into the allocated tensors.
+3. `take` orders `_restore_from_peer`. All ranks check their tensors before any loads them.
+"""
+
+from __future__ import annotations
+
+import functools
+import zlib
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, Protocol, TypeVar
+
+import torch
+
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from learner_client.checkpoint import resharding
+from learner_client.checkpoint.outline import Tensors
+from learner_client.checkpoint.registry import Errand
+from learner_client.checkpoint.resharding import Kind, Shape, TensorShard, Whole
+from learner_client.checkpoint.transfer import Incoming, OutgoingTensors
+from learner_client.compat.sharding_digest import digest_sharding
+from learner_client.core.rank_table import RankTable
+from learner_client.island.byte_streams import ByteStream, SpreadTensor
+from learner_client.island.parameters import IslandParameters
+from learner_client.island.rpc.calls import Calls
+from learner_client.island.rpc.ranks import Ranks
+from learner_client.island.state_kinds import whole_key
+from learner_client.island.state_transfer import StateTransfers
+from learner_client.model.boxes import Box, shape_of, volume
+from learner_client.model.group_values import GROUPS, rename_parameters
+from learner_client.model.inner_state import parameter_of
+from learner_client.model.safetensors_io import NotedTensors, Spec, notes_of
+from learner_client.model.sharding import Holders, Sharding, sharding_of
+
+T = TypeVar("T")
+
+
+class RankOptimizer(Protocol):
+    """The optimizer state of this rank, as `IslandRegistry` describes it."""
+
+    is_partitioned: bool
+
+    def describe_inner(self) -> tuple[Tensors, dict[str, Kind]]: ...  # noqa: D102
+    def copy_inner(self, tensors: Tensors) -> Tensors: ...  # noqa: D102
+    def prepare_inner(self, state: Tensors) -> Callable[[], None]: ...  # noqa: D102
+    def select_optimized(self, names: Collection[str]) -> Collection[str]: ...  # noqa: D102
+    def check_not_empty(self, keys: Collection[str]) -> None: ...  # noqa: D102
+    def free(self, released: list[int]) -> None: ...  # noqa: D102
+    def on_each(self, work: Callable[[], T]) -> T: ...  # noqa: D102
+
+
+class PeerState:
+    """The orders of a donation and a recovery. Every rank has one."""
+
+    def __init__(
+        self, ranks: Ranks, calls: Calls, parameters: IslandParameters, own: RankOptimizer
+    ) -> None:
+        self._ranks = ranks
+        self._rank = ranks.rank
+        self._calls = calls
+        self._own = own
+        self._transfers = StateTransfers(calls, parameters.carrier)
+        self._whole_model = model = parameters.model
+        self._own_shards = {
+            k: TensorShard(*self._whole_name_and_shape(k), box) for k, box in model.boxes.items()
+        }
+        ranks.orders.add(self._copy_for_peer, self._follow_allocate, self._restore_from_peer)
+
+    # -- on rank 0 -------------------------------------------------------------------------
+
+    @property
+    def max_lanes(self) -> int:
+        """The number of ranks that can receive a peer's state themselves; 0 if only rank 0 can."""
+        return self._transfers.max_lanes
+
+    def outgoing(self, donate: pb.Donate) -> OutgoingTensors:
+        """Has the ranks copy the optimizer's state for a peer, and returns its sender."""
+        held = self._calls.held
+        # This object stays empty. The ranks keep their copies for as long as it exists.
+        handle = held.add(NotedTensors())
+        handle.notes = self._ranks.run(
+            self._copy_for_peer, held.number(handle), held.take_released()
+        )
+        return self._transfers.outgoing(handle, donate)
+
+    def incoming(self, header: pb.RecoverHeader, max_bytes: int, errand: Errand) -> Incoming:
+        """Returns the receiver of a peer's state. The ranks allocate once its shapes are known."""
+
+        def expect(specs: Sequence[Spec], handle: NotedTensors) -> None:
+            self._own.check_not_empty([name for name, _, _ in specs])
+            rows = [(key, shape, _name_of(dtype)) for key, shape, dtype in specs]
+            number = self._calls.held.number(self._calls.held.add(handle))
+            with self._ranks.order(self._follow_allocate, number):
+                self._allocate_for_peer(number, header=(rows, handle.notes))
+
+        return self._transfers.incoming(
+            header, max_bytes, lambda specs, handle: errand(lambda: expect(specs, handle))
+        )
+
+    def take(self, received: NotedTensors) -> None:
+        """Has all ranks load the state that `incoming` has received, whole or not at all."""
+        self._ranks.run(self._restore_from_peer, self._calls.held.number(received))
+
+    # -- on every rank ---------------------------------------------------------------------
+
+    def _copy_for_peer(self, number: int, released: list[int]) -> dict[str, Any]:
+        """Copies this rank's part of the optimizer's state, and returns the metadata for the peer.
+
+        Replicas share the copying, so each element is copied on only one rank.
+        """
+        with self._calls.in_order():
+            self._own.free(released)
+            inner, kinds = self._own.describe_inner()
+            boxes = self._ranks.share_table(self._whole_model.boxes)
+            whole_tensors = resharding.combine(
+                boxes, self._ranks.share_table(kinds), self._whole_name_and_shape
+            )
+            assigned = _pick_one_per_box(whole_tensors)
+            own = {
+                key: inner[key]
+                for whole in assigned.values()
+                for key in whole.holders.boxes_of(self._rank)
+            }
+            state = self._own.on_each(lambda: self._own.copy_inner(own))
+            # Wide dtypes come first, so that every tensor is aligned in the stream.
+            order = sorted(assigned, key=lambda key: -getattr(torch, assigned[key].dtype).itemsize)
+            self._hold_as_stream(number, {key: assigned[key] for key in order}, state)
+        notes = self._share_notes(notes_of(inner))
+        holders = _partial_holders(whole_tensors, boxes)
+        # If the state differs by rank, the peer must check that it is sharded like this island.
+        needs_layout = self._ranks.is_root and (holders or resharding.has_own_state(whole_tensors))
+        layout = self._sharding_digest if needs_layout else ""
+        return notes | {"layout": layout, "holders": holders}
+
+    def _share_notes(self, own: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the notes of all ranks, with the names of the whole model. A collective."""
+        model = self._whole_model
+        notes = dict(own)
+        notes["forms"] = {whole_key(model, k): x for k, x in own.get("forms", {}).items()}
+        if GROUPS in own:
+            notes[GROUPS] = rename_parameters(own[GROUPS], lambda name: [model.name_of(name)])
+        distinct, index_by_rank = self._ranks.share_distinct(notes)
+        for index, each in enumerate(distinct):
+            for group in each.get(GROUPS, ()):
+                group["ranks"] = [rank for rank, x in enumerate(index_by_rank) if x == index]
+        return resharding.merged_notes(distinct)
+
+    def _follow_allocate(self, number: int) -> None:
+        """Runs `_allocate_for_peer` on the other ranks, to which rank 0 broadcasts the header."""
+        self._allocate_for_peer(number, header=None)
+
+    def _allocate_for_peer(self, number: int, header: tuple[Any, Any] | None) -> None:
+        """Allocates this rank's part of a peer's state, whose tensors and notes rank 0 knows."""
+        specs, notes = self._ranks.broadcast(header)
+        kinds = {key: (tuple(shape), dtype) for key, shape, dtype in specs}
+
+        def select() -> dict[str, tuple[str, Box]]:
+            """Returns the peer's key and the box to load from it, for each of this rank's keys."""
+            # State that differs by rank fits only an island that is sharded like the donor.
+            is_sharded_alike = notes.get("layout") and notes["layout"] == self._sharding_digest
+            matching_donor_rank = self._rank if is_sharded_alike else None
+            shapes = {key: shape for key, shape, _ in specs}
+            if is_sharded_alike:
+                # A tensor that only some of the donor's ranks had goes to the same ranks here.
+                holders = notes["holders"]
+                shapes = {
+                    key: shape
+                    for key, shape in shapes.items()
+                    if key not in holders or self._rank in holders[key]
+                }
+            optimized_names = self._own.select_optimized(self._own_shards)
+            shards = {name: x for name, x in self._own_shards.items() if name in optimized_names}
+            # State for the model's other parameters is no error, because other ranks load it.
+            return resharding.select(
+                shapes, shards, elsewhere=self._whole_model.specs, rank=matching_donor_rank
+            )
+
+        def allocate() -> NotedTensors:
+            state = NotedTensors()
+            for key, (peer_key, box) in taken.items():
+                _, dtype_name = kinds[peer_key]
+                dtype = getattr(torch, dtype_name)
+                state[key] = torch.empty(shape_of(box), dtype=dtype, device="cpu")
+            state.notes = resharding.own_notes(notes, self._own_shards, self._rank)
+            state.is_disposable = True  # The optimizer may adopt the tensors without a copy.
+            return state
+
+        with self._calls.in_order():
+            taken = self._own.on_each(select)
+            takers = self._share_takers(taken)
+            # A tensor that no rank loads still has its bytes in the stream.
+            nobody = Holders(Sharding([]), [])
+            wholes = {key: Whole(*x, takers.get(key, nobody)) for key, x in kinds.items()}
+            self._hold_as_stream(number, wholes, self._own.on_each(allocate))
+
+    def _share_takers(self, taken: Mapping[str, tuple[str, Box]]) -> dict[str, Holders]:
+        """Returns which ranks load which boxes of each of the peer's tensors. A collective.
+
+        ``taken`` has the peer's key and the box for each of this rank's keys.
+        """
+        # A table has one name per value, so a name joins both keys.
+        table = self._ranks.share_table(
+            {f"{key}\n{peer_key}": box for key, (peer_key, box) in taken.items()}
+        )
+        cached_sharding_of = functools.cache(sharding_of)
+        return {
+            peer_key: Holders(
+                cached_sharding_of(*columns.values()), (keys.partition("\n")[0] for keys in columns)
+            )
+            for peer_key, columns in table.grouped(lambda keys: keys.partition("\n")[2]).items()
+        }
+
+    @functools.cached_property
+    def _sharding_digest(self) -> str:
+        """A digest of which rank holds which box of every parameter.
+
+        It visits every tensor of every rank, and only state that differs by rank needs it.
+        """
+        shards_by_rank = (
+            [
+                (own_name, name, self._whole_model.specs[name].shape, box)
+                for name, holders in self._whole_model.placements.items()
+                for own_name, box in holders.boxes_of(rank).items()
+                if volume(box)
+            ]
+            for rank in range(self._ranks.world_size)
+        )
+        return digest_sharding(shards_by_rank, is_partitioned=self._own.is_partitioned)
+
+    def _restore_from_peer(self, number: int) -> None:
+        """Loads the shards that the stream ``number`` has received into this rank's optimizer."""
+        with self._calls.in_order():
+            state = self._calls.held.shares.pop(number).local
+            # All ranks validate first, so that either all restore or none does.
+            restore = self._own.on_each(lambda: self._own.prepare_inner(state))
+            self._own.on_each(restore)
+
+    def _hold_as_stream(self, number: int, wholes: Mapping[str, Whole], own: Tensors) -> None:
+        """Keeps this rank's shards ``own`` of whole tensors, for jobs to read or fill as bytes."""
+        tensors = [
+            SpreadTensor(key, shape, getattr(torch, dtype), holders)
+            for key, (shape, dtype, holders) in wholes.items()
+        ]
+        self._calls.held.shares[number] = ByteStream(self._calls, tensors, own)
+
+    def _whole_name_and_shape(self, name: str) -> tuple[str, Shape]:
+        spec = self._whole_model.specs[self._whole_model.name_of(name)]
+        return spec.name, spec.shape
+
+
+def _pick_one_per_box(wholes: Mapping[str, Whole]) -> dict[str, Whole]:
+    """Picks one replica of each box to send it. The choice varies from tensor to tensor."""
+
+    @functools.cache
+    def turns_of(sharding: Sharding) -> list[Sharding]:
+        replicas = sharding.by_box.values()
+        turns = range(max(map(len, replicas), default=1))
+        return [Sharding(x[turn % len(x)] for x in replicas) for turn in turns]
+
+    picked = {}
+    for key, whole in wholes.items():
+        turns = turns_of(whole.holders.sharding)
+        # Unlike ``hash``, a CRC is the same on all ranks. Scalars are too small to be spread.
+        turn = zlib.crc32(key.encode()) % len(turns) if whole.shape else 0
+        picked[key] = whole._replace(holders=Holders(turns[turn], whole.holders.names))
+    return picked
+
+
+def _partial_holders(wholes: Mapping[str, Whole], boxes: RankTable[Box]) -> dict[str, list[int]]:
+    """Returns the ranks of each state tensor that only some holders of its parameter have."""
+    found = {}
+    for key, (_, _, holders) in wholes.items():
+        sharding = holders.sharding
+        parameter_boxes = boxes.columns.get(parameter_of(holders.name_of(sharding.shards[0])))
+        if parameter_boxes is not None and len(sharding.by_rank) < len(parameter_boxes.by_rank):
+            found[key] = sorted(sharding.by_rank)
+    return found
+
+
+def _name_of(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
