@@ -91,7 +91,6 @@ _HOMES = {
     "learner_client.model.placement": ("FlatRange", "Placement", "default_placement"),
     "learner_client.published.loading": ("load_published",),
     "learner_client.transport.run_info": ("wait_for_settings",),
-    "learner_client.transport.runtime": ("Runtime",),
     "learner_client.checkpoint.snapshots": ("SnapshotDirectory",),
     "learner_client.monitoring.status": ("LearnerStatus",),
     "learner_client.checkpoint.training_state": (

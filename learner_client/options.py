@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import Security
@@ -78,11 +78,6 @@ class LearnerOptions:
     _transport: Callable[[], Transport] | None = None
     _connect: Callable[[str], Transport] | None = None
     _runtime: Runtime | None = None
-    environ: Any = None  # These five are about to go; use the ones above.
-    transport: Any = None
-    connect: Any = None
-    runtime: Any = None
-    on_change: Any = None
     client: ScriptSettings = field(init=False)
     is_local: bool = field(init=False)
     behaviors: frozenset[str] = field(init=False)
@@ -90,9 +85,6 @@ class LearnerOptions:
     def __post_init__(self) -> None:
         self.settings = local_settings(self.mode, self.settings)
         self.is_local = self.settings is not None
-        for name in ("environ", "transport", "connect", "runtime"):
-            if getattr(self, f"_{name}") is None:
-                setattr(self, f"_{name}", getattr(self, name))
         self._environ = os.environ if self._environ is None else self._environ
         self.client = client = self._read_settings(self._environ)
         self.frozen_weights = self.frozen_weights or client.frozen_mode(self.learner_id)

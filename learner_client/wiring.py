@@ -110,7 +110,7 @@ class Components:
         self.monitor = Monitor(options.journal, options.metrics_address)
         self.exchange = exchange = Exchange(
             name,
-            on_change=options.on_change or self.monitor.on_change,
+            on_change=self.monitor.on_change,
             is_divided=isinstance(parameters, DividedModel),
             idle_seconds=process.idle_seconds,
             is_paused=process.is_paused,
