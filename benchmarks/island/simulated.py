@@ -228,7 +228,7 @@ class _Ranks(Ranks):
     def __init__(self, rank: int, world_size: int, carry: Callable[[str, bytes], Any]) -> None:
         self.rank = rank
         self.world_size = world_size
-        self.orders = Commands(has_reply=False)
+        self.orders = Commands()
         self._carry = carry
         self._lock = threading.Lock()
         self._star: Any = SimpleNamespace(
