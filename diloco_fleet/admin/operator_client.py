@@ -6,22 +6,15 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import grpc
 
 from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason, UsageError
-from decoupled_diloco.rpc.channel import (
-    Address,
-    error_from_rpc,
-    open_blocking_channel,
-    parse_address,
-)
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
-from decoupled_diloco.security.handshake import Examiner
-from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
+from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import wait_text
-from diloco_fleet.admin.status import REFUSALS, StatusClient, find_leader
+from diloco_fleet.admin.status import REFUSALS, Link, StatusClient, find_leader, unavailable
 from diloco_fleet.admin.target import open_target
 
 PATIENCE_S: Final = 600.0
@@ -62,16 +55,14 @@ class OperatorClient:
     """
 
     def __init__(self, address: str, security: Security = PLAINTEXT) -> None:
-        self._address = _leader_of(address, security)
-        self._examiner = Examiner(self._address, security)
-        self._channel = open_blocking_channel(self._address, "operator", security)
-        self._stub = admin_pb2_grpc.AdminServiceStub(self._channel)
+        self._link = Link(_leader_of(address, security), security, "operator")
+        self._stub = self._link.stub
 
     def __enter__(self) -> OperatorClient:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._channel.close()
+        self._link.channel.close()
 
     def status(self) -> admin_pb2.GetStatusResponse:
         """Returns the status.
@@ -194,20 +185,14 @@ class OperatorClient:
             return call(request, timeout=deadline_s)
         except grpc.RpcError as error:
             # A channel's errors are also grpc.Call objects, which the type stubs omit.
-            code = error.code() if hasattr(error, "code") else grpc.StatusCode.UNKNOWN
-            if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-                raise _NotYetError(self._address, deadline_s) from error
-            failure = self._examiner.explain_now(error_from_rpc(error))  # type: ignore[arg-type]
+            if cast("grpc.Call", error).code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                raise _NotYetError(self._link.address, deadline_s) from error
+            failure = self._link.explain(error)
             if failure.reason in _NO_SUCH:
                 raise _NoSuchError(failure.reason, failure.message) from error
             if "status" not in failure.details or failure.reason in REFUSALS:
                 raise failure from error
-            raise DilocoError(
-                Reason.UNAVAILABLE,
-                f"no synchronizer answers at {self._address} ({code.name}); check the address, and "
-                "that the fleet is running",
-                address=self._address,
-            ) from error
+            raise unavailable([self._link], failure) from error
 
 
 class CommandWait:
@@ -290,7 +275,7 @@ class CommandWait:
         self._reported = keys
 
 
-def _leader_of(address: str, security: Security) -> Address:
+def _leader_of(address: str, security: Security) -> str:
     """Returns the only address given, or the leader's if there are several.
 
     Raises:
@@ -299,7 +284,7 @@ def _leader_of(address: str, security: Security) -> Address:
         DilocoError: UNAVAILABLE.
     """
     if "," not in address:
-        return parse_address(address)
+        return address
     with closing(StatusClient(address, security)) as client:
         leading = find_leader(client.look())
     if leading is None:
@@ -308,7 +293,7 @@ def _leader_of(address: str, security: Security) -> Address:
             f"no synchronizer of {address} leads now; try again once one does: see `diloco status`",
             address=address,
         )
-    return parse_address(leading.address)
+    return leading.address
 
 
 class _NoSuchError(UsageError):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -69,7 +70,7 @@ class Seen:
     @property
     def role(self) -> str:
         """``leading``, ``following``, ``waiting``, or ``away`` where it does not answer."""
-        return "away" if self.status is None else (self.status.role or LEADING)
+        return "away" if self.status is None else self.status.role
 
     @property
     def term(self) -> int:
@@ -113,18 +114,19 @@ class Snapshot:
         return leading.address if leading is not None else None
 
 
-class _Link:
+class Link:
     """The admin service of one synchronizer."""
 
-    def __init__(self, address: str, security: Security) -> None:
+    def __init__(self, address: str, security: Security, purpose: str = "status") -> None:
         self.address = check_target(address, security)
-        self.examiner = Examiner(self.address, security)
+        self._examiner = Examiner(self.address, security)
         self._security = security
+        self._purpose = purpose
         self._open()
 
     def _open(self) -> None:
         self._credentials = self._security.channel_credentials()
-        self.channel = open_blocking_channel(self.address, "status", self._security)
+        self.channel = open_blocking_channel(self.address, self._purpose, self._security)
         self.stub = admin_pb2_grpc.AdminServiceStub(self.channel)
 
     def renew(self) -> None:
@@ -132,6 +134,10 @@ class _Link:
         if self._security.channel_credentials() is not self._credentials:
             self.channel.close()
             self._open()
+
+    def explain(self, error: grpc.RpcError) -> DilocoError:
+        """Returns the error of a failed call. It has the detail ``status`` if gRPC failed."""
+        return self._examiner.explain_now(error_from_rpc(error))  # type: ignore[arg-type]
 
 
 class StatusClient:
@@ -147,7 +153,7 @@ class StatusClient:
     """
 
     def __init__(self, address: str, security: Security = PLAINTEXT) -> None:
-        self._links = [_Link(part.strip(), security) for part in address.split(",")]
+        self._links = [Link(part.strip(), security) for part in address.split(",")]
 
     def close(self) -> None:
         """Closes the connections."""
@@ -169,20 +175,19 @@ class StatusClient:
         request = admin_pb2.GetStatusRequest(lists_curves=lists_curves)
         calls = [link.stub.GetStatus.future(request, timeout=_DEADLINE_S) for link in self._links]
         seen = []
-        why = ""
-        refused = None
+        failures = []
         for link, call in zip(self._links, calls, strict=True):
             status = None
             try:
                 status = call.result()
             except grpc.RpcError as error:
-                why = _code(error)
-                refused = _refusal(link, error) or refused
+                failures.append(link.explain(error))
             if status is not None and is_older_status(status):
                 raise too_old(f"the synchronizer at {link.address}")
             seen.append(Seen(address=str(link.address), status=status))
-        if all(sighting.status is None for sighting in seen):
-            raise refused or self._unavailable(why)
+        if len(failures) == len(seen):
+            refusals = (failure for failure in failures if failure.reason in REFUSALS)
+            raise next(refusals, unavailable(self._links, failures[-1]))
         return tuple(seen)
 
     def status(self, *, lists_curves: bool = False) -> admin_pb2.GetStatusResponse:
@@ -196,13 +201,13 @@ class StatusClient:
         return best
 
     def layout(self) -> Layout | None:
-        """Returns the layout from the first synchronizer that has one, or None if none has.
+        """Returns the layout, or None before the first learner has joined.
 
         Raises:
             DilocoError: UNAVAILABLE.
         """
-        run = self._run(lambda answer: bool(unpacked(answer).tensors))
-        if run is None:
+        run = self.run()
+        if not run.tensors:
             return None
         # A small model has fewer fragments than are set. Reading all settings would import torch.
         built = build_layout(
@@ -217,72 +222,34 @@ class StatusClient:
             sync_interval=run.settings.sync_interval,
         )
 
-    def sync_interval(self) -> int:
-        """Returns the setting of H as the first synchronizer that answers serves it.
+    def run(self) -> admin_pb2.GetRunResponse:
+        """Returns the run's settings and tensors. Only a leader answers.
 
         Raises:
             DilocoError: UNAVAILABLE.
         """
-        run = self._run(lambda _: True)
-        assert run is not None, "any answer will do"
-        return int(run.settings.sync_interval)
-
-    def recipe(self) -> str:
-        """Returns the run's recipe as the first synchronizer that answers serves it.
-
-        Raises:
-            DilocoError: UNAVAILABLE, or CONFIG_INVALID if the settings cannot be read.
-        """
-        # Imported late, because the codecs would slow down the start of `diloco status`.
-        from decoupled_diloco.rpc.settings_proto import settings_from_proto
-
-        run = self._run(lambda _: True)
-        assert run is not None, "any answer will do"
-        return settings_from_proto(run.settings).recipe
-
-    def _run(
-        self, will_do: Callable[[admin_pb2.GetRunResponse], bool]
-    ) -> admin_pb2.GetRunResponse | None:
-        """Returns the first answer that ``will_do`` accepts, or None."""
-        why = ""
         for link in self._links:
             try:
-                run = link.stub.GetRun(run_request(), timeout=_DEADLINE_S)
+                return unpacked(link.stub.GetRun(run_request(), timeout=_DEADLINE_S))
             except grpc.RpcError as error:
-                why = _code(error)
-                continue
-            if will_do(run):
-                return run
-            why = ""
-        if why:
-            raise self._unavailable(why)
-        return None
+                failure = link.explain(error)
+        raise unavailable(self._links, failure)
 
-    def _unavailable(self, why: str) -> DilocoError:
-        addresses = ", ".join(str(link.address) for link in self._links)
-        remedy = "check the address, and that the fleet is running"
-        if why == grpc.StatusCode.UNIMPLEMENTED.name:
-            remedy = (
-                "another service listens there, perhaps a shard or relay: give the leader's address"
-            )
-        return DilocoError(
-            Reason.UNAVAILABLE,
-            f"no synchronizer answers at {addresses} ({why}); {remedy}",
-            address=addresses,
+
+def unavailable(links: Sequence[Link], failure: DilocoError) -> DilocoError:
+    """Returns the error for synchronizers of which none answers, given the last one's."""
+    addresses = ", ".join(str(link.address) for link in links)
+    why = failure.details.get("status", failure.reason)
+    remedy = "check the address, and that the fleet is running"
+    if why == grpc.StatusCode.UNIMPLEMENTED.name:
+        remedy = (
+            "another service listens there, perhaps a shard or relay: give the leader's address"
         )
-
-
-def _refusal(link: _Link, error: grpc.RpcError) -> DilocoError | None:
-    """Returns the error if the synchronizer rejected us, or None if it seems unreachable."""
-    failure = link.examiner.explain_now(
-        error_from_rpc(error)  # type: ignore[arg-type] # it is a call, too
+    return DilocoError(
+        Reason.UNAVAILABLE,
+        f"no synchronizer answers at {addresses} ({why}); {remedy}",
+        address=addresses,
     )
-    return failure if failure.reason in REFUSALS else None
-
-
-def _code(error: grpc.RpcError) -> str:
-    # A channel's errors are also grpc.Call objects, which the type stubs omit.
-    return str(error.code().name) if hasattr(error, "code") else "UNKNOWN"
 
 
 class StatusPoller:
@@ -299,10 +266,9 @@ class StatusPoller:
         self._client = StatusClient(address, security)
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._poll, name="status-poller", daemon=True)
-        self._lock = threading.Lock()
-        self._latest = Snapshot(status=None, away_s=0.0, layout=None)
-        self._answered = time.monotonic()
-        self._answering = True
+        # Only the thread replaces this pair, so readers need no lock.
+        self._latest = Snapshot(status=None, away_s=0.0, layout=None), math.inf
+        """The results, and since when no leader answers; infinite while one does."""
 
     def __enter__(self) -> StatusPoller:
         self._thread.start()
@@ -315,30 +281,20 @@ class StatusPoller:
 
     def snapshot(self) -> Snapshot:
         """Returns the latest results without blocking."""
-        with self._lock:
-            away_s = 0.0 if self._answering else time.monotonic() - self._answered
-            return replace(self._latest, away_s=away_s)
+        latest, away_since = self._latest
+        return replace(latest, away_s=max(time.monotonic() - away_since, 0.0))
 
     def _poll(self) -> None:
+        answered_at = time.monotonic()
         while not self._stop.is_set():
-            self._ask()
-            self._stop.wait(INTERVAL_S)
-
-    def _ask(self) -> None:
-        seen: tuple[Seen, ...] = ()
-        leading = None
-        layout = self._latest.layout
-        try:
-            seen = self._client.look()
-            leading = find_leader(seen)
-            if leading is not None:
-                layout = layout or self._client.layout()
-        except (DilocoError, ValueError, grpc.FutureCancelledError):
+            latest = replace(self._latest[0], synchronizers=())
+            leading = None
             # A closed channel raises ValueError or cancels: the poller is being stopped.
-            pass
-        with self._lock:
-            self._answering = leading is not None
-            self._latest = replace(self._latest, synchronizers=seen)
-            if leading is not None:
-                self._latest = replace(self._latest, status=leading.status, layout=layout)
-                self._answered = time.monotonic()
+            with suppress(DilocoError, ValueError, grpc.FutureCancelledError):
+                latest = replace(latest, synchronizers=self._client.look())
+                if leading := find_leader(latest.synchronizers):
+                    answered_at = time.monotonic()
+                    latest = replace(latest, status=leading.status)
+                    latest = replace(latest, layout=latest.layout or self._client.layout())
+            self._latest = latest, math.inf if leading else answered_at
+            self._stop.wait(INTERVAL_S)

@@ -15,8 +15,9 @@ from typing import Final, TypeVar
 import grpc
 
 from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
-from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.v1 import admin_pb2, types_pb2
 from diloco_fleet.admin.status import Seen, StatusClient, find_leader
 from diloco_fleet.chaos.record import STALE_S
 from diloco_fleet.chaos.sample import LearnerSeen, Sample
@@ -71,16 +72,16 @@ class Watch:
 
     def sync_interval(self) -> int | None:
         """Asks the synchronizers for the configured H. Returns None if none answers."""
-        return self._ask(StatusClient.sync_interval)
+        return self._ask(lambda settings: int(settings.sync_interval))
 
     def recipe(self) -> str | None:
         """Asks the synchronizers for the run's recipe. Returns None if none answers."""
-        return self._ask(StatusClient.recipe)
+        return self._ask(lambda settings: settings_from_proto(settings).recipe)
 
-    def _ask(self, question: Callable[[StatusClient], T]) -> T | None:
+    def _ask(self, question: Callable[[types_pb2.RunSettings], T]) -> T | None:
         client = StatusClient(",".join(self._addresses.values()), self._security)
         with closing(client), suppress(DilocoError):
-            return question(client)
+            return question(client.run().settings)
         return None
 
     def _look(self, name: str, client: StatusClient) -> None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from rich.console import Console, ConsoleOptions, RenderResult
+from rich.filesize import decimal
 from rich.measure import Measurement
 from rich.table import Table
 from rich.text import Text
@@ -45,7 +46,6 @@ _LEAST_FIRST: Final = (
     "step",
 )
 """The order in which columns are dropped on a narrow terminal."""
-_UNITS: Final = ("B", "kB", "MB", "GB", "TB")
 _UNBOUNDED: Final = 100_000
 
 
@@ -140,12 +140,7 @@ def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str |
 
 def size(num_bytes: int) -> str:
     """Formats a byte count, as in ``1.5 MB``."""
-    value = float(num_bytes)
-    for unit in _UNITS:
-        if value < 1000.0 or unit == _UNITS[-1]:
-            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
-        value /= 1000.0
-    raise AssertionError(unit)
+    return decimal(num_bytes) if num_bytes >= 1000 else f"{num_bytes:.0f} B"
 
 
 def natural(name: str) -> tuple[str, int]:

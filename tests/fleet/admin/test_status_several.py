@@ -113,11 +113,6 @@ def test_error_names_every_address_if_none_answers() -> None:
     client.close()
 
 
-def test_an_old_synchronizer_that_names_no_role_leads() -> None:
-    seen = (Seen(address="a:1", status=admin_pb2.GetStatusResponse()),)
-    assert find_leader(seen) == seen[0]
-
-
 def test_poller_finds_the_leader(synchronizers: Synchronizers) -> None:
     follower, leader = synchronizers.start("following", 2), synchronizers.start("leading", 2)
     with StatusPoller(f"{follower},{leader}") as poller:

@@ -324,7 +324,9 @@ def test_version() -> None:
 
 class _Admin(admin_pb2_grpc.AdminServiceServicer):
     def GetStatus(self, request: Any, context: Any) -> admin_pb2.GetStatusResponse:  # noqa: N802
-        return admin_pb2.GetStatusResponse(run_id="amber", state="complete", global_step=2**40)
+        return admin_pb2.GetStatusResponse(
+            run_id="amber", role="leading", state="complete", global_step=2**40
+        )
 
     def GetRun(self, request: Any, context: Any) -> admin_pb2.GetRunResponse:  # noqa: N802
         return admin_pb2.GetRunResponse(

@@ -361,7 +361,7 @@ def test_a_table_where_the_console_is_a_terminal() -> None:
 
 def test_sizes_and_durations() -> None:
     assert [size(n) for n in (0, 999, 1000, 2_500_000, 10**16)] == [
-        "0 B", "999 B", "1.0 kB", "2.5 MB", "10000.0 TB",
+        "0 B", "999 B", "1.0 kB", "2.5 MB", "10.0 PB",
     ]  # fmt: skip
     assert [duration(s) for s in (0.4, 59, 60, 3723)] == ["0 s", "59 s", "1:00", "1:02:03"]
 

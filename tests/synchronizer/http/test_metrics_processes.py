@@ -8,6 +8,7 @@ import pytest
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.v1 import admin_pb2 as pb
+from synchronizer_server.core.election import Standing
 from synchronizer_server.http.metrics import Metrics, view_of
 from tests.support.synchronizer.fake_learner import serving
 from tests.support.synchronizer.node_kit import (
@@ -49,7 +50,8 @@ async def test_leader_and_standby_export_their_roles_across_a_failover(
     assert leading["diloco_standbys_in_sync", ALONE] == 0
     assert following["diloco_leader", ALONE] == 0
     assert following["diloco_run_state", frozenset({("state", "following")})] == 1
-    wait = frozenset({("subject", "leadership"), ("reason", "following")})
+    # The run has no record yet, and the in-sync set does not name this store.
+    wait = frozenset({("subject", "leadership"), ("reason", Standing.UNKNOWN)})
     assert following["diloco_waits", wait] == 1
     assert ("diloco_rounds_total", ALONE) not in following
     first.stopping.set()
