@@ -6,15 +6,12 @@ for that, so the leader checks their ranges itself, and journals the sums with i
 
 from __future__ import annotations
 
-import contextlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple
 
 from decoupled_diloco.telemetry.records import RoundData
 from diloco_fleet.report.records import RunMetrics
-from diloco_fleet.run_files import is_synchronizer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,7 +67,8 @@ def compute_ledger(rounds: Iterable[RoundData | None]) -> DataLedger | None:
     )
 
 
-class _NamedSums(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _NamedSums:
     """Samples of all named sources. Only ``twice`` begins anew in each term."""
 
     issued: int
@@ -86,15 +84,10 @@ class _NamedSums(NamedTuple):
 
 def add_named_sources(ledger: DataLedger | None, metrics: RunMetrics) -> DataLedger | None:
     """Adds them to the default source's ledger. A fault counts in whichever term it occurred."""
-    by_term: dict[int, _NamedSums] = {}
-    for process in filter(is_synchronizer, metrics.marks):
-        for mark in metrics.marks_of(process, "account"):
-            with contextlib.suppress(KeyError, TypeError, ValueError, OverflowError):
-                sums = (int(mark.values["named_data"][name]) for name in _NamedSums._fields)
-                by_term[int(mark.values["term"])] = _NamedSums(*sums)
+    by_term = metrics.accounts("named_data", _NamedSums)
     if ledger is None or not by_term:
         return ledger
-    last = by_term[max(by_term)]
+    last = by_term[-1]
     return replace(
         ledger,
         passes=None,
@@ -102,8 +95,8 @@ def add_named_sources(ledger: DataLedger | None, metrics: RunMetrics) -> DataLed
         merged=ledger.merged + last.merged,
         open=ledger.open + last.open,
         returned=ledger.returned + last.returned,
-        twice=ledger.twice + sum(x.twice for x in by_term.values()),
-        skipped=ledger.skipped + max(x.skipped for x in by_term.values()),
+        twice=ledger.twice + sum(x.twice for x in by_term),
+        skipped=ledger.skipped + max(x.skipped for x in by_term),
     )
 
 

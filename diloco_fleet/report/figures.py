@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import math
 from bisect import bisect_left
@@ -41,36 +40,16 @@ class WorkShares:
     discarded: float
 
 
-def work_shares(metrics: RunMetrics) -> tuple[WorkShares | None, dict[str, WorkShares]]:
-    """Returns the fleet's shares and each learner's, or none if the journal has no account."""
-    account = {name: x for name, x in sorted(_newest_account(metrics).items()) if x.settled}
-    if not account:
-        return None, {}
-    total = Work(*map(sum, zip(*account.values(), strict=True)))
-    return _shares(total), {name: _shares(x) for name, x in account.items()}
-
-
-def token_counts(metrics: RunMetrics, num_fragments: int) -> Work | None:
-    """Returns the fleet's tokens, each fate as a mean over the fragments; None if unrecorded."""
-    if not (account := _newest_account(metrics).values()):
-        return None
-    trained, *fates = map(sum, zip(*account, strict=True))
+def _token_counts(account: Mapping[str, Work], num_fragments: int) -> Work:
+    """Returns the fleet's tokens, each fate as a mean over the fragments."""
+    trained, *fates = _total(account)
     # Rounding the running sums keeps the fates from adding up to more than was trained.
     bounds = [round(x / num_fragments) for x in accumulate(fates, initial=0)]
     return Work(trained, *(stop - start for start, stop in pairwise(bounds)))
 
 
-def _newest_account(metrics: RunMetrics) -> dict[str, Work]:
-    """Returns the last readable account of the highest term. It covers the whole run."""
-    by_term: dict[int, dict[str, Work]] = {}
-    for process in filter(is_synchronizer, metrics.marks):
-        for mark in metrics.marks_of(process, "account"):
-            try:
-                rows = dict(mark.values["learners"]).items()
-                by_term[int(mark.values["term"])] = {k: Work(*map(int, row)) for k, row in rows}
-            except (KeyError, TypeError, ValueError, OverflowError):
-                continue
-    return by_term[max(by_term)] if by_term else {}
+def _total(account: Mapping[str, Work]) -> Work:
+    return Work(*map(sum, zip(*account.values(), strict=True)))
 
 
 def _shares(work: Work) -> WorkShares:
@@ -104,23 +83,16 @@ class SourceFigures:
 
 def compute_source_figures(metrics: RunMetrics) -> tuple[SourceFigures, ...]:
     """Returns the last readable figures of the highest term; empty without named sources."""
-    by_term: dict[int, tuple[SourceFigures, ...]] = {}
-    for process in filter(is_synchronizer, metrics.marks):
-        for mark in metrics.marks_of(process, "account"):
-            with contextlib.suppress(KeyError, TypeError, ValueError, OverflowError):
-                by_term[int(mark.values["term"])] = _read(dict(mark.values["sources"]))
-    return by_term[max(by_term)] if by_term else ()
-
-
-def _read(rows: Mapping[str, Sequence[int]]) -> tuple[SourceFigures, ...]:
+    accounts = metrics.accounts("sources", dict[str, tuple[int, int, int]])
+    rows = accounts[-1] if accounts else {}
     total = sum(merged for _, merged, _ in rows.values())
     return tuple(
         SourceFigures(
-            name=str(name),
-            merged=int(merged),
+            name=name,
+            merged=merged,
             share=merged / max(total, 1),
             epochs=merged / length if length else None,
-            returned=int(returned),
+            returned=returned,
         )
         for name, (length, merged, returned) in rows.items()
     )
@@ -263,13 +235,20 @@ def compute_report(
     """Computes every figure from the journals, for a planned fleet of ``num_learners``."""
     stepping = measure_stepping(metrics, num_learners)
     rounds = final_blocks(metrics.round_blocks, leaderships(metrics))
-    num_bytes = _count_bytes(metrics.round_blocks)
+    bytes_up = sum(block.bytes_up for block in metrics.term_totals)
+    bytes_down = sum(block.bytes_down for block in metrics.term_totals)
     num_stepped = sum(x.num_tokens for x in _steps(metrics))
     layout = _layout(metrics)
-    tokens = _tokens(metrics, rounds, num_stepped, max(layout[1], 1))
+    num_fragments = max(layout[1], 1)
+    accounts = metrics.accounts("learners", dict[str, Work])
+    account = accounts[-1] if accounts else {}  # The newest covers the whole run.
+    settled = {name: work for name, work in sorted(account.items()) if work.settled}
+    if account:
+        tokens = _token_counts(account, num_fragments)
+    else:  # The journals of early releases have none.
+        tokens = Work(num_stepped, round(sum(entry.tokens for entry in rounds) / num_fragments))
     restarts = count_restarts(metrics)
     warnings = run_warnings(metrics, settings.get("run", {}).get("recipe", ""))
-    work, work_by_learner = work_shares(metrics)
     return Report(
         run_id=run_id,
         outcome=outcome,
@@ -287,9 +266,9 @@ def compute_report(
         measured_h=_measured_h(rounds),
         contributors_histogram=_totals(x.by_contributors for x in rounds),
         contributions=_totals(x.contributions for x in rounds),
-        bytes_per_parameter_per_sync=_bytes_per_parameter(sum(num_bytes), rounds, layout),
-        bytes_up=num_bytes[0],
-        bytes_down=num_bytes[1],
+        bytes_per_parameter_per_sync=_bytes_per_parameter(bytes_up + bytes_down, rounds, layout),
+        bytes_up=bytes_up,
+        bytes_down=bytes_down,
         leader_changes=leader_changes(metrics),
         waits=wait_times(metrics),
         fleet_starts=len(metrics.marks_of(FLEET, "start")),
@@ -307,17 +286,9 @@ def compute_report(
         has_learning_rates=any(x.rates for x in _steps(metrics)),
         sites=site_figures(metrics),
         sources=compute_source_figures(metrics),
-        work=work,
-        work_by_learner=work_by_learner,
+        work=_shares(_total(settled)) if settled else None,
+        work_by_learner={name: _shares(work) for name, work in settled.items()},
     )
-
-
-def _tokens(
-    metrics: RunMetrics, rounds: Sequence[RoundBlock], num_stepped: int, num_fragments: int
-) -> Work:
-    """Returns the trained tokens and their fates; those of the journals without an account."""
-    journaled = Work(num_stepped, round(sum(entry.tokens for entry in rounds) / num_fragments))
-    return token_counts(metrics, num_fragments) or journaled
 
 
 def training_losses(metrics: RunMetrics) -> tuple[float | None, float | None]:
@@ -446,21 +417,6 @@ def _totals(counters: Iterable[Counter[Any]]) -> dict[str, int]:
     for counter in counters:
         totals.update(counter)
     return {str(key): count for key, count in sorted(totals.items()) if count}
-
-
-def _count_bytes(rounds: Sequence[RoundBlock]) -> tuple[int, int]:
-    """Returns the bytes up and down over all terms.
-
-    Each round records the running totals of its term, so only the last round of each term counts.
-
-    Args:
-        rounds: committed rounds, in journal order within each term.
-    """
-    last_of_term = {entry.term: entry for entry in rounds}.values()
-    return (
-        sum(entry.bytes_up for entry in last_of_term),
-        sum(entry.bytes_down for entry in last_of_term),
-    )
 
 
 def _bytes_per_parameter(

@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import TypeVar
+
+import msgspec
 
 from decoupled_diloco.telemetry.blocks import RoundBlock
 from decoupled_diloco.telemetry.records import Applied
@@ -52,23 +55,13 @@ class LeaderChange(Leadership):
 
 def leaderships(metrics: RunMetrics) -> tuple[Leadership, ...]:
     """Returns the terms of a run in order."""
-    found = [
-        Leadership(
-            term=mark.values["term"],
-            time=mark.time,
-            synchronizer=process,
-            global_step=mark.values["global_step"],
-        )
-        for process in metrics.marks
-        if is_synchronizer(process)
-        for mark in metrics.marks_of(process, "start")
-        if _is_count(mark.values.get("term")) and _is_count(mark.values.get("global_step"))
-    ]
+    found = []
+    for process in filter(is_synchronizer, metrics.marks):
+        for mark in metrics.marks_of(process, "start"):
+            with suppress(msgspec.ValidationError):  # a start that began no term
+                values = {**mark.values, "time": mark.time, "synchronizer": process}
+                found.append(msgspec.convert(values, Leadership))
     return tuple(sorted(found, key=lambda leadership: leadership.term))
-
-
-def _is_count(value: object) -> bool:
-    return isinstance(value, int) and not isinstance(value, bool)
 
 
 def final_rounds(rounds: Iterable[Round], terms: Sequence[Leadership]) -> list[Round]:

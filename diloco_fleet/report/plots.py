@@ -29,20 +29,6 @@ _MAX_SMOOTHING_WINDOW: Final = 1000
 _BREAK: Final = (math.nan, math.nan)
 
 
-def plot_losses(metrics: RunMetrics, path: Path, *, title: str) -> None:
-    """Draws ``loss.png``: one smoothed line per learner, evaluations as points, restarts as marks.
-
-    Args:
-        metrics: the parsed journals of the run.
-        path: the PNG file, which is written atomically.
-        title: title of the plot.
-
-    Raises:
-        DilocoError: DISK_FULL or STORAGE_FAILED.
-    """
-    save_figure(draw_losses(metrics, title), path)
-
-
 def draw_learning_rates(metrics: RunMetrics, title: str) -> Figure:
     """Returns the figure of ``learning_rate.png``, with one line per learner that has rates."""
     figure = new_figure(9, 3.5)
@@ -84,7 +70,11 @@ def save_figure(figure: Figure, path: Path) -> None:
 
 
 def draw_losses(metrics: RunMetrics, title: str) -> Figure:
-    """Returns the figure: the losses, and below them a row per process that was restarted."""
+    """Returns the figure of ``loss.png``.
+
+    It has a smoothed line per learner, the evaluations as points, and below them a row per process
+    that was restarted.
+    """
     restarts = [
         (global_step_at(metrics, mark.time), plot_text(str(mark.values.get("process", ""))))
         for mark in metrics.marks_of(FLEET, "restart")

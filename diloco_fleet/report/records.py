@@ -5,10 +5,13 @@ from __future__ import annotations
 import io
 from collections import deque
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
+
+import msgspec
 
 from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.telemetry.blocks import RoundBlock, StepBlock
@@ -41,6 +44,8 @@ __all__ = [
     "tokens_at_completion",
 ]
 
+T = TypeVar("T")
+
 _SUFFIX: Final = ".jsonl"
 _TAIL_BYTES: Final = 4096
 _SYNCHRONIZER_TAIL_BYTES: Final = 1 << 18
@@ -72,6 +77,20 @@ class RunMetrics:
         """Returns the marks of one kind that a process left."""
         return tuple(mark for mark in self.marks.get(process, ()) if mark.kind == kind)
 
+    def hub_marks(self, kind: str) -> list[Mark]:
+        """Returns the marks of one kind that any synchronizer left."""
+        names = filter(is_synchronizer, self.marks)
+        return [mark for name in names for mark in self.marks_of(name, kind)]
+
+    def accounts(self, part: str, kind: type[T]) -> list[T]:
+        """Returns a part of the leaders' accounts: its last readable value in each term."""
+        by_term = {}
+        for mark in self.hub_marks("account"):
+            with suppress(KeyError, msgspec.ValidationError):
+                term = msgspec.convert(mark.values["term"], int)
+                by_term[term] = msgspec.convert(mark.values[part], kind)
+        return [by_term[term] for term in sorted(by_term)]
+
     def summary_of(self, process: str) -> Summary:
         """Returns the summary of a process, which may be empty."""
         return self.summaries.get(process) or Summary()
@@ -94,6 +113,11 @@ class RunMetrics:
         """The committed rounds of the whole run, in the order of ``rounds``."""
         earlier = [block for summary in self.summaries.values() for block in summary.rounds]
         return sorted([*earlier, *map(RoundBlock.of, self.rounds)], key=lambda x: x.term)
+
+    @property
+    def term_totals(self) -> Iterable[RoundBlock]:
+        """The last block of each term. Its bytes and sites are the totals of the whole term."""
+        return {block.term: block for block in self.round_blocks}.values()
 
 
 def read_metrics(folder: Path, max_lines: int | None = None) -> RunMetrics:

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from decoupled_diloco.telemetry.records import SiteTotals
 from diloco_fleet.report.records import RunMetrics
-from diloco_fleet.run_files import is_synchronizer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,13 +31,11 @@ class SiteFigures:
 def site_figures(metrics: RunMetrics) -> tuple[SiteFigures, ...]:
     """Returns the sites in the order of their names."""
     learners: defaultdict[str, set[str]] = defaultdict(set)
-    for process in filter(is_synchronizer, metrics.marks):
-        for mark in metrics.marks_of(process, "site"):
-            if isinstance(ids := mark.values.get("learners"), list):
-                learners[str(mark.values.get("site"))].update(map(str, ids))
+    for mark in metrics.hub_marks("site"):
+        if isinstance(ids := mark.values.get("learners"), list):
+            learners[str(mark.values.get("site"))].update(map(str, ids))
     terms: defaultdict[str, list[SiteTotals]] = defaultdict(list)
-    # Each round records the running totals of its term.
-    for last in {x.term: x for x in metrics.round_blocks}.values():
+    for last in metrics.term_totals:
         for name, totals in last.sites.items():
             terms[name].append(totals)
     return tuple(

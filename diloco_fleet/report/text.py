@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
+
+import msgspec
 
 from decoupled_diloco.storage.files import write_file
 from decoupled_diloco.telemetry.stepping import GAP_FACTOR
@@ -44,7 +45,7 @@ _DEFINITIONS: Final = f"""\
   and after the last one. An image counts as one token.
 - **training loss** (of a user's command): mean of the losses that the script reported in the first
   and in the last twentieth of its inner steps.
-- **training time**, **window**: from the beginning of the fleet's first inner step to the last
+- **training time**: from the beginning of the fleet's first inner step to the last
   committed round; for a run that was resumed, the sum over its sessions.
 - **goodput**: time that the learners spent in inner steps, divided by planned learners times
   training time. A step lasts from the end of the previous one, with the pause of `--pace`. After a
@@ -91,33 +92,23 @@ def write_report(files: RunFiles, report: Report) -> None:
     Raises:
         DilocoError: DISK_FULL or STORAGE_FAILED.
     """
-    values = json.dumps(_plain(report.to_dict()), indent=2, ensure_ascii=False)
-    write_file(files.root / "report.json", values + "\n")
+    # JSON has no NaN and no infinity, so msgspec writes null for them.
+    values = msgspec.json.format(msgspec.json.encode(report.to_dict()))
+    write_file(files.root / "report.json", values + b"\n")
     write_file(files.report, markdown(report))
-
-
-def _plain(value: object) -> object:
-    """JSON has no NaN and no infinity."""
-    if isinstance(value, float) and not math.isfinite(value):
-        return None
-    if isinstance(value, Mapping):
-        return {key: _plain(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_plain(item) for item in value]
-    return value
 
 
 def markdown(report: Report) -> str:
     """Returns the content of ``report.md``."""
     verdict, *reasons = judge_run(report)
-    figures = [*_figures(report), *_figures_for_programs(report)]
+    figures = [(escaped(name), escaped(value)) for name, value in _figures(report)]
     parts = [
         f"# Run {escaped(report.run_id)}\n\n**{verdict}**\n",
         "".join(f"- {escaped(reason)}\n" for reason in reasons),
         f"Outcome: {escaped(report.outcome)}.\n",
         _problems(report),
         "## Figures\n",
-        markdown_table(("figure", "value"), [(escaped(k), escaped(v)) for k, v in figures]),
+        markdown_table(("figure", "value"), figures),
         f"![Curves]({PLOT})\n" if report.evaluations else "",
         "![Losses](loss.png)\n",
         "![Learning rates](learning_rate.png)\n" if report.has_learning_rates else "",
@@ -180,18 +171,6 @@ def _figures(report: Report) -> list[tuple[str, str]]:
         *_data(report),
         *([("export the model", report.export_command)] if report.export_command else []),
     ]
-
-
-def _figures_for_programs(report: Report) -> list[tuple[str, str]]:
-    """Returns the rows that ``report.md`` has for programs, and the terminal leaves out."""
-    rows = [("tokens", f"{report.tokens:,}"), ("window", _number(report.window_s, "s"))]
-    if (work := report.work) is None:
-        return rows
-    fates = (
-        f"{work.merged:.1%} merged, {work.overwritten:.1%} overwritten, "
-        f"{work.discarded:.1%} discarded"
-    )
-    return [*rows, ("work", fates)]
 
 
 def _losses(report: Report) -> list[tuple[str, str]]:

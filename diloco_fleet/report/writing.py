@@ -15,7 +15,7 @@ from diloco_fleet.report.figures import (
     lowest_training_loss,
     training_losses,
 )
-from diloco_fleet.report.plots import draw_learning_rates, plot_losses, save_figure
+from diloco_fleet.report.plots import draw_learning_rates, draw_losses, save_figure
 from diloco_fleet.report.records import RunMetrics, read_metrics
 from diloco_fleet.report.sample import sample_text
 from diloco_fleet.report.text import write_report
@@ -63,7 +63,7 @@ def make_report(files: RunFiles) -> Report:
         report = _with_evaluations(report, files)
     write_report(files, report)
     title = f"run {run.run_id}"
-    plot_losses(metrics, files.root / "loss.png", title=title)
+    save_figure(draw_losses(metrics, title), files.root / "loss.png")
     if report.has_learning_rates:
         save_figure(draw_learning_rates(metrics, title), files.root / "learning_rate.png")
     return report

@@ -12,7 +12,7 @@ from rich.console import Console
 
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.report.figures import compute_report
-from diloco_fleet.report.plots import plot_losses
+from diloco_fleet.report.plots import draw_losses, save_figure
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.report.text import markdown, summary_lines
 from diloco_fleet.view.live import Scene, render
@@ -52,5 +52,5 @@ def test_report_shows_the_name(name):
 
 def test_plot_takes_any_name(tmp_path):
     name = "lr$LR_$SEED \\$\x1b"
-    plot_losses(RunMetrics(steps={name: ()}), tmp_path / "loss.png", title=name)
+    save_figure(draw_losses(RunMetrics(steps={name: ()}), name), tmp_path / "loss.png")
     assert (tmp_path / "loss.png").read_bytes().startswith(b"\x89PNG")

@@ -310,7 +310,7 @@ def test_report_takes_a_run_directory_or_the_id_of_a_run(
     files = RunFiles(somewhere / "runs" / "amber")
     files.metrics.mkdir(parents=True)
     files.config.touch()
-    monkeypatch.setattr(reporting, "plot_losses", lambda *_, **__: None)
+    monkeypatch.setattr(reporting, "save_figure", lambda *_, **__: None)
     result = diloco("report", run)
     assert result.exit_code == 0, result.output
     assert files.report.is_file()

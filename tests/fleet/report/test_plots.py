@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from diloco_fleet.report.plots import draw_learning_rates, draw_losses, loss_curve, plot_losses
+from diloco_fleet.report.plots import draw_learning_rates, draw_losses, loss_curve, save_figure
 from diloco_fleet.report.records import RunMetrics, parse_metrics
 
 
@@ -27,7 +27,7 @@ def text(*records: dict[str, Any]) -> str:
 
 
 def test_an_empty_run_has_a_picture_too(tmp_path: Path) -> None:
-    plot_losses(RunMetrics(), tmp_path / "loss.png", title="r")
+    save_figure(draw_losses(RunMetrics(), "r"), tmp_path / "loss.png")
     assert (tmp_path / "loss.png").read_bytes().startswith(b"\x89PNG")
 
 

@@ -11,7 +11,7 @@ import pytest
 from decoupled_diloco.telemetry.stepping import stepping_intervals
 from diloco_fleet.report.figures import compute_report, percentile
 from diloco_fleet.report.goodput import measure_stepping
-from diloco_fleet.report.plots import plot_losses
+from diloco_fleet.report.plots import draw_losses, save_figure
 from diloco_fleet.report.records import (
     last_round,
     parse_metrics,
@@ -241,7 +241,7 @@ def test_report_files_and_picture(tmp_path: Path) -> None:
         metrics, run_id="r", num_learners=2, settings={"run": {"quorum": 1}}, sample="The end"
     )
     write_report(files, report)
-    plot_losses(metrics, tmp_path / "loss.png", title="r")
+    save_figure(draw_losses(metrics, "r"), tmp_path / "loss.png")
 
     values = json.loads((tmp_path / "report.json").read_text(), parse_constant=pytest.fail)
     wanted = [

@@ -89,16 +89,15 @@ def test_a_loss_around_zero_may_swing_but_not_diverge(losses, is_healthy):
         assert judge_run(replace(HEALTHY, **change))[0].startswith("Healthy") == is_healthy
 
 
-def test_the_page_keeps_the_rows_that_programs_read_in_earlier_releases():
+def test_the_page_has_the_outcome_and_a_row_for_each_figure():
     layout = {"kind": "layout", "time": 0, "num_parameters": 9, "num_fragments": 3}
     report = report_from(fleet=[layout], synchronizer=[account(1, a=[1000, 2700, 0, 300])])
     assert set(markdown(replace(report, outcome="complete", window_s=8.0)).splitlines()) >= {
         "Outcome: complete.",
-        "| tokens | 1,000 |",
         "| tokens trained | 1,000 |",
-        "| window | 8 s |",
         "| training time | 8 s |",
-        "| work | 90.0% merged, 0.0% overwritten, 10.0% discarded |",
+        "| tokens merged | 900 (90.0%) |",
+        "| tokens discarded | 100 (10.0%) |",
     }
 
 
