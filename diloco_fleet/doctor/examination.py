@@ -173,8 +173,6 @@ class _Examination:
 
 
 def _unmeasured(check: Check, error: DilocoError) -> Finding:
-    if error.reason is Reason.UNIMPLEMENTED:
-        return skipped(check, "the synchronizer does not support probes", "upgrade it")
     if error.reason in {Reason.OUT_OF_MEMORY_BUDGET, Reason.TOO_MANY_STREAMS}:
         return skipped(
             check, "the synchronizer has reached its probe limit", "try again in a minute"

@@ -29,7 +29,6 @@ from learner_client.train.tokenizer import build_tokenizer
 from synchronizer_server.service import probe
 from synchronizer_server.service.admin import AdminService
 from tests.support.messages import lines_mention, mentions
-from tests.support.synchronizer import fake_learner
 from tests.support.synchronizer.fake_learner import make_settings, serving
 from tests.support.synchronizer.shard_kit import Model, running, training
 from tests.support.tls_files import Authority
@@ -242,14 +241,6 @@ async def test_numpy_kernels_are_a_warning_with_the_remedy(monkeypatch):
     assert having("warn", found) == {"kernels"}
     assert found["kernels"]["detail"] == "NumPy on both sides"
     assert "install gcc" in found["kernels"]["remedy"]
-
-
-async def test_a_server_without_probes_is_checked_as_far_as_it_goes(monkeypatch):
-    monkeypatch.setattr(fake_learner, "add_ProbeServiceServicer_to_server", lambda *_: None)
-    async with serving() as fleet:
-        found = await doctor(fleet.address, "--model", f"{__name__}:fitting")
-    assert having("skip", found) == {"clock", "round_trip", "upload", "download", "data"}
-    assert found["upload"]["remedy"] == "upgrade it"
 
 
 async def test_a_budget_that_is_spent_is_not_taken_for_a_bad_link(monkeypatch):
