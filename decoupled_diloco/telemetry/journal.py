@@ -15,9 +15,10 @@ from io import FileIO
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.fault_points import wall as wall_clock
 from decoupled_diloco.spool import Spool
+from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.telemetry.segments import move_to_segment
 from decoupled_diloco.telemetry.summary import fold_old_segments
 from decoupled_diloco.threads import Thread
@@ -80,18 +81,14 @@ class Journal:
 
     def _open(self, path: Path) -> None:
         try:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            self._torn = _is_torn(path)
-            self._file = path.open("ab", buffering=0)
-            if path.is_file() and not path.is_symlink():
-                self._rotate_at = SEGMENT_BYTES
-        except OSError as error:
-            full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-            self._refusal = DilocoError(
-                Reason.DISK_FULL if full else Reason.STORAGE_FAILED,
-                f"{path} cannot be opened for writing ({error.strerror}); "
-                + ("free some space" if full else "check the path and its permissions"),
-            )
+            with storage_errors(path, "opening"):
+                path.parent.mkdir(parents=True, exist_ok=True)
+                self._torn = _is_torn(path)
+                self._file = path.open("ab", buffering=0)
+                if path.is_file() and not path.is_symlink():
+                    self._rotate_at = SEGMENT_BYTES
+        except DilocoError as error:
+            self._refusal = error
 
     def write(self, kind: str, **fields: object) -> None:
         """Appends one event."""

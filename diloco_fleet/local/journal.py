@@ -9,17 +9,17 @@ from pathlib import Path
 from decoupled_diloco.telemetry.journal import Journal
 
 
-class FleetJournal:
+class FleetJournal(Journal):
     """Records fleet events and shows them to the user.
 
     Args:
         path: the JSONL file; appended to.
-        show: shows one message.
+        warn: shows one message, without recording it.
     """
 
-    def __init__(self, path: Path, show: Callable[[str], None]) -> None:
-        self._journal = Journal(path, time.time)
-        self._show = show
+    def __init__(self, path: Path, warn: Callable[[str], None]) -> None:
+        super().__init__(path, time.time)
+        self.warn = warn
 
     def record(self, kind: str, message: str = "", **values: object) -> None:
         """Records one event. A full disk does not raise.
@@ -30,13 +30,5 @@ class FleetJournal:
             **values: fields of the event, as JSON values.
         """
         if message:
-            self._show(message)
-        self._journal.write(kind, **values)
-
-    def close(self) -> None:
-        """Closes the file."""
-        self._journal.close()
-
-    def warn(self, message: str) -> None:
-        """Shows a message without recording it."""
-        self._show(message)
+            self.warn(message)
+        self.write(kind, **values)

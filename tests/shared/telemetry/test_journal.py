@@ -101,7 +101,7 @@ def test_a_failed_rotation_loses_no_line(tmp_path, monkeypatch, caplog):
 
 
 def test_a_path_that_cannot_be_opened_is_refused(tmp_path):
-    with pytest.raises(DilocoError, match=r"^STORAGE_FAILED.*cannot be opened"):
+    with pytest.raises(DilocoError, match=r"^STORAGE_FAILED: opening .* failed"):
         Journal(tmp_path)
 
 
