@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from decoupled_diloco.config.fields import toml_value
-from decoupled_diloco.config.loading import CommandT, click_options
+from decoupled_diloco.config.loading import CommandT, as_written, click_options
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.local.settings import FleetSettings, Resolved, read_values, stored_fleet
 from learner_client.train.settings import TrainSettings
@@ -38,8 +37,8 @@ def refuse_on_resume(flags: Mapping[str, object]) -> None:
         if flags[name] not in (None, ()):
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"{_flag(name)} cannot be given with --resume: a run keeps its corpus and its "
-                "model; begin a new run",
+                f"{as_written(name, 'flag', '')} cannot be given with --resume: a run keeps its "
+                "corpus and its model; begin a new run",
             )
 
 
@@ -74,17 +73,13 @@ def as_prepared(resolved: Resolved, stored: Path, info: CorpusInfo) -> Resolved:
         kept = f"the run keeps its corpus, made with {name} = {toml_value(value)}"
         kept = without_credentials(kept)
         if (origin := loaded.origins[name]) == "flag":
+            flag = as_written(name, origin, section)
             raise UsageError(
-                Reason.CONFIG_CONFLICT, f"{_flag(name)} differs, but {kept}; use a new --run-dir"
+                Reason.CONFIG_CONFLICT, f"{flag} differs, but {kept}; use a new --run-dir"
             )
-        warnings = [] if origin == "default" else [f"warning: {name} is ignored: {kept}"]
-        loaded = dataclasses.replace(
-            loaded,
-            value=dataclasses.replace(loaded.value, **{name: value}),
-            origins={**loaded.origins, name: "file"},
-        )
-        notes = (*resolved.notes, *warnings)
-        resolved = dataclasses.replace(resolved, notes=notes, **{section: loaded})
+        if origin != "default":
+            resolved = resolved.with_notes(f"warning: {name} is ignored: {kept}")
+        resolved = resolved.with_values(section, "file", **{name: value})
     return resolved
 
 
@@ -93,7 +88,3 @@ def _comparable(name: str, value: object) -> object:
     if name in {"data", "held_out_data"} and isinstance(value, tuple):
         return [x.rstrip("/") if "://" in x else Path(x) for x in value]
     return value
-
-
-def _flag(name: str) -> str:
-    return "--" + name.replace("_", "-")

@@ -103,14 +103,10 @@ def with_corpus(files: RunFiles, resolved: Resolved, *, is_only_copy: bool = Tru
                 **{name: getattr(fleet, name) for name in READING},
             )
         if info.format_version == INDEXED:  # The run's file then gives the same corpus again.
-            value = dataclasses.replace(fleet, corpus_format="indexed")
-            loaded = dataclasses.replace(resolved.fleet, value=value)
-            resolved = dataclasses.replace(resolved, fleet=loaded)
+            resolved = resolved.with_values("fleet", corpus_format="indexed")
     model_for(trainer, info, files.data)  # rejects a model that does not fit its data
     notes += describe_sources(files.data, info)
-    resolved = dataclasses.replace(
-        resolved, notes=(*resolved.notes, *(f"data: {printable(x)}" for x in notes))
-    )
+    resolved = resolved.with_notes(*(f"data: {printable(note)}" for note in notes))
     return resolved.with_corpus(info.hash, info.num_samples(trainer.sequence_length))
 
 
@@ -178,11 +174,9 @@ def write_settled(files: RunFiles, resolved: Resolved) -> None:
     settled = {name: x for name, x in begun_in(files).items() if name in resolved.left_open}
     if not settled:
         return
-    value = dataclasses.replace(resolved.run.value, **settled)
-    run = dataclasses.replace(resolved.run, value=value)
-    whole = dataclasses.replace(resolved, run=run, left_open=resolved.left_open.difference(settled))
-    with storage_errors(files.config, "writing"):
-        write_file(files.config, whole.to_toml())
+    left_open = resolved.left_open.difference(settled)
+    whole = dataclasses.replace(resolved.with_values("run", **settled), left_open=left_open)
+    write_file(files.config, whole.to_toml())
 
 
 @contextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -159,12 +158,7 @@ def without_foreign_snapshots(resolved: Resolved) -> tuple[Resolved, Path | Url 
     found = complete_snapshots(fleet.value.snapshots) if fleet.value.snapshots else []
     if not found or found[-1].run_id == resolved.run.value.run_id:
         return resolved, None
-    own = dataclasses.replace(
-        fleet,
-        value=dataclasses.replace(fleet.value, snapshots=None),
-        origins={**fleet.origins, "snapshots": "default"},
-    )
-    return dataclasses.replace(resolved, fleet=own), fleet.value.snapshots
+    return resolved.with_values("fleet", "default", snapshots=None), fleet.value.snapshots
 
 
 def snapshots_in(location: Path | Url) -> Path | Url:

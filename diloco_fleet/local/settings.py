@@ -7,11 +7,10 @@ applies only to the processes on this machine.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import math
 import shlex
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
@@ -326,7 +325,20 @@ class Resolved:
     def without_recipe(self) -> Resolved:
         """Leaves the recipe to a synchronizer whose store may hold a run that is unknown here."""
         left_open = frozenset({"recipe", *DECIDING}) - given_in(self.run)
-        return dataclasses.replace(self, left_open=left_open)
+        return replace(self, left_open=left_open)
+
+    def with_values(self, section: str, origin: Origin | None = None, **values: object) -> Resolved:
+        """Replaces settings of a section, and their origin if one is given."""
+        loaded = getattr(self, section)
+        origins = {**loaded.origins, **dict.fromkeys(values if origin else (), origin)}
+        changed: dict[str, Any] = {
+            section: replace(loaded, value=replace(loaded.value, **values), origins=origins)
+        }
+        return replace(self, **changed)
+
+    def with_notes(self, *notes: str) -> Resolved:
+        """Adds messages for the user."""
+        return replace(self, notes=(*self.notes, *notes))
 
     def with_corpus(self, corpus_hash: str, num_windows: int) -> Resolved:
         """Returns the settings with the corpus hash and, for leased data, the corpus length.
@@ -334,11 +346,12 @@ class Resolved:
         Raises:
             UsageError: CONFIG_CONFLICT if a flag or variable gives another length.
         """
-        trainer = dataclasses.replace(self.trainer.value, corpus_hash=corpus_hash)
+        resolved = self.with_values("trainer", corpus_hash=corpus_hash)
         run = self.run.value
-        notes = self.notes
+        if run.data_mode != "leases":
+            return resolved
         origin = self.run.origins["data_length"]
-        if run.data_mode == "leases" and run.data_length not in (0, num_windows):
+        if run.data_length not in (0, num_windows):
             differs = (
                 f"{as_written('data_length', origin, 'run')} is {run.data_length}, but the shipped "
                 f"trainer's corpus has {num_windows} samples"
@@ -350,15 +363,8 @@ class Resolved:
                     f"{differs}; leave it out, or set DILOCO_COMMAND if the learners run your own "
                     "script",
                 )
-            notes = (*notes, f"warning: {differs}, so the run uses that length")
-        if run.data_mode == "leases":
-            run = dataclasses.replace(run, data_length=num_windows)
-        return dataclasses.replace(
-            self,
-            notes=notes,
-            run=dataclasses.replace(self.run, value=run),
-            trainer=dataclasses.replace(self.trainer, value=trainer),
-        )
+            resolved = resolved.with_notes(f"warning: {differs}, so the run uses that length")
+        return resolved.with_values("run", data_length=num_windows)
 
 
 @dataclass(frozen=True, slots=True)
@@ -494,7 +500,7 @@ def _load_run(
 
     run = load(sources)
     if outdated := find_outdated(read_values(sources.stored, "run"), run.value.recipe):
-        return load(dataclasses.replace(sources, unkept=sources.unkept | outdated))
+        return load(replace(sources, unkept=sources.unkept | outdated))
     return run
 
 
@@ -513,7 +519,12 @@ def _refuse_trainer_json(run: RunSettings) -> None:
 
 def _check_together(fleet: Loaded[FleetSettings], run: RunSettings) -> None:
     fleet.value.slow_factors(run.num_learners)
-    _check_sites(fleet, run.num_learners)
+    if fleet.value.sites > run.num_learners:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"{as_written('sites', fleet.origins['sites'], 'fleet')} is {fleet.value.sites}, but "
+            f"there are only {run.num_learners} learners; give fewer sites or more learners",
+        )
 
     # Imported last, so that other errors are reported without waiting for torch.
     from decoupled_diloco.codecs import check_codecs
@@ -547,15 +558,6 @@ def _replaced_length(sources: _Sources) -> frozenset[str]:
         if has_steps:
             return frozenset({"total_tokens"})
     return frozenset()
-
-
-def _check_sites(fleet: Loaded[FleetSettings], num_learners: int) -> None:
-    if fleet.value.sites > num_learners:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"{as_written('sites', fleet.origins['sites'], 'fleet')} is {fleet.value.sites}, but "
-            f"there are only {num_learners} learners; give fewer sites or more learners",
-        )
 
 
 def _suits_isoloco(run: Loaded[RunSettings], trainer: TrainSettings) -> bool:
@@ -611,17 +613,17 @@ def _load_fleet(sources: _Sources) -> Loaded[FleetSettings]:
     if not sources.flags.get("command") and (line := sources.environ.get(f"{ENV_PREFIX}COMMAND")):
         # Other lists are split at commas.
         flags = {**sources.flags, "command": split_command(line)}
-        sources = dataclasses.replace(sources, flags=flags)
+        sources = replace(sources, flags=flags)
     fleet: Loaded[FleetSettings] = _load("fleet", sources, {})
-    value = dataclasses.replace(
+    value = replace(
         fleet.value,
         checkpoints=_absolute(fleet.value.checkpoints),
         snapshots=_absolute(fleet.value.snapshots),
     )
     if value.command:
         _refuse_trainer_settings(fleet, sources)
-        value = dataclasses.replace(value, directory=(value.directory or Path()).absolute())
-        return dataclasses.replace(fleet, value=value)
+        value = replace(value, directory=(value.directory or Path()).absolute())
+        return replace(fleet, value=value)
     for name in COMMAND_ONLY:
         if getattr(fleet.value, name):
             raise UsageError(
@@ -629,7 +631,7 @@ def _load_fleet(sources: _Sources) -> Loaded[FleetSettings]:
                 f"{as_written(name, fleet.origins[name], 'fleet')} needs a command, as in: "
                 "diloco run -- python train.py",
             )
-    return dataclasses.replace(fleet, value=value)
+    return replace(fleet, value=value)
 
 
 def _absolute(location: Path | Url | None) -> Path | Url | None:
@@ -676,10 +678,12 @@ def _load_trainer(
     )
     if run.data_mode == "leases":  # Leases do not depend on the number of learners.
         followed |= {"num_shards"}
-    sources = dataclasses.replace(
+    # The flag and the variable for the run's length must not set the schedule's.
+    variable = ENV_PREFIX + "TOTAL_GLOBAL_STEPS"
+    sources = replace(
         sources,
-        flags=_without(sources.flags, "total_global_steps"),
-        environ=_without_variable(sources.environ),
+        flags={**sources.flags, "total_global_steps": None},
+        environ={k: v for k, v in sources.environ.items() if k != variable},
     )
     implied = {
         "total_global_steps": num_steps,
@@ -772,7 +776,7 @@ def _load(
         **dict.fromkeys(kept, "file"),
         **dict.fromkeys(missing, "default"),
     }
-    return dataclasses.replace(loaded, origins=MappingProxyType(origins))
+    return replace(loaded, origins=MappingProxyType(origins))
 
 
 def _chosen(part: Loaded[Any]) -> list[str]:
@@ -790,13 +794,3 @@ def _chosen(part: Loaded[Any]) -> list[str]:
     }
     hidden = repeated | _NEVER_CHOSEN | {"fleet.command", "fleet.directory"}
     return [line for line in part.describe() if line.partition(" = ")[0] not in hidden]
-
-
-def _without(values: Mapping[str, object], name: str) -> dict[str, object]:
-    return {key: value for key, value in values.items() if key != name}
-
-
-def _without_variable(environ: Mapping[str, str]) -> dict[str, str]:
-    """Drops the variable for the run's length, which must not set the schedule's length."""
-    variable = ENV_PREFIX + "TOTAL_GLOBAL_STEPS"
-    return {key: value for key, value in environ.items() if key != variable}
