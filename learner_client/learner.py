@@ -92,11 +92,9 @@ class Learner(Participant):
         weight_copies: a mapping or function from a parameter to its copies, master weights first.
             Needed if the optimizer or loop keeps copies under a name that the library does not
             know. Map a parameter to itself to declare that it has no copies.
-        check_updates: turns two guesses on or off, whatever ``automatic`` says. ``stale_weights``
-            restores the published copy if the script loads weights that this process had earlier,
-            or loads another model before its first step in a trained run. With ``strict``, it does
-            so after any replacement of the weights. ``undone_updates`` raises an error if the loop
-            keeps undoing the fleet's updates.
+        check_updates: False turns off two checks. One restores the published copy if the script
+            loads another model before its first step in a trained run. The other raises an error
+            if the loop keeps undoing the fleet's updates. ``strict`` means the same as True.
         inner_state: the inner optimizer's state, which is sent to recovering peers.
         recover: where the inner state comes from at the start. ``peer`` asks another learner,
             unless this learner's checkpoint is as good. ``checkpoint`` asks a peer only if there is
@@ -234,6 +232,8 @@ class Learner(Participant):
             registry = self._create_registry(model, inner_state, copies["weight_copies"])
         if isinstance(model, ModuleParameters):
             self._transfers = model.transfers
+        if checked is not None:
+            self._check_updates(checked)
         without_checks = [x for x in self._guesses if not isinstance(x, UpdateGuess)]
         for parameters in module_parameters_in(model):
             guesses = self._guesses if parameters is checked else without_checks

@@ -42,6 +42,7 @@ from learner_client.services.batches import Batches, LoopBatches
 from learner_client.services.ending import Ending
 from learner_client.services.hooks import StepHooks
 from learner_client.services.probe import LoopProbe
+from learner_client.services.replaced_weights import ReplacedWeights
 from learner_client.services.schedule import GlobalSchedule, describe_short_steps
 from learner_client.services.script import Guess, Script, ScriptWarning
 from learner_client.services.trainer_record import TrainerRecord
@@ -123,6 +124,14 @@ class Participant(ABC):
         self.trainer_record = TrainerRecord(
             self._script, self._guesses, lambda: self._view, self._call, self._ending
         )
+
+    def _check_updates(self, parameters: ModuleParameters) -> None:
+        """Adds the checks of how the weights move. In an island, rank 0 checks its own part."""
+        if self._rank:
+            return
+        behaviors = self._options.behaviors
+        if "stale_weights" in behaviors and not self._options.is_local:
+            parameters.observers.append(ReplacedWeights(parameters, self._script.warn))
 
     def _open_session(
         self,
@@ -651,6 +660,8 @@ class Participant(ABC):
         if not self._rank:
             _LOG.info("automatic behavior: %s", describe(self._options.behaviors))
         try:
+            if self._session is not None:
+                self._session.start_observers()
             for guess in self._guesses:
                 guess.on_join()
                 self._joined_guesses.callback(guess.on_leave)

@@ -173,6 +173,13 @@ class Session:
         self._is_training = True
         self._monitor.journal.on_join(self.exchange)
 
+    def start_observers(self) -> None:
+        """Tells the observers of the join. Call it once all ranks have restored their state."""
+        # Until the first full sync, all learners may still be loading the run's first weights.
+        is_trained = self.view.global_step >= len(self.exchange.core.versions)
+        for observer in self._components.observers:
+            observer.on_join(is_trained=is_trained)
+
     def _advise_on_recipe(self) -> str:
         if self.module is not None:
             return pretrained.advise_on_module(self.module)
@@ -216,7 +223,8 @@ class Session:
         if self._components.model is not None and self.exchange.layout is not None:
             self._components.model.check_step(self.exchange.layout)
         for observer in self._components.observers:
-            observer.on_step()
+            if observer.on_step():
+                self.discard_progress()
 
     def _report(
         self, num_tokens: int, loss: float | None, progress: LeaseProgress, began: float
@@ -289,12 +297,17 @@ class Session:
         """Writes the last checkpoint and leaves. Idempotent."""
         if self._worker is None:
             return
-        observers = self._components.observers
+        for observer in self._components.observers:
+            observer.on_leave()
         with self._monitoring:
             self._buffers.before_leaving()
-            self.states.save_at_stop(lambda: any(x.distrusts_weights() for x in observers))
+            self.states.save_at_stop(self._distrusts_weights)
             self.leave(reason, timeout_s)
             self.states.close()
+
+    def _distrusts_weights(self) -> bool:
+        observers = self._components.observers
+        return any(each.distrusts_weights(is_finished=self.view.finished) for each in observers)
 
     async def wait_closed(self) -> None:
         """Waits until the background work of `join_in_loop` has ended."""

@@ -125,9 +125,7 @@ class Components:
         self.model = parameters if isinstance(parameters, KnowsModel) else None
         wrapped = [x for each in module_parameters_in(parameters) for x in each.observers]
         self.observers = wrapped if self.model is None else self.model.observers
-        self.boundary = Boundary(
-            name, self._carrier, exchange, self.observers, data=data, snapshots=snapshots
-        )
+        self.boundary = Boundary(name, self._carrier, exchange, data=data, snapshots=snapshots)
         self.divergence = DivergenceGuard(name, exchange)
         buffers = buffers_of(parameters, options.merged_buffers or ())
         shared = None if options.is_local else buffers

@@ -36,7 +36,8 @@ from benchmarks.quality.runs import DENSE
 from decoupled_diloco.recipes import FAST
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import write_atomically
-from learner_client.automatic.stale_weights import ReplacementCheck
+from learner_client.model.parameters import ModuleParameters
+from learner_client.services.replaced_weights import ReplacedWeights
 from learner_client.train.corpus import Corpus, open_corpus
 from learner_client.train.model_config import config_for
 from learner_client.train.settings import TrainSettings
@@ -128,23 +129,18 @@ def _read_noise(fleet: LockstepFleet) -> None:
 
 
 def _load_checkpoint(fleet: LockstepFleet) -> None:
-    """One learner loads the initial weights, and takes the published ones if its check notices."""
+    """One learner restarts and loads the initial weights. Its check may restore the fleet's."""
     member = fleet.members["learner-0"]
     initial = fleet.setup.build_model().parameters()
     weights = member.trainee.weights
-    first = torch.nn.utils.parameters_to_vector(initial).detach()
-    trained = weights.clone()
-    check = ReplacementCheck([weights])
-    weights.copy_(first)
-    with check.own_write([weights]):  # The check sees the initial weights, as at a join.
-        weights.copy_(trained)
-    with check.watching():
-        weights.copy_(first)
-        check.before_step(torch.optim.SGD([weights]))  # the fused step calls no hooks
-        fleet.train()
-        if fleet.is_guarded and check.were_replaced():
-            for fragment in range(P):
-                fleet.apply(member, fragment)
+    model = torch.nn.ParameterList([weights])  # It shares their memory.
+    check = ReplacedWeights(ModuleParameters(model), warn=lambda *_: None)
+    check.on_join(is_trained=True)
+    weights.copy_(torch.nn.utils.parameters_to_vector(initial).detach())
+    fleet.train()
+    if fleet.is_guarded and check.on_step():
+        for fragment in range(P):
+            fleet.apply(member, fragment)
 
 
 def _restart(fleet: LockstepFleet) -> None:

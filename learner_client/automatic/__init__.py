@@ -12,10 +12,12 @@ from collections.abc import Collection
 from learner_client.config.automatic import GUESSES
 from learner_client.services.script import Guess
 
+_BUILT_IN = ("stale_weights",)
+
 
 def guesses_among(names: Collection[str]) -> list[type[Guess]]:
     """Returns the classes of the selected guesses, in the order in which their hooks run."""
-    return [_class_of(name) for name in GUESSES if name in names]
+    return [_class_of(name) for name in GUESSES if name in names and name not in _BUILT_IN]
 
 
 def _class_of(name: str) -> type[Guess]:

@@ -60,10 +60,14 @@ class UndoneUpdates(UpdateGuess):
         yield
         self._check.after_write()
 
-    def on_step(self) -> None:
+    def on_step(self) -> bool:
         """Continues the check."""
         with self.name_in_errors():
             self._check.on_step()
+        return False
+
+    def on_join(self, *, is_trained: bool = False) -> None:
+        """Needs nothing."""
 
     def _warn_once(self, message: str) -> None:
         if not self._has_warned:

@@ -30,9 +30,12 @@ GUESSES: Final = (
     "same_batches",
     "skipped_steps",
 )
-"""They infer what a script means. Each is a module of ``learner_client.automatic``."""
+"""They infer what a script means."""
 
-_LEVELS: Final = {"all": (*SERVICES, *GUESSES), "declared": SERVICES, "none": ()}
+CHECKS: Final = ("stale_weights",)
+"""They protect the model, so every level includes them."""
+
+_LEVELS: Final = {"all": (*SERVICES, *GUESSES), "declared": (*SERVICES, *CHECKS), "none": CHECKS}
 _MISTAKES: Final = {"true": "all", "on": "all", "false": "none", "off": "none"}
 
 

@@ -254,6 +254,7 @@ class Island(Participant):
     def _attach_guesses(self, parts: Sequence[nn.Module]) -> None:
         own = self._parameters.own
         saved_weight_copies = None if self._registry is None else self._registry.copies
+        self._check_updates(own)
         attach_all(self._guesses, own, saved_weight_copies)
         check_undeclared_copies(own, self._script.warn)
         self._island_guesses = [x for x in self._guesses if isinstance(x, IslandGuess)]

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
 
 from learner_client.core.learner_core import AnswerPush, Stamp
 from learner_client.model.handles import Published
-
-Veto = Callable[[], bool]
-"""Returns whether a copy must not be pushed. A background thread calls it, so it may wait."""
 
 
 @dataclass(slots=True, weakref_slot=True, kw_only=True)
@@ -25,14 +22,12 @@ class Capture:
         num_readers: pushes that are reading it, and one more while it waits for its update. Its
             memory is reused only when this is 0.
         is_newest: False once a newer copy has replaced it.
-        vetoes: checks that a push runs first. If one returns True, the pull is declined.
     """
 
     stamp: Stamp
     may_be_kept: bool = True
     num_readers: int = 0
     is_newest: bool = True
-    vetoes: Sequence[Veto] = ()
 
 
 @dataclass(slots=True, kw_only=True)

@@ -33,7 +33,7 @@ class UndeclaredCopies(WeightObserver):
         self._num_steps = 0
         self._unread: list[tuple[str, str, LateCopy]] = []
 
-    def on_step(self) -> None:
+    def on_step(self) -> bool:
         """See `WeightObserver`."""
         self._num_steps += 1
         while self._unread:
@@ -49,6 +49,7 @@ class UndeclaredCopies(WeightObserver):
                 )
         if self._num_steps == _SAMPLED_STEP:
             self._sample()
+        return False
 
     def _sample(self) -> None:
         for layer in filter(has_unknown_keys, self._copies.layers):

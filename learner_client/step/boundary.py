@@ -16,7 +16,7 @@ steps, `catch_up` writes updates as they arrive, and counts and copies nothing.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Final, Protocol
 
 from torch import Tensor
@@ -31,7 +31,6 @@ from learner_client.data.leases.values import LeaseProgress, SavedLeases
 from learner_client.model.captures import Capture
 from learner_client.model.forked_workers import BufferGuard
 from learner_client.model.handles import Published
-from learner_client.model.observers import WeightObserver
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Update
 
@@ -56,7 +55,6 @@ class Boundary:
         learner_id: for log lines.
         model: reads and writes the fragments.
         exchange: shared with the background thread.
-        observers: watch the weights, and may veto the push of a capture.
         data: the leases, which a snapshot saves.
         snapshots: says when a snapshot is due.
     """
@@ -66,7 +64,6 @@ class Boundary:
         learner_id: str,
         model: ModelAccess,
         exchange: Exchange,
-        observers: Sequence[WeightObserver],
         *,
         data: LeasedData,
         snapshots: SnapshotExchange,
@@ -74,7 +71,6 @@ class Boundary:
         self._learner_id = learner_id
         self._model = model
         self._exchange = exchange
-        self._observers = observers
         self._data = data
         self._snapshots = snapshots
         self._buffers = BufferGuard()
@@ -144,8 +140,6 @@ class Boundary:
         """Copies the fragments that the synchronizer will pull next."""
         for capture in self._exchange.prepare_captures():
             self._model.capture(self._layout().fragments[capture.stamp.fragment], capture)
-            if self._observers:
-                capture.vetoes = [veto for x in self._observers if (veto := x.pending_veto())]
             # This drops the fragment's earlier copy, whose pinned memory the next one reuses.
             self._exchange.offer_copy(capture)
 

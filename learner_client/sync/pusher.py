@@ -238,11 +238,6 @@ class Pusher:
         stamp = work.answer.stamp
         pull = work.answer.pull
         try:
-            # A veto is a check of the captured weights, which returns True to stop the push.
-            for veto in work.capture.vetoes:
-                if await link.runtime.offload(veto):
-                    self._withdraw(pull, stamp)
-                    return
             residual = self._feedback.take(
                 pull.fragment, term=pull.term, base_step=stamp.base.global_step
             )
@@ -301,14 +296,6 @@ class Pusher:
             self._feedback.keep(
                 pull.fragment, term=pull.term, global_step=pull.global_step, residual=next_residual
             )
-
-    def _withdraw(self, pull: PullRequest, stamp: Stamp) -> None:
-        """Declines a pull that was already accepted, because an observer has vetoed the capture."""
-        self._link.exchange.on_push_result(stamp, accepted=False, outcome=str(Reason.NOT_READY))
-        declined = synchronizer_pb2.PullDeclined(
-            global_step=pull.global_step, fragment=pull.fragment, reason=Reason.NOT_READY
-        )
-        self._notify(synchronizer_pb2.ReportRequest(pull_declined=declined))
 
     def _wait_for_turn(self, push: _Push) -> contextlib.AbstractAsyncContextManager[None]:
         """Queues a push behind the earlier ones.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import time
 from unittest import mock
 
 import pytest
@@ -13,13 +12,12 @@ from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
 from benchmarks.harness import standin
 from learner_client import Island, Learner, OptimizerState, UsageError
-from learner_client.automatic.stale_weights import ReplacementCheck
 from learner_client.state.connection import SharedConnection
 from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.integration
 GUARDS = (
-    "stale_weights.py",
+    "replaced_weights.py",
     "undone_updates.py",
     "frozen_changes.py",
     "weight_copies.py",
@@ -44,12 +42,13 @@ def climb(model, optimizer):
     optimizer.step()
 
 
-def load_stale_weights(address, is_sharded):
-    model = fully_shard(make_model()) if is_sharded else make_model()
-    optimizer = torch.optim.SGD(model.parameters(), 0.01)
-    learner = (Island if is_sharded else Learner)(
-        model, optimizer, address=address, learner_id="a", tokens_per_step=1
-    )
+def load_first_weights_again(address, is_sharded):
+    def start():
+        model = fully_shard(make_model()) if is_sharded else make_model()
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        kind = Island if is_sharded else Learner
+        learner = kind(model, optimizer, address=address, learner_id="a", tokens_per_step=1)
+        return model, optimizer, learner
 
     def train(num_rounds):
         goal = learner.global_step + num_rounds
@@ -60,16 +59,17 @@ def load_stale_weights(address, is_sharded):
         learner.adopt_published()
         return [local(x).mean().item() for x in model.parameters()]
 
-    with mock.patch.object(SharedConnection, "warn") as warn, learner:
-        stale = [local(x).clone() for x in model.parameters()]
+    model, optimizer, learner = start()
+    with learner:
         train(16)
+    model, optimizer, learner = start()
+    first = [local(x).clone() for x in model.parameters()]
+    with mock.patch.object(SharedConnection, "warn") as warn, learner:
         before = heights()
+        for parameter, values in zip(model.parameters(), first, strict=True):
+            local(parameter).copy_(values)  # PyTorch does not count this write.
+        climb(model, optimizer)
         standin.events.clear()
-        for _ in range(4):
-            for parameter, values in zip(model.parameters(), stale, strict=True):
-                local(parameter).copy_(values)  # PyTorch does not count this write.
-            climb(model, optimizer)
-            time.sleep(0.1)  # The leader pulls before the next boundary judges this step.
         train(4)
         waits = [x.place for x in standin.library_waits() if any(y in x.place for y in GUARDS)]
         rises = [new - old for old, new in zip(before, heights(), strict=True)]
@@ -77,39 +77,12 @@ def load_stale_weights(address, is_sharded):
 
 
 @pytest.mark.parametrize("ranks", [0, *for_release(2)])
-def test_stale_weights_are_undone_before_any_push_and_without_a_wait(on_standin, ranks):
+def test_a_restarts_load_is_undone_before_any_push_and_later_steps_do_not_wait(on_standin, ranks):
     hub = on_standin.serve(num_learners=1, sync_interval=4)
-    results = on_standin.run(load_stale_weights, hub.address, bool(ranks), ranks=ranks)
+    results = on_standin.run(load_first_weights_again, hub.address, bool(ranks), ranks=ranks)
     rise, num_undone, waits = results[0]
     assert rise > 0
-    assert (num_undone, waits) == (4, [])
-
-
-def load_again_before_any_update():
-    model = make_model()
-    weights = list(model.parameters())
-    optimizer, check = torch.optim.SGD(weights, 0.01), ReplacementCheck(weights)
-    stale = copy.deepcopy(model.state_dict())
-
-    def write_published():
-        with check.own_write(weights):
-            model.load_state_dict({name: x + 1 for name, x in stale.items()})
-
-    verdicts = []
-    with check.watching():
-        write_published()
-        for step in range(6):
-            if step < 4:
-                model.load_state_dict(stale)
-            climb(model, optimizer)
-            if check.were_replaced():
-                write_published()
-            verdicts.append(check.doubt()())
-    return verdicts
-
-
-def test_a_load_that_is_repeated_before_its_undoing_stays_stale(on_standin):
-    assert on_standin.run(load_again_before_any_update) == [[True] * 4 + [False] * 2]
+    assert (num_undone, waits) == (1, [])
 
 
 def train_a_hidden_copy(address):

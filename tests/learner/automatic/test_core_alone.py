@@ -3,7 +3,6 @@
 import signal
 import sys
 import threading
-from unittest import mock
 
 import pytest
 import torch
@@ -12,7 +11,6 @@ from torch.nn.modules import module as modules
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from learner_client import Island, Learner, UsageError
-from learner_client.automatic import stale_weights
 from tests.support.learner.learner_kit import descend, loss_of, make_model
 from tests.support.learner.served_synchronizer import served
 
@@ -36,14 +34,6 @@ def installed(model, optimizer):
     }
 
 
-@pytest.fixture(autouse=True)
-def _no_hook_of_earlier_learners(monkeypatch):
-    """Tests that imitate a kill never leave their learners, which share one hook."""
-    monkeypatch.setattr(stale_weights, "_ALL_OPTIMIZERS", stale_weights._GlobalHook())
-    with mock.patch.dict(_global_optimizer_pre_hooks, clear=True):
-        yield
-
-
 @pytest.fixture(params=[Learner, Island])
 def front_end(request):
     if request.param is Island:
@@ -55,7 +45,7 @@ def front_end(request):
 
 @pytest.mark.parametrize(
     ("automatic", "expected"),
-    [("none", set()), ("none,+stale_weights,+watchdog", {"hooks", "watchdog"})],
+    [("none", set()), ("none,+watchdog", {"watchdog"})],
 )
 def test_only_selected_behaviors_install_anything_and_only_within_the_block(
     front_end, automatic, expected

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.harness.polling import until, wait_for
+from benchmarks.harness.polling import wait_for
 from benchmarks.harness.synchronizer import Synchronizer
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.v1 import synchronizer_pb2
@@ -419,24 +419,18 @@ def test_buffers_that_only_other_ranks_hold_are_merged_and_exported(job, tmp_pat
     assert results[2][1]["of_ranks_1_and_2"] == [2 * num_steps] * 2
 
 
-@pytest.mark.parametrize("kind", ["stale", "unknown", "strict"])
-def test_weights_loaded_after_joining_are_reported_and_undone_if_stale(job, kind):
-    with synchronizer(quorum=2) as fleet:  # Nothing is merged, so the seed stays published.
-        options = {"address": fleet.address, "check_updates": kind if kind == "strict" else True}
-        job.run(cases.enter_with_other_weights, "fsdp", options)
+def test_only_the_weights_that_a_restarted_island_loads_first_are_undone(job):
+    with joined(job, "fsdp", cases.enter) as server:
+        service = server.service
+        for p, (_, seed) in list(service.published.items()):
+            server.do(lambda p=p, seed=seed: service.publish(p, 5 + p, torch.randn_like(seed)))
         job.run(cases.leave)
-        job.run(cases.enter, "fsdp", options)
+        job.run(cases.enter, "fsdp", {"address": server.address})
         published = agreed(job.run(cases.parameters))
-        job.run(cases.step)
-        job.run(
-            *(cases.load_first_weights, "fsdp") if kind == "stale" else [cases.load_other_weights]
-        )
-        job.run(cases.step)
-        assert (agreed(job.run(cases.parameters)) == published) == (kind != "unknown")
-        fleet.wait(until(fleet.engine.deps.warnings.to_messages))
-        [warning] = fleet.wait(fleet.status()).warnings
-        job.run(cases.leave)
-    assert (warning.reason, warning.subject) == ("WEIGHTS_REPLACED", "island")
+        for is_undone in (True, False):
+            job.run(cases.load_first_weights, "fsdp")
+            job.run(cases.step)
+            assert (agreed(job.run(cases.parameters)) == published) == is_undone
 
 
 def test_equal_batches_are_reported_between_islands_but_not_within_one(job):

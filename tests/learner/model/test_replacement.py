@@ -1,4 +1,4 @@
-"""A stale checkpoint never reaches the fleet, and every other change of the weights does."""
+"""Weights that a restart loads never reach the fleet, and every later change of them does."""
 
 import copy
 
@@ -55,53 +55,15 @@ def train(change, at, *, is_hooked=True, **options):
     return warnings, torch.equal(flat(model), published)
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("is_hooked", [True, False])
-@pytest.mark.parametrize("at", [[0], [5], [0, 40], [3, 4]])
 @pytest.mark.parametrize("change", [load, copy_data, assign_data])
-def test_the_strict_check_undoes_every_replacement(change, at, is_hooked):
-    found = train(change, at, is_hooked=is_hooked, check_updates="strict")
-    assert found == (["WEIGHTS_REPLACED"] * len(at), True)
-
-
-@pytest.mark.parametrize("change", [load, copy_data, assign_data])
-def test_unknown_weights_are_kept_with_one_warning(change):
-    assert train(change, [0, 40]) == (["WEIGHTS_REPLACED"], False)
+def test_the_first_weights_of_a_new_run_and_later_loads_are_kept(change, is_hooked):
+    assert train(change, [0, 40], is_hooked=is_hooked) == ([], False)
 
 
 @pytest.mark.parametrize("change", [swap_and_back, clip, lambda x: x.bfloat16().float()])
 def test_ordinary_changes_between_steps_are_kept(change):
     assert train(change, [3]) == ([], False)
-
-
-def test_the_check_can_be_turned_off():
-    assert train(load, [3], check_updates=False) == ([], False)
-
-
-@pytest.mark.parametrize(
-    ("check_updates", "automatic", "expected"),
-    [
-        (None, "all", ([True], False)),
-        (None, "declared", ([], False)),
-        (False, "all", ([], False)),
-        ("strict", "none", ([True], True)),
-    ],
-)
-def test_the_argument_of_given_parameters_beats_the_setting(check_updates, automatic, expected):
-    model = make_model()
-    published, optimizer = flat(model), torch.optim.AdamW(model.parameters())
-    parameters = ModuleParameters(model, check_updates=check_updates)
-    with (
-        served() as run,
-        Learner(parameters, address=run.address, learner_id="a", automatic=automatic) as learner,
-    ):
-        learner._root.exchange.connection.warnings.keep_for_leave()
-        load(model)
-        descend(model, optimizer)
-        learner.step(num_tokens=1)
-    [leave] = run.service.leaves
-    names_switch = ["-stale_weights" in warning.message for warning in leave.warnings]
-    assert (names_switch, torch.equal(flat(model), published)) == expected
 
 
 def test_an_unknown_mode_is_refused():
@@ -173,41 +135,83 @@ class Script:
         return False
 
 
+async def restarted(*arguments, wrap=lambda model: model, options=None, **keywords):
+    """Returns a script whose learner has yet to join a trained run."""
+    first, script = Script(*arguments, **keywords), Script(*arguments, **keywords)
+    async with first.learner:
+        await first.sync()
+    script.service, script.global_step = first.service, first.global_step
+    options = script.hooked | {"weight_copies": script.masters} | (options or {})
+    script.learner = make_learner(first.service, wrap(script.model), **options)
+    return script
+
+
 @pytest.mark.each_value
 @pytest.mark.asyncio
-@pytest.mark.parametrize("saved_at", [0, 3, 150])
 @pytest.mark.parametrize(
     ("dtype", "is_flat", "saved_as"),
     [
         (torch.float32, False, None),
+        (torch.float32, True, None),
         (torch.float32, False, torch.bfloat16),
         (torch.bfloat16, False, None),
         (torch.bfloat16, True, None),
         (torch.float16, False, None),
     ],
 )
-async def test_a_stale_checkpoint_is_undone_every_time(dtype, is_flat, saved_as, saved_at, caplog):
-    script = Script(dtype, is_flat=is_flat)
+async def test_only_the_first_load_after_a_restart_is_undone(dtype, is_flat, saved_as, caplog):
+    script = await restarted(dtype, is_flat=is_flat)
+    first = script.save(saved_as)
     async with script.learner:
-        await script.sync(saved_at)
-        stale = script.save(saved_as)
-        await script.sync(2)
-        for _ in range(2):
-            script.load(stale)
-            assert not script.keeps_weights()
-    assert caplog.text.count("WEIGHTS_REPLACED") == caplog.text.count("was restored") == 2
+        script.load(first)
+        assert not script.keeps_weights()
+        script.load(first)
+        assert script.keeps_weights()
+    assert caplog.text.count("WEIGHTS_REPLACED") == caplog.text.count("was restored") == 1
 
 
 @pytest.mark.asyncio
-async def test_the_weights_that_the_join_overwrote_are_stale():
-    first, late = Script(), Script()
-    async with first.learner:
-        await first.sync()
-    own = late.save()
-    late.learner = make_learner(first.service, late.model, **late.hooked)
-    async with late.learner:
-        late.load(own)
-        assert not late.keeps_weights()
+@pytest.mark.parametrize(
+    ("inner", "options", "is_kept"),
+    [
+        (None, {"automatic": "none"}, False),
+        (None, {"automatic": "-stale_weights"}, True),
+        (None, {"check_updates": False}, True),
+        (False, {}, True),
+        ("strict", {"check_updates": False}, False),
+    ],
+)
+async def test_only_its_own_switch_turns_the_check_off(inner, options, is_kept):
+    def wrap(model):
+        return ModuleParameters(model, check_updates=inner)
+
+    script = await restarted(is_flat=True, wrap=wrap, options=options)
+    async with script.learner:
+        load(script.model)
+        assert script.keeps_weights() == is_kept
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("is_flat", [False, True])
+async def test_updates_before_the_first_step_are_no_load(is_flat, caplog):
+    script = await restarted(is_flat=is_flat)
+    async with script.learner:
+        await script.publish()
+        script.learner.wait_synced()
+        assert script.keeps_weights()
+    assert "WEIGHTS_REPLACED" not in caplog.text
+
+
+@pytest.mark.asyncio
+async def test_a_return_to_the_best_weights_is_left_alone(caplog):
+    script = Script()
+    async with script.learner:
+        await script.sync(3)
+        best = script.save()
+        await script.sync(2)
+        script.load(best)
+        assert script.keeps_weights()
+    assert "WEIGHTS_REPLACED" not in caplog.text
 
 
 def renormalize(model, _):
@@ -242,15 +246,14 @@ async def test_an_intended_change_is_kept_at_any_spacing(change, spacing, caplog
             await script.sync(spacing)
             change(script.model, first)
             assert script.keeps_weights()
-    assert caplog.text.count("WEIGHTS_REPLACED") == caplog.text.count("are kept") == 1
+    assert "WEIGHTS_REPLACED" not in caplog.text
 
 
 @pytest.mark.asyncio
 async def test_an_adapter_may_be_reset_once_it_is_merged_into_frozen_weights():
-    script = Script(frozen=[1])
+    script = await restarted(frozen=[1])
+    first = script.save()
     async with script.learner:
-        first = script.save()
-        await script.sync()
         script.load(first | {"1.weight": first["1.weight"] + 1})
         assert script.keeps_weights()
 
@@ -307,17 +310,24 @@ def load_a_close_checkpoint(model, _):
     ],
 )
 async def test_a_restart_may_edit_the_trained_weights_but_not_load_others(change, is_kept, caplog):
-    first, restarted = Script(), Script()
-    initial = first.save()
-    async with first.learner:
-        await first.sync()
-    restarted.learner = make_learner(first.service, restarted.model, **restarted.hooked)
-    async with restarted.learner:
-        published = flat(restarted.model)
-        change(restarted.model, initial)
-        restarted.step()
-        assert torch.equal(flat(restarted.model), published) is not is_kept
-    assert ("are kept" if is_kept else "was restored") in caplog.text
+    script = await restarted()
+    initial = script.save()
+    async with script.learner:
+        published = flat(script.model)
+        change(script.model, initial)
+        script.step()
+        assert torch.equal(flat(script.model), published) is not is_kept
+    assert ("was restored" in caplog.text) is not is_kept
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("change", [rescale_rows, prune, reset_a_layer])
+async def test_a_restart_may_edit_the_weights_although_its_optimizer_is_unknown(change):
+    script = await restarted(is_flat=True)
+    initial = script.save()
+    async with script.learner:
+        change(script.model, initial)
+        assert script.keeps_weights()
 
 
 @pytest.mark.asyncio

@@ -77,7 +77,7 @@ def observers_of(wrapper, inner=None, **options) -> set[str]:
 
 @pytest.mark.parametrize("wrapper", [Delegating, Explicit])
 def test_explicit_checks_hold_behind_a_wrapper(wrapper):
-    checks = {"UndoneUpdates", "StaleWeights"}
+    checks = {"UndoneUpdates", "ReplacedWeights"}
     assert checks <= observers_of(wrapper, "strict", automatic="declared")
     assert checks <= observers_of(wrapper, automatic="declared", check_updates=True)
     assert not checks & observers_of(wrapper, False, automatic="all")

@@ -199,19 +199,8 @@ def local_values() -> list:
     return torch.cat([x.flatten() for x in trained_weights()]).tolist()
 
 
-def load_other_weights() -> None:
-    now.model.load_state_dict({k: x + 5 for k, x in now.model.state_dict().items()})
-
-
 def load_first_weights(kind: str) -> None:
     now.model.load_state_dict(spread(kind).state_dict())
-
-
-def enter_with_other_weights(kind: str, options: dict) -> None:
-    """Begins a run with weights that differ from those of `enter`."""
-    now.model = spread(kind)
-    load_other_weights()
-    now.island = Island(now.model, learner_id="island", **options).__enter__()
 
 
 def evaluate() -> list:
