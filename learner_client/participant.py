@@ -244,7 +244,7 @@ class Participant(ABC):
         """
         # The script may overwrite the tensor before the step, as the replay of a CUDA graph does.
         self._loss = loss.detach().clone() if isinstance(loss, torch.Tensor) else copy.copy(loss)
-        self._watchdog.on_iteration(self._loss)
+        self._watchdog.on_iteration()
 
     def record_learning_rate(self, rate: float) -> None:
         """Sets the learning rate that inner steps report from now on, for warnings and plots.

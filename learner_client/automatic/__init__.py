@@ -12,7 +12,10 @@ from collections.abc import Collection
 from learner_client.config.automatic import GUESSES
 from learner_client.services.script import Guess
 
-_BUILT_IN = ("stale_weights",)
+_BUILT_IN = (
+    "skipped_steps",
+    "stale_weights",
+)
 
 
 def guesses_among(names: Collection[str]) -> list[type[Guess]]:

@@ -17,9 +17,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from types import CodeType
-from typing import Final, Protocol
-
-import torch
+from typing import Final
 
 from decoupled_diloco.errors import EXIT_RETRY, Reason
 from decoupled_diloco.threads import run_beside
@@ -44,33 +42,6 @@ _HANGS: Final = (
 )
 
 
-class SkipTimer(Protocol):
-    """Detects a loop that trains but never ends an inner step.
-
-    The training thread calls `on_iteration`. The watchdog's thread calls the other members, which
-    must not touch an object of the script.
-
-    Attributes:
-        seconds: the training since the last step.
-        is_accumulating: whether that training is likely one long step.
-    """
-
-    @property
-    def seconds(self) -> float: ...  # noqa: D102 - described above
-
-    @property
-    def is_accumulating(self) -> bool: ...  # noqa: D102
-
-    def on_iteration(self, loss: float | torch.Tensor | None) -> None:
-        """Counts a batch or a recorded loss that came while gradients were enabled."""
-
-    def on_tick(self, tick_s: float, *, has_stepped: bool) -> None:
-        """Counts time that has passed outside an intended pause."""
-
-    def give_up(self) -> bool:
-        """Returns whether only a restart can help. If so, it has warned."""
-
-
 class Watchdog:
     """Watches the training thread for progress, from a thread of its own.
 
@@ -85,7 +56,6 @@ class Watchdog:
         warn: raises a warning in the run.
 
     Attributes:
-        skips: if it is set, training whose steps are skipped does not count as progress.
         has_computed: detects work that the stack does not show. Called only for an idle thread.
         idle_s: seconds since the last progress; None before the watch begins.
         is_excused: whether the thread is in an intended pause, or has another reason not to step.
@@ -103,7 +73,6 @@ class Watchdog:
         self._timeout_s = timeout_s
         self._may_idle = may_idle
         self._warn = warn
-        self.skips: SkipTimer | None = None
         self.has_computed: Callable[[], bool] = lambda: False
         self._module_call: CodeType | None = None
         self._stacks_after_s = _STACKS_AFTER_S
@@ -121,11 +90,9 @@ class Watchdog:
         self._thread_id = threading.get_ident()
         self._has_stepped = True
 
-    def on_iteration(self, loss: float | torch.Tensor | None = None) -> None:
+    def on_iteration(self) -> None:
         """Records a batch or a recorded loss of the calling thread."""
         self._num_iterations += 1
-        if self.skips is not None and torch.is_grad_enabled():
-            self.skips.on_iteration(loss)
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
@@ -158,31 +125,16 @@ class Watchdog:
             has_stepped = self._has_stepped
             self._has_stepped = False
             idle_s = 0.0 if has_stepped or is_excused or has_worked else idle_s + _TICK_S
-            skipped_s = self._time_skips(has_stepped=has_stepped)
-            self.idle_s = max(idle_s, skipped_s)
+            self.idle_s = idle_s
             if 0 < self._timeout_s <= idle_s:
                 self._log_stacks(idle_s)
                 self._warn(Reason.STALLED, _HANGS.format(self._timeout_s))
-                _exit()
-            if self.idle_s >= self._stacks_after_s:
-                if idle_s >= self.idle_s:
-                    self._log_stacks(idle_s)
-                else:
-                    _LOG.warning("%s: trained for %.0f s without a step", self._name, skipped_s)
+                time.sleep(_REPORT_S)
+                os._exit(EXIT_RETRY)
+            if idle_s >= self._stacks_after_s:
+                self._log_stacks(idle_s)
                 self._stacks_after_s *= 2  # A pause that the loop makes regularly is logged once.
         self._set_backstop(is_on=False)
-
-    def _time_skips(self, *, has_stepped: bool) -> float:
-        """Returns the seconds of skipped steps, and exits if they exceed the timeout."""
-        if (skips := self.skips) is None:
-            return 0.0
-        if has_stepped or not self.is_excused:
-            skips.on_tick(_TICK_S, has_stepped=has_stepped)
-        if self.is_excused:
-            return 0.0
-        if 0 < self._timeout_s <= skips.seconds and skips.give_up():
-            _exit()
-        return 0.0 if skips.is_accumulating else skips.seconds
 
     def _watch_tick(self, done: threading.Event, idle_s: float) -> bool | None:
         """Waits for one tick. Returns whether the thread has worked, or None once it is done."""
@@ -231,8 +183,3 @@ class Watchdog:
         _LOG.warning(
             "%s: no progress for %.0f s; its threads are at:\n%s", self._name, idle_s, stacks
         )
-
-
-def _exit() -> None:
-    time.sleep(_REPORT_S)
-    os._exit(EXIT_RETRY)
