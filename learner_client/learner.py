@@ -119,7 +119,7 @@ class Learner(Participant):
             applies after ``DILOCO_AUTOMATIC``, whose default is ``all``.
         exit_on_sigterm: whether to raise ``SystemExit`` at the end of the ``with`` block after
             SIGTERM, so that the code after it does not treat the training as complete. The default
-            is yes, unless the guess ``script_ending`` finds that this code expects a stop.
+            is yes, unless the script has seen ``draining``.
         security: TLS and authentication settings.
         connections: TCP connections that carry a push or update of 4 MiB or more, at most 8. The
             default, 0, uses several only if the round trip takes 20 ms or longer.

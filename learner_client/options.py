@@ -119,8 +119,6 @@ class LearnerOptions:
             names -= {"same_batches"}
         if self.check_updates is not None:
             names = names | _UPDATE_CHECKS if self.check_updates else names - _UPDATE_CHECKS
-        if self.exit_on_sigterm is not None:
-            names -= {"script_ending"}
         return names | {"signals"} if self.exit_on_sigterm else names
 
     def _read_settings(self, environ: Mapping[str, str] | ClientSettings) -> ScriptSettings:

@@ -728,14 +728,12 @@ class Participant(ABC):
             and not self.finished
             and bool(self.settings.has_end or self._has_adopted or kind)
         )
-        stopping = self._termination
-        must_exit = looks_complete and stopping.is_unnoticed and not stopping.expects_stop(self)
         if kind is None or is_stop:
             self.close(SCRIPT_ENDED)
         else:
             self._leave(self._reason_after(kind, error))
-        if must_exit:
-            stopping.exit_unless_noticed()
+        if looks_complete:
+            self._termination.exit_unless_noticed()
 
     def _reason_after(self, kind: type[BaseException] | None, error: BaseException | None) -> str:
         """Records any error, and returns the reason to leave. Errors skip the last checkpoint."""

@@ -48,8 +48,6 @@ class Termination:
         timeout_s: seconds that the script gets to end. It is 0 until there is training to save.
         exits: whether `exit_unless_noticed` may raise.
         is_noticed: whether the script has seen the request, and so ends its loop by itself.
-        expects_stop: called with the learner at the end of the ``with`` block. Returns whether the
-            code after the block should run although the script has not seen the request.
     """
 
     def __init__(
@@ -60,7 +58,6 @@ class Termination:
         self.timeout_s = 0.0
         self.exits = True
         self.is_noticed = False
-        self.expects_stop: Callable[[object], bool] = lambda _learner: False
         self._was_asked = False
 
     @contextlib.contextmanager
@@ -96,14 +93,9 @@ class Termination:
             raise SystemExit(EXIT_TERMINATED)
         self._was_asked = True
 
-    @property
-    def is_unnoticed(self) -> bool:
-        """Whether `exit_unless_noticed` would raise."""
-        return self.exits and is_requested() and not self.is_noticed
-
     def exit_unless_noticed(self) -> None:
         """Raises ``SystemExit`` after a request that the script has not seen."""
-        if self.is_unnoticed:
+        if self.exits and is_requested() and not self.is_noticed:
             _LOG.warning(
                 "the rest of the script is skipped after SIGTERM, so that it does not take the "
                 "training as complete; if it saves a checkpoint, pass exit_on_sigterm=False"

@@ -46,8 +46,8 @@ def made_up(samples=IN_ORDER, rates=IN_ORDER, final=NUM_STEPS, warnings=()):
         ("sequential", made_up(IN_ORDER[:30]), SILENT),
         ("sequential", made_up(rates=IN_ORDER[:10] + IN_ORDER), SILENT),
         ("sequential", made_up(final=10), SILENT),
-        ("sequential", made_up(final=10, warnings=[("ENDING_GUESSED", 5)]), WARNED),
-        ("sequential", made_up(final=10, warnings=[("ENDING_GUESSED", 2)]), SILENT),
+        ("sequential", made_up(IN_ORDER[:30], warnings=[("TRAINER_LENGTH", 5)]), WARNED),
+        ("sequential", made_up(IN_ORDER[:30], warnings=[("TRAINER_LENGTH", 2)]), SILENT),
         ("sequential", made_up(final=10, warnings=[("FRESH_STATE", 5)]), SILENT),
     ],
 )

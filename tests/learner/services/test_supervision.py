@@ -123,9 +123,9 @@ def test_a_script_cannot_take_sigterm_for_the_end_of_training(
 
 
 @pytest.mark.parametrize("num_ranks", [1, *for_release(2)])
-def test_a_script_that_checks_finished_after_the_block_saves_its_checkpoint(run, num_ranks):
+def test_a_script_that_asks_to_go_on_after_the_block_saves_its_checkpoint(run, num_ranks):
     script = """
-with Learner(model) as learner:
+with Learner(model, exit_on_sigterm=False) as learner:
     for _ in learner.batches([0]):
         step()
 print("final" if learner.finished else "checkpoint", bool(rank or learner.state_dict()))
@@ -134,10 +134,9 @@ print("final" if learner.finished else "checkpoint", bool(rank or learner.state_
     assert ends == [(-signal.SIGTERM, "checkpoint True")] * num_ranks
 
 
-@pytest.mark.parametrize("option", ["exit_on_sigterm=True", *for_release("automatic='declared'")])
-def test_a_declared_ending_holds_whatever_the_code_after_the_block_reads(run, option):
-    script = f"""
-with Learner(model, {option}) as learner:
+def test_the_block_exits_whatever_the_code_after_it_reads(run):
+    script = """
+with Learner(model) as learner:
     for _ in learner.batches([0]):
         step()
 print("final", len(learner.state_dict()))

@@ -1,7 +1,4 @@
-"""The generated scripts that have a training loop of their own.
-
-Each ending is written out as its author would write it, because a learner may read that source.
-"""
+"""The generated scripts that have a training loop of their own."""
 
 from __future__ import annotations
 
@@ -40,8 +37,8 @@ class Script:
         self.step, self.own_scheduler = 0, None
         options = self._schedule()
         self.scheduler = options.get("scheduler")
-        if job.declares:
-            options["exit_on_sigterm"] = self.recipe.ending in _EXITING
+        if "checkpoint" in self.recipe.ending and job.has_exit_option:
+            options["exit_on_sigterm"] = False
         self.learner = job.library.Learner(
             self.model, self.optimizer, tokens_per_step=self.recipe.step_samples, **options
         )
@@ -209,13 +206,11 @@ def checkpoint_and_final_if_finished(script):
         script.save("final")
 
 
-_EXITING = {
+_ENDINGS = {
     "final inside": final_inside,
     "final": final,
     "final with state": final_with_state,
     "final after a log line": final_after_a_log_line,
-}
-_CONTINUING = {
     "final if finished": final_if_finished,
     "checkpoint": checkpoint,
     "checkpoint, and final if finished": checkpoint_and_final_if_finished,
@@ -223,7 +218,7 @@ _CONTINUING = {
 
 
 def main(job):
-    ending = (_EXITING | _CONTINUING)[job.recipe.ending]
+    ending = _ENDINGS[job.recipe.ending]
     if ending is checkpoint and job.recipe.saves_learner:
         ending = checkpoint_with_state
     ending(Script(job))

@@ -65,7 +65,6 @@ def limits_of(job, stage):
 
 def callback_for(job, index, real, plain, **options):
     if job.declares:
-        options["exit_on_sigterm"] = job.recipe.ending == "final"
         options["stage"] = index if len(job.recipe.plan) > 1 else None
     diloco = plain(job.library.Learner()) if job.is_plain else real(**options)
     job.watch(lambda: diloco.learner)

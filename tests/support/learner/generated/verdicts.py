@@ -29,7 +29,7 @@ _TELLING = {
     "steps": {"TRAINER_LENGTH"},
     "samples": {"DATA_NOT_RESUMED", "DATA_REPLAYED", "TRAINER_LENGTH"},
     "rates": {"SCHEDULE_NOT_FITTED", "TRAINER_LENGTH"},
-    "files": {"ENDING_GUESSED"},
+    "files": set(),
 }
 """The warnings that point to each kind of difference. Others excuse nothing."""
 
