@@ -17,7 +17,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.urls import Url
 from learner_client.automatic import guesses_among
-from learner_client.automatic.bases import UpdateGuess, attach_all
+from learner_client.automatic.bases import attach_all
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.stateful import Stateful
@@ -234,10 +234,8 @@ class Learner(Participant):
             self._transfers = model.transfers
         if checked is not None:
             self._check_updates(checked)
-        without_checks = [x for x in self._guesses if not isinstance(x, UpdateGuess)]
         for parameters in module_parameters_in(model):
-            guesses = self._guesses if parameters is checked else without_checks
-            attach_all(guesses, parameters, None if registry is None else registry.copies)
+            attach_all(self._guesses, parameters, None if registry is None else registry.copies)
             check_undeclared_copies(parameters, self._script.warn)
         capture = None if training_state is None else lambda: training_state(self)
         self._has_checkpoints = self._open_session(model, registry, capture)

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Final, Self, TypeVar
 
 import torch
-from torch.optim import Optimizer
+from torch.optim import LBFGS, Optimizer
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
@@ -46,6 +46,7 @@ from learner_client.services.replaced_weights import ReplacedWeights
 from learner_client.services.schedule import GlobalSchedule, describe_short_steps
 from learner_client.services.script import Guess, Script, ScriptWarning
 from learner_client.services.trainer_record import TrainerRecord
+from learner_client.services.undone_updates import UndoneUpdates
 from learner_client.services.watchdog import Watchdog
 from learner_client.session import CLOSE_S, ProcessState, Session, View
 from learner_client.step.readings import StepReadings
@@ -127,11 +128,14 @@ class Participant(ABC):
 
     def _check_updates(self, parameters: ModuleParameters) -> None:
         """Adds the checks of how the weights move. In an island, rank 0 checks its own part."""
-        if self._rank:
+        # An L-BFGS step is a whole minimization, which may well return to the previous point.
+        if self._rank or any(isinstance(each, LBFGS) for each in parameters.optimizers):
             return
         behaviors = self._options.behaviors
         if "stale_weights" in behaviors and not self._options.is_local:
             parameters.observers.append(ReplacedWeights(parameters, self._script.warn))
+        if "undone_updates" in behaviors:
+            parameters.observers.append(UndoneUpdates(parameters))
 
     def _open_session(
         self,

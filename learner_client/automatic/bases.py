@@ -10,10 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Protocol
 
-from torch.optim import LBFGS
-
 from decoupled_diloco.errors import UsageError
-from learner_client.model.observers import WeightObserver
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.weight_copies import WeightCopies
 from learner_client.services.script import Guess
@@ -38,20 +35,6 @@ class WeightGuess(Guess):
         except UsageError as error:
             message = self.with_switch(error.message)
             raise UsageError(error.reason, message, **error.details) from None
-
-
-class UpdateGuess(WeightGuess, WeightObserver):
-    """A guess that observes how the weights move. In an island, it reads rank 0's part."""
-
-    parameters: ModuleParameters | None = None
-    """None unless it observes them."""
-
-    def attach(self, parameters: ModuleParameters, saved: WeightCopies | None) -> None:
-        """On rank 0, registers for the steps and for the writes of the fleet's updates."""
-        # An L-BFGS step is a whole minimization, which may well return to the previous point.
-        if not self.script.rank and not any(isinstance(x, LBFGS) for x in parameters.optimizers):
-            self.parameters = parameters
-            parameters.observers.append(self)
 
 
 class ReplicaComparison(Protocol):

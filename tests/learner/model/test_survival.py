@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from learner_client import UsageError
-from learner_client.automatic.undone_updates import SurvivalCheck
+from learner_client.services.undone_updates import SurvivalCheck
 
 
 def prune(weight, first):
@@ -35,13 +35,13 @@ OPTIMIZERS = {
 
 
 def train(edit, kind, interval, *, is_hooked, rate=1e-3, outer_rate=0.7, seed=0):
-    """Merges one matrix as a fleet of one would, with a lag of one step. Returns the warnings."""
+    """Merges one matrix as a fleet of one would, with a lag of one step. Returns its steps."""
     torch.manual_seed(seed)
     model = nn.Sequential(nn.Linear(32, 48, bias=False), nn.Tanh(), nn.Linear(48, 4))
     weight, teacher = model[0].weight.data, torch.randn(32, 4)
-    optimizer, warnings = OPTIMIZERS[kind](model.parameters(), rate), []
+    optimizer = OPTIMIZERS[kind](model.parameters(), rate)
     first, published, momentum = weight.clone(), weight.clone(), torch.zeros_like(weight)
-    check, edit = SurvivalCheck(warnings.append), copy.deepcopy(edit)
+    check, edit = SurvivalCheck(), copy.deepcopy(edit)
     for step in range(1, 8 * interval + 3):
         x = torch.randn(32, 32)
         optimizer.zero_grad()
@@ -62,7 +62,7 @@ def train(edit, kind, interval, *, is_hooked, rate=1e-3, outer_rate=0.7, seed=0)
             check.after_write()
         if is_hooked:
             edit(weight, first)
-    return warnings
+    return step
 
 
 class HiddenCopy:
@@ -79,13 +79,8 @@ class HiddenCopy:
 @pytest.mark.parametrize("is_hooked", [True, False])
 @pytest.mark.parametrize(("kind", "interval"), [("adam", 4), ("sgd", 8)])
 @pytest.mark.parametrize("name", CONSTRAINTS)
-def test_a_constraint_that_reverts_updates_gives_at_most_a_warning(name, kind, interval, is_hooked):
-    warnings = train(CONSTRAINTS[name], kind, interval, is_hooked=is_hooked)
-    assert all("normalizes, clips or prunes" in x for x in warnings)
-
-
-def test_a_loop_that_keeps_reverting_updates_without_proof_gets_the_warning():
-    assert train(CONSTRAINTS["pruned"], "adam", 4, is_hooked=False)
+def test_a_constraint_that_reverts_updates_is_no_error(name, kind, interval, is_hooked):
+    assert train(CONSTRAINTS[name], kind, interval, is_hooked=is_hooked) > 8 * interval
 
 
 @pytest.mark.parametrize("kind", OPTIMIZERS)

@@ -329,7 +329,7 @@ async def test_a_loop_that_undoes_updates_is_stopped_unless_the_check_is_off():
             UsageError, match=r"undid 3 updates of '\d.weight'.*weight_copies"
         ) as raised:
             await train_through_updates(learner, service, optimizer.step)
-    assert "-undone_updates" in raised.value.message
+    assert "check_updates=False" in raised.value.message
     async with joined(model, optimizer, check_updates=False) as (learner, service):
         await train_through_updates(learner, service, optimizer.step)
         assert learner.local_step == 40

@@ -16,12 +16,12 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.automatic.bases import UpdateGuess
 from learner_client.model.devices import LateCopy
+from learner_client.model.observers import WeightObserver
+from learner_client.model.parameters import ModuleParameters
 from learner_client.model.regions import Regions
 from learner_client.model.tensors import local_tensor, sample_of
 from learner_client.model.views import is_source
-from learner_client.services.script import Script
 
 _MIN_ELEMENTS: Final = 8
 _SMALL: Final = 0.25
@@ -33,21 +33,17 @@ _MIN_PROOFS: Final = 2
 _MAX_PAUSE_STEPS: Final = 64
 
 
-class UndoneUpdates(UpdateGuess):
+class UndoneUpdates(WeightObserver):
     """Runs a `SurvivalCheck` on the largest trained tensor of the fragments that are written."""
 
-    name = "undone_updates"
-
-    def __init__(self, script: Script) -> None:
-        super().__init__(script)
-        self._check = SurvivalCheck(self._warn_once)
-        self._has_warned = False
+    def __init__(self, parameters: ModuleParameters) -> None:
+        self._named = parameters.named
+        self._check = SurvivalCheck()
 
     @contextlib.contextmanager
     def around_write(self, fragment: int, regions: Regions) -> Iterator[None]:
         """Samples the largest trained tensor before and after the write, if a check is due."""
-        assert self.parameters is not None, "attached"
-        named = self.parameters.named
+        named = self._named
         held = ((region, named[region[0]]) for region in regions.by_size)
         largest = next(
             (region for region, tensor in held if tensor.requires_grad and is_source(tensor)), None
@@ -61,18 +57,9 @@ class UndoneUpdates(UpdateGuess):
         self._check.after_write()
 
     def on_step(self) -> bool:
-        """Continues the check."""
-        with self.name_in_errors():
-            self._check.on_step()
+        """Continues the check, and raises its error."""
+        self._check.on_step()
         return False
-
-    def on_join(self, *, is_trained: bool = False) -> None:
-        """Needs nothing."""
-
-    def _warn_once(self, message: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            self.warn(Reason.WEIGHTS_REPLACED, message)
 
 
 @dataclass(slots=True)
@@ -102,17 +89,13 @@ class SurvivalCheck:
 
     An update was *reverted* if the first step jumps back to the old values and the second step is
     small. An ordinary step may also lead back to them, but then the next one is as long. A
-    constraint on the weights reverts updates too, so that only gives a warning. The error needs
-    proof that the loop remembers the old values; see `_were_remembered`.
+    constraint on the weights reverts updates too, so the error needs proof that the loop
+    remembers the old values; see `_were_remembered`.
 
     While updates survive, the checks become rare. On an accelerator, each ends one step later.
-
-    Args:
-        warn: takes a warning, which may repeat.
     """
 
-    def __init__(self, warn: Callable[[str], None]) -> None:
-        self._warn = warn
+    def __init__(self) -> None:
         self._probe: _Probe | None = None
         self._pending: _Probe | None = None
         self._streaks: dict[tuple[int, str], _Streak] = {}
@@ -168,7 +151,7 @@ class SurvivalCheck:
             self._judge(probe)
 
     def _judge(self, probe: _Probe) -> None:
-        """Extends or ends the streak of a complete probe's tensor. A long one warns or raises."""
+        """Extends or ends the streak of a complete probe's tensor. A proven one raises."""
         samples = torch.stack([x.result()[0].float() for x in probe.samples])
         old, new, first, second = samples
         update, from_old, next_step = _norms(new - old, first - old, second - first)
@@ -183,9 +166,7 @@ class SurvivalCheck:
             streak = None
         self._pause_steps = 0 if self._streaks else min(self._pause_steps + 1, _MAX_PAUSE_STEPS)
         self._steps_to_next_check = self._pause_steps
-        if streak is None or streak.length < _MAX_UNDONE:
-            return
-        if streak.num_proofs >= _MIN_PROOFS:
+        if streak and streak.length >= _MAX_UNDONE and streak.num_proofs >= _MIN_PROOFS:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 f"the training step undid {_MAX_UNDONE} updates of {probe.name!r} in a row, so "
@@ -195,11 +176,6 @@ class SurvivalCheck:
                 "check_updates=False",
                 tensor=probe.name,
             )
-        self._warn(
-            "the training step keeps reverting most of the fleet's updates. That is expected "
-            "if it normalizes, clips or prunes the weights. If it keeps its own copy of them, "
-            "give the Learner the optimizer, or name the copies with weight_copies=..."
-        )
 
 
 def _were_remembered(samples: Tensor, earlier: Tensor) -> bool:
