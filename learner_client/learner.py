@@ -17,7 +17,6 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.urls import Url
 from learner_client.automatic import guesses_among
-from learner_client.automatic.bases import attach_all
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.stateful import Stateful
@@ -40,7 +39,6 @@ from learner_client.services import termination
 from learner_client.services.hooks import StepHooks, optimizer_options
 from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import ScriptWarning
-from learner_client.services.undeclared_copies import check_undeclared_copies
 from learner_client.session import Session, View
 from learner_client.state.view import grant_of
 
@@ -235,8 +233,7 @@ class Learner(Participant):
         if checked is not None:
             self._check_updates(checked)
         for parameters in module_parameters_in(model):
-            attach_all(self._guesses, parameters, None if registry is None else registry.copies)
-            check_undeclared_copies(parameters, self._script.warn)
+            self._find_copies(parameters.copies, None if registry is None else registry.copies)
         capture = None if training_state is None else lambda: training_state(self)
         self._has_checkpoints = self._open_session(model, registry, capture)
         self.metrics, self.trace = self._root.metrics, self._root.exchange.trace

@@ -31,9 +31,11 @@ from learner_client.data.loaded import JoinResult
 from learner_client.data.position import DataPosition
 from learner_client.data.record import EncodedPosition, combine_ranks
 from learner_client.model.checks import check_not_capturing
+from learner_client.model.close_state import CloseState
 from learner_client.model.derived import replacing_weights
 from learner_client.model.parameters import ModuleParameters, Parameters
 from learner_client.model.transfers import Transfers
+from learner_client.model.weight_copies import WeightCopies
 from learner_client.monitoring.overhead import Overhead, OverheadMeter
 from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
@@ -125,6 +127,13 @@ class Participant(ABC):
         self.trainer_record = TrainerRecord(
             self._script, self._guesses, lambda: self._view, self._call, self._ending
         )
+
+    def _find_copies(self, copies: WeightCopies, saved: WeightCopies | None) -> None:
+        """Lets updates, and the checkpoints' ``saved`` copies, reach state under unknown keys."""
+        if "weight_copies" in self._options.behaviors:
+            copies.finder = CloseState(copies.layers, self._script.warn)
+            if saved is not None:
+                saved.finder = CloseState(saved.layers)
 
     def _check_updates(self, parameters: ModuleParameters) -> None:
         """Adds the checks of how the weights move. In an island, rank 0 checks its own part."""

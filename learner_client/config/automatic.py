@@ -32,7 +32,7 @@ GUESSES: Final = (
 )
 """They infer what a script means."""
 
-CHECKS: Final = ("stale_weights", "undone_updates")
+CHECKS: Final = ("stale_weights", "undone_updates", "weight_copies")
 """They protect the model, so every level includes them."""
 
 _LEVELS: Final = {"all": (*SERVICES, *GUESSES), "declared": (*SERVICES, *CHECKS), "none": CHECKS}

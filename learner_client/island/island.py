@@ -27,7 +27,7 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.automatic import guesses_among
-from learner_client.automatic.bases import IslandGuess, attach_all
+from learner_client.automatic.bases import IslandGuess
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.config.automatic import describe
 from learner_client.core.connection import State
@@ -55,7 +55,6 @@ from learner_client.services import termination
 from learner_client.services.hooks import StepHooks, optimizer_options
 from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import ScriptWarning
-from learner_client.services.undeclared_copies import check_undeclared_copies
 from learner_client.session import CLOSE_S, Session, View
 
 _LOG = logging.getLogger(__name__)
@@ -255,8 +254,7 @@ class Island(Participant):
         own = self._parameters.own
         saved_weight_copies = None if self._registry is None else self._registry.copies
         self._check_updates(own)
-        attach_all(self._guesses, own, saved_weight_copies)
-        check_undeclared_copies(own, self._script.warn)
+        self._find_copies(own.copies, saved_weight_copies)
         self._island_guesses = [x for x in self._guesses if isinstance(x, IslandGuess)]
         for guess in self._island_guesses:
             guess.attach_island(lambda: ReplicaCheck(self._parameters, parts, self._script.warn))

@@ -21,6 +21,7 @@ GUARDS = (
     "undone_updates.py",
     "frozen_changes.py",
     "weight_copies.py",
+    "close_state.py",
     "devices.py",
 )
 

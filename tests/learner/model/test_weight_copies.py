@@ -154,12 +154,11 @@ class Prodigy(SGD):
             self.state[parameter]["p0"] = parameter.detach().flatten().clone()
 
 
-@pytest.mark.parametrize("automatic", ["declared", "declared,+weight_copies"])
-async def test_an_update_leaves_the_first_weights_of_prodigy_in_place(automatic):
+async def test_an_update_leaves_the_first_weights_of_prodigy_in_place():
     model = make_model()
     optimizer = Prodigy(model.parameters())
     first = flat(model)
-    async with joined(model, optimizer, automatic=automatic) as (learner, service):
+    async with joined(model, optimizer) as (learner, service):
         published = await publish(learner, service, 1)
         optimizer.step()
         assert torch.equal(fragment_of(model, service), published)
@@ -202,7 +201,7 @@ async def test_other_copies_keep_their_distance_from_the_weights(key):
 
 @pytest.mark.parametrize(
     ("how", "is_moved", "num_warnings"),
-    [("guessed", True, 1), ("a copy", True, 0), ("no copy", False, 0), ("declared", False, 0)],
+    [("guessed", True, 1), ("a copy", True, 0), ("no copy", False, 0), ("off", False, 0)],
 )
 async def test_state_that_moves_because_of_its_values_gets_one_warning(
     how, is_moved, num_warnings, caplog
@@ -214,7 +213,7 @@ async def test_state_that_moves_because_of_its_values_gets_one_warning(
     options = {
         "a copy": {"weight_copies": lambda p: [p, optimizer.state[p]["anchor"]]},
         "no copy": {"weight_copies": lambda p: p},
-        "declared": {"automatic": "declared"},
+        "off": {"automatic": "-weight_copies"},
     }.get(how, {})
     async with joined(model, optimizer, **options) as (learner, service):
         for fragment in range(4):
@@ -223,23 +222,23 @@ async def test_state_that_moves_because_of_its_values_gets_one_warning(
                 descend(model, optimizer)
     assert torch.equal(anchor, first) is not is_moved
     assert len(caplog.messages) == num_warnings
-    assert all("'anchor' of Lookahead" in x and "-weight_copies" in x for x in caplog.messages)
+    assert all("'anchor' of Lookahead" in x and "weight_copies=" in x for x in caplog.messages)
 
 
 @pytest.mark.parametrize(("key", "num_warnings"), [("master", 0), ("unknown_key", 1)])
-async def test_without_guesses_master_weights_are_known_by_key_or_reported(
+async def test_master_weights_are_known_by_their_key_or_found_and_reported(
     key, num_warnings, caplog
 ):
     model = make_model(dtype=torch.bfloat16)
     optimizer = Drifting(model.parameters(), key)
-    async with joined(model, optimizer, automatic="declared") as (learner, service):
+    async with joined(model, optimizer) as (learner, service):
         for _ in range(6):
             optimizer.step()
         published = await publish(learner, service, 1)
         for _ in range(2):
             optimizer.step()
         is_kept = torch.equal(fragment_of(model, service), (published + STEP).bfloat16().float())
-    assert (is_kept, len(caplog.messages)) == (not num_warnings, num_warnings)
+    assert (is_kept, len(caplog.messages)) == (True, num_warnings)
     assert all(f"{key!r} of Drifting" in x and "weight_copies=" in x for x in caplog.messages)
 
 

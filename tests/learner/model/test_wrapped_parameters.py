@@ -53,20 +53,18 @@ class Precise(torch.optim.Optimizer):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("wrapper", [Delegating, Explicit])
-@pytest.mark.parametrize("automatic", ["all", "declared"])
-async def test_updates_reach_a_hidden_copy_or_the_learner_warns(wrapper, automatic, caplog):
+async def test_updates_reach_a_hidden_copy(wrapper):
     service = ScriptedSynchronizer(make_settings())
     model = make_model(dtype=torch.bfloat16)
     optimizer = Precise(model.parameters(), {})
     parameters = wrapper(ModuleParameters(model, optimizers=[optimizer]))
-    async with make_learner(service, parameters, automatic=automatic) as learner:
+    async with make_learner(service, parameters) as learner:
         await until(lambda: NAME in service._down)
         published = await Run(service, model, learner).publish(1)
         for _ in range(5):
             optimizer.step()
             learner.step(num_tokens=7)
-        assert torch.equal(local_vector(learner, 1), published) == (automatic == "all")
-    assert ("updates do not reach it" in caplog.text) == (automatic == "declared")
+        assert torch.equal(local_vector(learner, 1), published)
 
 
 def observers_of(wrapper, inner=None, **options) -> set[str]:

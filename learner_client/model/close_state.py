@@ -7,7 +7,7 @@ rounds exactly to the weights.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import Final
 
 import torch
@@ -15,10 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decoupled_diloco.errors import Reason
-from learner_client.automatic.bases import WeightGuess
-from learner_client.model import weight_copies
 from learner_client.model.devices import LateCopy
-from learner_client.model.parameters import ModuleParameters
 from learner_client.model.subclasses import is_encoded
 from learner_client.model.tensors import local_tensor, sample_of
 from learner_client.model.weight_copies import (
@@ -28,48 +25,24 @@ from learner_client.model.weight_copies import (
     is_origin,
     state_of,
 )
+from learner_client.private_names import Warn
 
 _NUM_COMPARED: Final = 8
 _MAX_DISTANCE: Final = 0.25
 """State whose squared distance from the weights is below this share of their variance is a copy."""
 
 
-class WeightCopies(WeightGuess):
-    """Lets updates reach such state on every rank, and lets checkpoints hold it."""
-
-    name = "weight_copies"
-
-    def attach(
-        self, parameters: ModuleParameters, saved: weight_copies.WeightCopies | None
-    ) -> None:
-        """Becomes the finder of further copies."""
-        parameters.copies.finder = _CloseState(parameters.copies.layers, self._on_first_use)
-        if saved is not None:
-            saved.finder = _CloseState(saved.layers, lambda *_: None)
-
-    def _on_first_use(self, optimizer: Optimizer, key: str) -> None:
-        self.warn(
-            Reason.COPIES_GUESSED,
-            f"the state {key!r} of {type(optimizer).__name__} is close to the weights, so the "
-            "fleet's updates move it with them. If it is a copy that they must reach, name it with "
-            "weight_copies=... (docs/training-loop.md). If it must stay as it is, pass "
-            "weight_copies=lambda p: p",
-        )
-
-
-class _CloseState:
+class CloseState:
     """A `CopyFinder` that compares samples of each key's state with the weights.
 
     Args:
         layers: the optimizers and all that they wrap.
-        on_first_use: takes the optimizer and the key of state that only this finder has given.
+        warn: is told once of each state that only this finder has given.
     """
 
-    def __init__(
-        self, layers: Sequence[Optimizer], on_first_use: Callable[[Optimizer, str], None]
-    ) -> None:
+    def __init__(self, layers: Sequence[Optimizer], warn: Warn = lambda *_: None) -> None:
         self._layers = layers
-        self._on_first_use = on_first_use
+        self._warn = warn
         self._is_master: dict[tuple[int, str], bool] = {}
         """Has an item for each copy that was found, by the optimizer's index and the state key."""
         self._pending: dict[tuple[int, str], LateCopy] = {}
@@ -99,10 +72,19 @@ class _CloseState:
             for key, value in state_of(layer).get(parameter, {}).items():
                 is_copy = (index, key) in self._is_master and fits(value, parameter)
                 if is_copy and local_tensor(value).data_ptr() not in known:
-                    if (type(layer), key) not in self._reported:
-                        self._reported.add((type(layer), key))
-                        self._on_first_use(layer, key)
+                    self._report(layer, key)
                     yield value, self._is_master[index, key]
+
+    def _report(self, optimizer: Optimizer, key: str) -> None:
+        if (type(optimizer), key) not in self._reported:
+            self._reported.add((type(optimizer), key))
+            self._warn(
+                Reason.COPIES_GUESSED,
+                f"the state {key!r} of {type(optimizer).__name__} is close to the weights, so the "
+                "fleet's updates move it with them. If it is a copy that they must reach, name it "
+                "with weight_copies=... (docs/training-loop.md). If it must stay as it is, pass "
+                "weight_copies=lambda p: p",
+            )
 
     def _judge(self, keys: Sequence[tuple[int, str]]) -> None:
         for key in keys:
