@@ -13,6 +13,7 @@ from learner_client.config.automatic import GUESSES
 from learner_client.services.script import Guess
 
 _BUILT_IN = (
+    "double_skip",
     "weight_copies",
     "undone_updates",
     "script_ending",

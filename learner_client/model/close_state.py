@@ -64,6 +64,7 @@ class CloseState:
         self._judge([key for key, x in self._pending.items() if x.is_ready()])
 
     def has_found(self) -> bool:
+        """Whether `copies_of` may yield anything."""
         return bool(self._is_master)
 
     def copies_of(self, parameter: Tensor, known: Container[int]) -> Iterator[tuple[Tensor, bool]]:

@@ -50,6 +50,7 @@ class Reader(Cursor[T]):
         num_given: batches yielded since the last inner step, plus that step's `num_ahead`.
         num_ahead: batches that a trainer has fetched, but does not train on in this step.
         num_steps: inner steps that consumed batches from it.
+        is_rewound: whether a repeated skip has been handled, which happens only once.
     """
 
     def __init__(
@@ -74,6 +75,7 @@ class Reader(Cursor[T]):
         self.num_given = 0
         self.num_ahead = 0
         self.num_steps = 0
+        self.is_rewound = False
         self._most_per_step = 0
         self._fewest_per_step: int | None = None
         self._places_before_batches: deque[tuple[EpochStart | None, Place]] = deque(
@@ -118,6 +120,15 @@ class Reader(Cursor[T]):
         recorded = self.resumed_from
         most_samples_per_step = recorded.most_per_step * max(recorded.start.batch_size, size)
         return self.num_given * size > MANY_STEPS * most_samples_per_step
+
+    @property
+    def has_repeated_skip(self) -> bool:
+        """Whether the script has taken as many batches as were skipped, in all or in this epoch."""
+        if self.match is None or self.is_read_by_trainer or self.is_rewound:
+            return False
+        skipped = self.num_skipped, self.epochs.epoch_after(self.num_skipped)[1]
+        most_per_step = MANY_STEPS if self.resumed_from is None else self.resumed_from.most_per_step
+        return self.num_given > most_per_step and self.num_given in skipped
 
     def filter_advice(self, text: str) -> str:
         """Returns advice about ``start``, or "" if the script passes it already or is a trainer."""

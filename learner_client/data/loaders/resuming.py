@@ -22,7 +22,7 @@ import itertools
 import logging
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
@@ -54,13 +54,11 @@ class RecordedLoaders:
     Attributes:
         similarity: matches loaders that cannot be verified.
         without_record: may position a reader after earlier steps that have left no record.
-        take: fetches each batch from its reader.
     """
 
     def __init__(self, position: LoadedPosition, warn: Warn) -> None:
         self.similarity: Similarity | None = None
         self.without_record: Callable[[Reader[Any]], None] | None = None
-        self.take: Callable[..., Any] = Reader.take
         self._position = position
         self._warn = warn
         self._feeding: list[tuple[LoaderPosition, Epochs[Any]]] = []
@@ -127,6 +125,8 @@ class RecordedLoaders:
     def end_step(self) -> None:
         """Notes which loaders fed the step. At the first step, it warns if data may repeat."""
         for reader in self._open_readers if self._position.is_restarting else ():
+            if reader.has_skipped_too and reader.is_restartable and not reader.is_closed:
+                self._rewind(reader)
             if not reader.is_self_positioned and (warning := self._compose_warning(reader)):
                 self._warn(Reason.DATA_NOT_RESUMED, warning)
         self._feeding = []
@@ -284,8 +284,31 @@ class RecordedLoaders:
                 "may repeat samples; pass shuffle_seed=learner.shard for an order that recurs",
             )
 
-    def rewind(self, reader: Reader[Any]) -> None:
+    def undo_second_skip(self, reader: Reader[Any]) -> None:
+        """Rewinds a resumed reader if the script has just skipped the trained batches as well.
+
+        No step has used those batches, so this loses nothing if the script had another reason.
+        """
+        if self._position.has_stepped or not reader.has_repeated_skip:
+            return
+        reader.is_rewound = True
+        if not isinstance(reader.epochs.loader, Iterator):
+            self._rewind(reader)
+            return
+        self._warn(
+            Reason.DATA_NOT_RESUMED,
+            f"before its first step, the script took {reader.num_given} batches of an iterator, as "
+            "many as batches() had skipped; if the script skips data by itself, pass start=0",
+        )
+
+    def _rewind(self, reader: Reader[Any]) -> None:
         """Moves a reader back to where it had resumed. No step may have used it yet."""
+        self._warn(
+            Reason.DATA_NOT_RESUMED,
+            f"the script took {reader.num_given} batches before its first step, so "
+            f"{reader.epochs.kind} returns to the place at which it had resumed; if the script "
+            "skips data by itself, pass start=0",
+        )
         reader.epochs.rewind()
         reader.num_given = 0
         if reader.resumed_from is None:
@@ -381,8 +404,8 @@ class _OwnedReader(Reader[T]):
         self._owner.begin(self)
 
     def next_batch(self, *, within_epoch: bool = False) -> T:
-        batch: T = self._owner.take(self, within_epoch=within_epoch)
-        return batch
+        self._owner.undo_second_skip(self)
+        return self.take(within_epoch=within_epoch)
 
     def close(self) -> None:
         self._owner.close(self)

@@ -417,12 +417,6 @@ def test_without_guesses_the_same_samples_continue_without_a_warning(make, caplo
     assert not [x for x in caplog.records if x.levelname == "WARNING"]
 
 
-def test_without_double_skip_a_long_first_step_keeps_its_batches():
-    again = Process(trained(range(100), num_steps=40), guesses=())
-    assert again.train(islice(again.batches(range(100)), 40, None), 1) == [80]
-    assert mentions(again.warnings[0], "skips data by itself")
-
-
 def test_without_the_service_only_start_positions_a_loader():
     first = trained(range(100), num_steps=30)
     again = Process(first, resumes=False)
