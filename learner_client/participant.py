@@ -373,9 +373,9 @@ class Participant(ABC):
         it. The count begins at the sampler's own ``epoch``. This method does not split the data
         among learners; use ``shard`` or ``FleetBatchSampler`` for that.
 
-        After a restart, a loader with the same samples continues where the data shard left off. Any
-        other loader begins at its first batch with a warning, unless a guess of ``automatic``
-        recognizes the same data. Nothing is skipped if the script has restored the learner.
+        After a restart, a loader with the same samples continues where the data shard left off. With
+        a warning, one whose samples cannot be compared continues by count, and any other begins at
+        its first batch. Nothing is skipped if the script has restored the learner.
 
         Args:
             loader: any iterable. An iterator gives only one epoch. In an island, the loader must
@@ -414,7 +414,7 @@ class Participant(ABC):
 
         Args:
             loader: the trainer's loader.
-            batches_per_step: the batches that ``data_by_steps`` skips for each unrecorded step.
+            batches_per_step: the batches to skip for each earlier step, if no position is recorded.
             start: as in ``batches``.
             set_epoch: called before each epoch, in place of the loader's and samplers' own methods.
 

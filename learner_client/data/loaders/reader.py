@@ -22,7 +22,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data.cursor import Cursor, loader_parts
 from learner_client.data.loaders import inspection
 from learner_client.data.loaders.epochs import Epochs
-from learner_client.data.loaders.recognition import Candidate, Continuation, Similarity, recognize
+from learner_client.data.loaders.recognition import Candidate, Continuation, recognize
 from learner_client.data.record import EpochStart, LoaderPosition, Place
 from learner_client.data.sources import SourceMeter
 from learner_client.private_names import Warn
@@ -171,9 +171,7 @@ class Reader(Cursor[T]):
             start, place, most_per_step=self._most_per_step, fewest_per_step=fewest
         )
 
-    def try_match(
-        self, position: LoaderPosition, similarity: Similarity | None, *, is_inherited: bool
-    ) -> bool:
+    def try_match(self, position: LoaderPosition, *, is_inherited: bool) -> bool:
         """Sets `match`, and returns whether the loader can continue at a recorded position.
 
         This may start the loader to compare its samples. After True, `resume` or `give_up` must
@@ -181,7 +179,6 @@ class Reader(Cursor[T]):
 
         Args:
             position: the recorded position.
-            similarity: decides about a loader whose samples cannot be compared.
             is_inherited: whether the record is from the run of which this one is a branch.
         """
         # A loader's saved state is used without comparing samples. After the first epoch, the order
@@ -199,7 +196,7 @@ class Reader(Cursor[T]):
                 is_current=not position.is_idle,
                 is_inherited=is_inherited,
             )
-            self.match = recognize(self.epochs, candidate, similarity)
+            self.match = recognize(self.epochs, candidate)
         return self.match is not None
 
     def give_up(self) -> None:

@@ -2,8 +2,8 @@
 
 Skipping into other data would leave samples out, and starting the same data anew would repeat some.
 So the loader begins the recorded epoch again, and its first samples are compared with the recorded
-checksums. If they can be neither verified nor ruled out, only an optional `Similarity` lets the
-loader continue.
+checksums. If they can be neither verified nor ruled out, a loader that is likely the same
+continues by count, with a *doubt* that becomes a warning.
 
 A ``share`` is the index of a rank's part of the data, and the number of such parts in the run.
 
@@ -14,12 +14,18 @@ is unknown, and ``size`` is the samples in the first batch.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any, NamedTuple, Protocol
+from fractions import Fraction
+from typing import Any, NamedTuple
+
+import torch
+from torch.utils.data import DataLoader
 
 from learner_client.data.cursor import loader_parts
 from learner_client.data.loaders import inspection
+from learner_client.data.loaders.draws import GLOBAL
 from learner_client.data.loaders.epochs import Epochs
 from learner_client.data.record import EpochStart, Place
 
@@ -47,21 +53,6 @@ class Continuation(NamedTuple):
     doubt: str = ""
 
 
-class Similarity(Protocol):
-    """A guess about the loaders that can be neither verified nor ruled out."""
-
-    def match_share(self, epochs: Epochs[Any], candidate: Candidate) -> Continuation | None:
-        """Like `recognize`, for data that is divided among other ranks or workers than before."""
-
-    def match_unverified(
-        self, epochs: Epochs[Any], candidate: Candidate, *, has_grown: bool
-    ) -> Continuation | None:
-        """Returns where to continue a loader that has grown or cannot be compared, or None."""
-
-    def on_resumed(self, reader: Any, match: Continuation) -> None:  # noqa: ANN401 - a Reader
-        """Runs after a reader has continued at a match with a ``doubt``."""
-
-
 def is_alike(epochs: Epochs[Any], start: EpochStart) -> bool:
     """Whether a loader has the recorded classes, lengths and seeds."""
     return (start.loader, start.seeds) == (epochs.kind, epochs.seeds)
@@ -77,38 +68,68 @@ def may_deal_batches(epochs: Epochs[Any], start: EpochStart) -> bool:
     return inspection.has_own_batches(epochs.loader) or may_yield_whole_batches
 
 
-def recognize(
-    epochs: Epochs[Any], candidate: Candidate, similarity: Similarity | None
-) -> Continuation | None:
+def recognize(epochs: Epochs[Any], candidate: Candidate) -> Continuation | None:
     """Returns the place at which to continue a loader that has not begun, or None.
 
-    Unless the result is None, ``epochs.advance`` or ``epochs.give_up`` must follow. Without
-    ``similarity``, a loader continues only if its first samples match the record.
+    Unless the result is None, ``epochs.advance`` or ``epochs.give_up`` must follow.
     """
-    start, place, is_current, _ = candidate
+    start, place, is_current, is_inherited = candidate
     if not epochs.can_reach(place.epoch):
         return None
     if is_current and _is_divided_anew(epochs, start):
-        if similarity is not None:
-            return similarity.match_share(epochs, candidate)
-        is_same_rank = start.share[0] == epochs.share[0] and start.loader == epochs.kind
-        if not is_same_rank or may_deal_batches(epochs, start):
-            return None
+        return _match_share(epochs, candidate)
     if not (is_alike(epochs, start) or (is_current and _may_be_same(epochs, start, place))):
         return None
     if start.seeds != epochs.seeds and not epochs.is_indexed:
         # The script may have changed the seed to get new samples, so do not replay the old shuffle.
         start = replace(start, draws={})
     is_same = epochs.compare(start, place)  # None if the samples cannot be compared.
-    has_grown = bool(is_same) and 0 < start.length < epochs.length and start.loader != epochs.kind
-    if is_same and not has_grown:
-        return Continuation(place)
-    match = None
-    if is_same is not False and similarity is not None:
-        match = similarity.match_unverified(epochs, candidate, has_grown=has_grown)
-    if match is None:
+    if is_same:
+        has_grown = 0 < start.length < epochs.length and start.loader != epochs.kind
+        return Continuation(place, "the data has grown" if has_grown else "")
+    is_likely = epochs.is_indexed or (is_current and not is_inherited)
+    if is_same is None and is_likely and start.loader == epochs.kind:
+        return Continuation(place, "its samples cannot be compared with the recorded ones")
+    epochs.give_up()
+    return None
+
+
+def _match_share(epochs: Epochs[Any], candidate: Candidate) -> Continuation | None:
+    """Returns where a loader continues whose data is now divided differently, or None.
+
+    The recorded count is scaled so that all ranks together skip as many samples as before. A
+    loader whose length has changed by another ratio has other data.
+    """
+    start = candidate.start
+    place = candidate.place
+    doubt = "the data is divided among other learners, ranks or workers than before"
+    ratio = Fraction(start.share[1], epochs.share[1])
+    if start.share[0] != epochs.share[0] and not _has_same_seeds(epochs, start):
+        # An added rank must not repeat another's order.
+        start = replace(start, draws={}, shuffle_seed=epochs.seeds[-1])
+    if start.length == epochs.length:
+        # A rank that reads whole global batches, or files of its own, has kept its samples.
+        is_same = epochs.compare(start, place)
+        if is_same and not may_deal_batches(epochs, start):
+            return Continuation(place, doubt)
         epochs.give_up()
-    return match
+        may_be_same_data = is_same or (start.length and may_deal_batches(epochs, start))
+        if candidate.is_inherited and not may_be_same_data:
+            return None  # Branches often change their data.
+        if start.length and not isinstance(epochs.loader, DataLoader):
+            ratio = Fraction(1)  # Its length counts batches.
+    elif abs(epochs.length - start.length * ratio) > (1 + ratio) * start.batch_size:
+        return None
+    place = place._replace(num_samples=math.floor(place.num_samples * ratio))
+    epochs.compare(start, place, is_forced=True)
+    return Continuation(place, doubt)
+
+
+def _has_same_seeds(epochs: Epochs[Any], start: EpochStart) -> bool:
+    """Whether every generator that shuffled the recorded epoch has the same seed now."""
+    is_global = any(name in GLOBAL for name in start.draws)
+    has_other_global = is_global and start.global_seed != torch.initial_seed()
+    return start.seeds == epochs.seeds and not has_other_global
 
 
 def _may_be_same(epochs: Epochs[Any], start: EpochStart, place: Place) -> bool:

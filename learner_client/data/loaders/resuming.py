@@ -22,7 +22,7 @@ import itertools
 import logging
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
@@ -32,7 +32,7 @@ from learner_client.data.loaded import LoadedPosition
 from learner_client.data.loaders import inspection
 from learner_client.data.loaders.epochs import Epochs
 from learner_client.data.loaders.reader import MANY_STEPS, Reader
-from learner_client.data.loaders.recognition import Continuation, Similarity, is_alike
+from learner_client.data.loaders.recognition import Continuation, is_alike
 from learner_client.data.record import LoaderPosition, Place
 from learner_client.private_names import Warn
 
@@ -44,21 +44,12 @@ T = TypeVar("T")
 class RecordedLoaders:
     """The script's own loaders, with the positions that they have claimed.
 
-    By itself, it continues only the loaders that verifiably have the recorded data. The optional
-    guesses in ``automatic`` extend that by setting `similarity`, `without_record` and `take`.
-
     Args:
         position: holds the loaded record and its unclaimed positions.
         warn: raises a warning in the run.
-
-    Attributes:
-        similarity: matches loaders that cannot be verified.
-        without_record: may position a reader after earlier steps that have left no record.
     """
 
     def __init__(self, position: LoadedPosition, warn: Warn) -> None:
-        self.similarity: Similarity | None = None
-        self.without_record: Callable[[Reader[Any]], None] | None = None
         self._position = position
         self._warn = warn
         self._feeding: list[tuple[LoaderPosition, Epochs[Any]]] = []
@@ -179,7 +170,7 @@ class RecordedLoaders:
         has_counts = self._position.loaded_record.sources is not None
         if has_counts and reader.meter and self._position.sources.recorded(reader.meter) is None:
             return False  # The reader's source is new, so the position belongs to another.
-        return reader.try_match(position, self.similarity, is_inherited=self._position.is_inherited)
+        return reader.try_match(position, is_inherited=self._position.is_inherited)
 
     def _resume(self, readers: Sequence[Reader[Any]]) -> None:
         """Opens readers, and moves each to the position that it claims."""
@@ -189,8 +180,7 @@ class RecordedLoaders:
             return
         if self._position.is_restarting and not self._position.loaded_record.positions:
             for reader in readers:
-                if self.without_record is not None and not reader.is_self_positioned:
-                    self.without_record(reader)
+                self._resume_by_steps(reader)
         resumed = self._claim_positions(readers)
         for reader, position in resumed.items():
             can_jump = reader.epochs.is_indexed or position.state
@@ -200,14 +190,39 @@ class RecordedLoaders:
                 + reader.filter_advice("; to begin anew, pass start=0 to batches()")
             )
             reader.resume(position, self._position.num_later_steps)
-            if self.similarity is not None and reader.match and reader.match.doubt:
-                self.similarity.on_resumed(reader, reader.match)
+            self._warn_of_doubt(reader)
         # A loader's own state may have put it past its position. Loaders with equal recorded counts
         # were read together, as by zip(), so they all move to the furthest of them.
         for reader, position in resumed.items():
             num_batches = position.place.num_batches
             in_step = (x for x in resumed if resumed[x].place.num_batches == num_batches)
             reader.skip_to(max(x.num_skipped for x in in_step))
+
+    def _resume_by_steps(self, reader: Reader[Any]) -> None:
+        """Without a record, skips one batch for each earlier step, or a trainer's accumulation.
+
+        A script's own loader is skipped only if its record is known to be lost. If the run never
+        had a record, the script may position its data by itself.
+        """
+        joined = self._position.joined
+        # Without checkpoints, or in a branch, the steps may well have had other data.
+        is_lost = self._position.is_record_lost and joined.has_checkpoints and not joined.is_branch
+        may_skip = reader.is_read_by_trainer or (is_lost and reader.is_restartable)
+        if may_skip and not reader.is_self_positioned:
+            self.skip(reader, joined.local_step * (reader.batches_per_step or 1))
+            doubt = f"no record is left of its {joined.local_step} inner steps"
+            reader.match = Continuation(reader.epochs.place, doubt)
+            self._warn_of_doubt(reader)
+
+    def _warn_of_doubt(self, reader: Reader[Any]) -> None:
+        if (match := reader.match) is not None and match.doubt:
+            self._warn(
+                Reason.DATA_NOT_RESUMED,
+                f"{reader.epochs.kind} continues by count, at sample {match.place.num_samples} of "
+                f"epoch {match.place.epoch}, because {match.doubt}. If the order has changed, this "
+                "epoch repeats some samples and leaves out others"
+                + reader.filter_advice(". For new data or another place, pass start to batches()"),
+            )
 
     def _claim_positions(self, readers: Sequence[Reader[Any]]) -> dict[Reader[Any], LoaderPosition]:
         """Assigns each reader an unclaimed position that matches it, if there is one.
@@ -365,7 +380,10 @@ class RecordedLoaders:
             why = (
                 f"its samples are not known to be those of {found}" if found else "it has no record"
             )
-            return f"{began}, because {why}" + self._suggest_remedy(reader)
+            return f"{began}, because {why}" + reader.filter_advice(
+                ". Pass start=0 to batches() if that is right, or start=learner.local_step times "
+                "the batches per step to skip anyway"
+            )
         is_repeated = any(_is_repeating(epochs, x) for x in self._position.unclaimed)
         if is_repeated and not (
             self._position.is_inherited or self._position.joined.restores_itself
@@ -375,22 +393,6 @@ class RecordedLoaders:
                 "keep data_position in automatic, and call batches() without start"
             )
         return ""
-
-    def _suggest_remedy(self, reader: Reader[Any]) -> str:
-        """Returns the ways to continue a reader that has begun anew."""
-        remedy = reader.filter_advice(
-            ". Pass start=0 to batches() if that is right, or start=learner.local_step times the "
-            "batches per step to skip anyway"
-        )
-        if self._position.unclaimed and self.similarity is None:
-            return f"{remedy}. With +similar_data in automatic, such data may continue by count"
-        if (
-            reader.is_read_by_trainer
-            and not self._position.unclaimed
-            and self.without_record is None
-        ):
-            return ". With +data_by_steps in automatic, it continues by the number of steps"
-        return remedy
 
 
 class _OwnedReader(Reader[T]):

@@ -21,30 +21,21 @@ from torch.utils.data import (
 )
 
 from learner_client import UsageError, private_names
-from learner_client.automatic import guesses_among
 from learner_client.data.loaded import JoinResult
 from learner_client.data.position import DataPosition
 from learner_client.data.record import EncodedPosition, LoaderKind
 from learner_client.data.sources import SourceMeter
 from learner_client.integrations.loading import FleetBatchSampler
-from tests.support.learner.bare_script import bare_script
 from tests.support.learner.learner_kit import alone, make_model, read_ahead, started
 from tests.support.messages import mentions
-
-GUESSES = "similar_data", "data_by_steps", "double_skip"
 
 
 class Process:
     """Calls a `DataPosition` as a learner does. It starts from the checkpoint of an earlier one."""
 
-    def __init__(self, earlier=None, guesses=GUESSES, **arrival):
+    def __init__(self, earlier=None, **arrival):
         self.local_step, self.warnings = 0, []
-        script = bare_script()
-        script.session.warn = lambda _, message: self.warnings.append(message)
-        self.position = script.position = DataPosition(script.warn)
-        self.guesses = [create(script) for create in guesses_among(guesses)]
-        for guess in self.guesses:
-            guess.on_join()
+        self.position = DataPosition(lambda _, message: self.warnings.append(message))
         if earlier is not None:
             self.local_step = earlier.local_step
             self.position.load_state_dict(earlier.position.state_dict())
@@ -67,8 +58,6 @@ class Process:
         for batch in islice(batches, num_steps):
             taken.append(batch)
             self.local_step += 1
-            for guess in self.guesses:
-                guess.before_step()
             self.position.on_step(self.local_step)
         return taken
 
@@ -382,23 +371,7 @@ def test_data_that_is_not_known_to_be_other_continues_by_count_and_warns(before,
         again.position.load_from_leader(5, EncodedPosition("of a later release"))
     assert again.train(again.batches(after), 1) == [after[5]]
     [warning] = again.warnings
-    assert mentions(warning, "by count", why, "-similar_data" if before else "-data_by_steps")
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "share"),
-    [
-        (range(100), range(150), (0, 1)),
-        ([{x} for x in range(100)], [{x} for x in range(100)], (0, 1)),
-        (range(100), range(0, 100, 2), (0, 2)),
-    ],
-    ids=["grown", "not comparable", "resized"],
-)
-def test_without_guesses_unverified_data_begins_anew_and_names_the_remedies(before, after, share):
-    again = Process(trained(before), guesses=(), share=share)
-    assert again.train(again.batches(after), 2) == list(after[:2])
-    [warning] = again.warnings
-    assert mentions(warning, "first batch", "start=learner.local_step", "+similar_data")
+    assert mentions(warning, "by count", why)
 
 
 @pytest.mark.parametrize(
@@ -409,10 +382,10 @@ def test_without_guesses_unverified_data_begins_anew_and_names_the_remedies(befo
         lambda: DataLoader(Stream(), 4),
     ],
 )
-def test_without_guesses_the_same_samples_continue_without_a_warning(make, caplog):
-    first = Process(guesses=())
+def test_the_same_samples_continue_without_a_warning(make, caplog):
+    first = Process()
     seen = samples_of(first, make(), 30)[100:]
-    seen += samples_of(again := Process(first, guesses=()), make(), 20)
+    seen += samples_of(again := Process(first), make(), 20)
     assert (sorted(seen), again.warnings) == (list(range(100)), [])
     assert not [x for x in caplog.records if x.levelname == "WARNING"]
 
