@@ -13,6 +13,8 @@ from learner_client.config.automatic import GUESSES
 from learner_client.services.script import Guess
 
 _BUILT_IN = (
+    "fine_tuning",
+    "schedule_length",
     "data_by_steps",
     "similar_data",
     "double_skip",

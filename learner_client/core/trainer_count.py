@@ -228,6 +228,24 @@ def continued(recorded: Count, start: Start, role: Role) -> Count:
     return _moved(recorded, start)
 
 
+def is_fine_tuning(recorded: Count | None, start: Start) -> bool:
+    """Whether a new trainer's step limit seems to cover only the branch, and not the whole run.
+
+    Args:
+        recorded: the count of the parent's trainer, if there is one.
+        start: the new trainer's limit and data, and the steps of the parent and of the whole run.
+    """
+    limit = start.own.limit
+    if start.own.step or not start.decays or not 0 < limit < start.run_steps:
+        return False
+    if recorded is None:
+        return limit <= start.parent_steps
+    if start.is_same_data:
+        return limit <= recorded.step
+    fits_branch = start.counts_epochs and limit <= start.run_steps - start.parent_steps
+    return fits_branch or limit <= max(recorded.step, start.parent_steps)
+
+
 def begun(recorded: Count | None, start: Start, *, has_own_schedule: bool) -> Count:
     """Returns the count of a trainer that has no record, or only one from its branch's parent."""
     own = start.own

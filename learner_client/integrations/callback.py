@@ -41,14 +41,19 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, RunProgress
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from learner_client import Island, Learner, OptimizerState, wait_for_settings
-from learner_client.automatic.fine_tuning import FineTuning
-from learner_client.automatic.schedule_length import ScheduleLength
 from learner_client.automatic.trainer_stages import TrainerStages
-from learner_client.checkpoint.schedulers import plain_scheduler
 from learner_client.config.environment import read_environment
 from learner_client.core.connection import State
 from learner_client.core.schedule import ScheduleClock, length_of_run, position_of
-from learner_client.core.trainer_count import Count, Data, Start, begun, continued, role_of
+from learner_client.core.trainer_count import (
+    Count,
+    Data,
+    Start,
+    begun,
+    continued,
+    is_fine_tuning,
+    role_of,
+)
 from learner_client.data.cursor import loader_parts
 from learner_client.data.sources import SourceMeter
 from learner_client.data.vocabulary import tokenizer_fingerprint
@@ -68,8 +73,8 @@ from learner_client.model.deepspeed import is_engine
 from learner_client.model.parts import Model, parts_of
 from learner_client.model.placement import PlacementProvider
 from learner_client.services.saved_model import MarkPlace
+from learner_client.services.schedule import FINE_TUNING_WARNING
 from learner_client.services.schedule_driver import ScheduleDriver
-from learner_client.services.spans import has_own_function, stated_span
 from learner_client.services.trainer_record import STAGE_ADVICE
 from learner_client.sync.local import local_settings
 
@@ -417,36 +422,19 @@ class LearnerCallback:
 
     # -- a trainer's own schedulers --------------------------------------------------------
 
-    def _find_phases(self, scheduler: LRScheduler, trainer_steps: int | None) -> Span | None:
-        """Returns the phases that the scheduler states, or that the script lets us infer."""
-        is_declared = self._is_stretch_stated and self.stretch_schedule
-        if is_declared or self._trainer_record.guess(ScheduleLength):
-            return span_of(scheduler, trainer_steps)
-        return stated_span(plain_scheduler(scheduler))
-
     def _drive_and_warn(
         self, scheduler: LRScheduler, span: Span | None, *, period: float = 1
     ) -> None:
         """Like `drive_scheduler`, and warns if the rates depend on a length that is not stated."""
         ends_with_run = self.learner.settings.has_end and not self._ends_at_limit
-        is_length_unstated = not (self._is_stretch_stated or stated_span(scheduler))
-        if (
-            self._trainer_record.is_root
-            and ends_with_run
-            and is_length_unstated
-            and has_own_function(scheduler)
-        ):
-            remedy = (
-                "give the callback stretch_schedule=True if it ends at the limit, or else False"
+        is_length_unstated = not (self._is_stretch_stated or span_of(scheduler))
+        if span is not None and is_length_unstated and ends_with_run:
+            self._trainer_record.warn(
+                Reason.SCHEDULE_NOT_FITTED,
+                "the learning-rate function states no length, but seems to end after "
+                f"{span.length:,} steps, so it is stretched to end with the run; give the callback "
+                "stretch_schedule=True if it ends at the limit, or else False",
             )
-            if (guess := self._trainer_record.guess(ScheduleLength)) is None:
-                self._trainer_record.warn(
-                    Reason.SCHEDULE_NOT_FITTED,
-                    "the learning-rate function states no length, so it is not fitted to the run; "
-                    + remedy,
-                )
-            elif span is not None:
-                guess.on_stretched(span, remedy)
         self.drive_scheduler(scheduler, span, period=period)
 
     def _continue_plateaus(self, schedulers: Sequence[object], own: Count) -> None:
@@ -525,7 +513,7 @@ class LearnerCallback:
         )
         is_fitted = self.stretch_schedule and (run.has_end or self.is_script_unchanged)
         decays = any(is_fitted or length <= own.limit for length in lengths)
-        self._follows_count = decays or self._may_end_at_limit(schedulers)
+        self._follows_count = decays
         start = Start(
             own=own,
             counts_epochs=counts_epochs,
@@ -545,11 +533,6 @@ class LearnerCallback:
         self._max_steps = own.limit or math.inf
         self._begin_schedule(is_own=self._has_own_schedule or count.has_own_schedule)
         return count
-
-    def _may_end_at_limit(self, schedulers: Sequence[LRScheduler]) -> bool:
-        """Whether a rate is the script's own function, with no declared or inferred length."""
-        is_length_decided = self._is_stretch_stated or self._trainer_record.guess(ScheduleLength)
-        return not is_length_decided and any(map(has_own_function, schedulers))
 
     def _decide_count(self, start: Start) -> Count:
         """On rank 0, chooses between continuing the recorded count and beginning another."""
@@ -585,8 +568,9 @@ class LearnerCallback:
         """
         choice = self._branch_schedule
         is_own = self._branch_schedule == "own"
-        if choice == "auto" and (guess := self._trainer_record.guess(FineTuning)):
-            is_own = guess.restarts_trainer(of_parent, start)
+        if choice == "auto" and is_fine_tuning(of_parent, start):
+            is_own = True
+            self._trainer_record.warn(Reason.SCHEDULE_NOT_FITTED, FINE_TUNING_WARNING)
         count = begun(of_parent, start, has_own_schedule=is_own)
         has_new_data = of_parent and of_parent.stage == count.stage and not start.is_same_data
         if has_new_data and choice == "auto" and not is_own:

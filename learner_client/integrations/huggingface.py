@@ -41,7 +41,7 @@ from learner_client.integrations.huggingface_loop import TrainerLoop
 from learner_client.integrations.huggingface_step import StepMeter
 from learner_client.integrations.leasing import LeasedEpochs, find_sampler, make_sampler_like
 from learner_client.integrations.loading import FleetBatchSampler, ShardedStream
-from learner_client.integrations.schedule import Span, can_follow
+from learner_client.integrations.schedule import Span, can_follow, span_of
 from learner_client.integrations.splitting import share_of
 from learner_client.integrations.tokens import CountTokens
 from learner_client.integrations.unchanged import wrap_method
@@ -152,7 +152,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 "run, or branch from it",
             )
         scheduler = plain_scheduler(kwargs["lr_scheduler"])  # That of DeepSpeed is wrapped.
-        span = self._find_phases(scheduler, state.max_steps) if can_follow(scheduler) else None
+        span = span_of(scheduler, state.max_steps) if can_follow(scheduler) else None
         if span is not None and 0 < args.warmup_steps < 1:
             # A span's warm-up keeps its length. One given as a fraction must stretch instead.
             span = dataclasses.replace(span, warmup=0)

@@ -33,7 +33,7 @@ from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.feed import Feed
 from learner_client.integrations.lightning_loop import FitLoop
 from learner_client.integrations.loading import FleetBatchSampler, is_fleet_sampler
-from learner_client.integrations.schedule import Span, can_follow, move
+from learner_client.integrations.schedule import Span, can_follow, move, span_of
 from learner_client.integrations.splitting import loader_of_share
 from learner_client.integrations.tokens import CountTokens, choose_count
 from learner_client.integrations.unchanged import own_folder_name
@@ -389,10 +389,10 @@ class DilocoCallback(LearnerCallback, Callback):
                 # The frequency counts batches, but Lightning checks it only on optimizer steps.
                 period = math.lcm(config.frequency, plan.step_batches) // plan.step_batches
                 scheduler_steps = plan.limit // period or None  # A limit of 0 means none.
-                yield config, self._find_phases(config.scheduler, scheduler_steps), period
+                yield config, span_of(config.scheduler, scheduler_steps), period
             else:
                 period = config.frequency * plan.epoch_steps
-                yield config, self._find_phases(config.scheduler, trainer.max_epochs), period
+                yield config, span_of(config.scheduler, trainer.max_epochs), period
 
 
 def _schedulers_of(trainer: Trainer) -> list[Any]:

@@ -12,10 +12,10 @@ from typing import Any, Final
 
 from torch.optim.lr_scheduler import LRScheduler
 
-from learner_client.automatic.schedule_length import inferred_span
 from learner_client.checkpoint.schedulers import plain_scheduler, set_rates
 from learner_client.core.schedule import Span, stretched
 from learner_client.services.schedule_driver import ScheduleDriver, can_follow, rewind
+from learner_client.services.spans import find_span
 
 __all__ = ["FleetSchedule", "Span", "can_follow", "move", "rewind", "span_of", "stretched"]
 
@@ -95,7 +95,7 @@ def span_of(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | 
         trainer_steps: the scheduler's steps within the trainer's own limit. A function that decays
             up to there is taken to end there.
     """
-    return inferred_span(plain_scheduler(scheduler), trainer_steps)
+    return find_span(plain_scheduler(scheduler), trainer_steps)
 
 
 def move(scheduler: LRScheduler, step: int) -> None:

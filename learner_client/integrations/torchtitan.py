@@ -35,7 +35,7 @@ from torchtitan.trainer import Trainer
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.core.trainer_count import Count
 from learner_client.integrations.callback import LearnerCallback
-from learner_client.integrations.schedule import can_follow
+from learner_client.integrations.schedule import can_follow, span_of
 from learner_client.integrations.splitting import share_of
 from learner_client.integrations.unchanged import own_folder, patch_method, splits_data
 
@@ -246,7 +246,7 @@ class _TitanCallback(LearnerCallback):
         """Fits the schedule to the run, whose end replaces ``training.steps`` if it has one."""
         training = self._trainer.config.training
         for scheduler in filter(can_follow, self._trainer.lr_schedulers):
-            self._drive_and_warn(scheduler, self._find_phases(scheduler, training.steps))
+            self._drive_and_warn(scheduler, span_of(scheduler, training.steps))
         if self.learner.settings.has_end:
             tokens = self.learner.settings.total_tokens
             length = f"{tokens:,} tokens" if tokens else f"about {self.run_steps:.0f} steps"

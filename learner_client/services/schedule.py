@@ -6,7 +6,7 @@ import functools
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
-from typing import Any, Final, Protocol, SupportsFloat
+from typing import Any, Final, SupportsFloat
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
@@ -23,29 +23,17 @@ from learner_client.checkpoint.schedulers import (
     set_rates,
     step_of,
 )
-from learner_client.core.schedule import Span, position_of
+from learner_client.core.schedule import position_of
 from learner_client.services.schedule_driver import ScheduleDriver, can_follow
-from learner_client.services.spans import stated_span
+from learner_client.services.spans import find_span, is_spent
+
+FINE_TUNING_WARNING: Final = (
+    "this branch is taken for a fine-tuning, and its schedule begins at the branch, because it "
+    "does not fit the parent's steps; to declare it, set branch_schedule = own or parent"
+)
 
 _BRANCH_MARK: Final = "diloco_branch_step"
 """An attribute that is saved with a scheduler, and tells a branch's state from its parent's."""
-
-
-class LengthGuess(Protocol):
-    """Infers the length of a schedule that states none."""
-
-    def span_of(self, scheduler: LRScheduler) -> Span | None:
-        """Returns the phases of a schedule, or None if it seems to have no end."""
-
-    def on_stretched(self, span: Span, remedy: str) -> None:
-        """Is called when inferred phases change the rates."""
-
-
-class BranchGuess(Protocol):
-    """Decides where the schedule of a branch begins, unless the run says so."""
-
-    def restarts_scheduler(self, scheduler: LRScheduler, step: int) -> bool:
-        """Whether a scheduler that the parent has left at a step begins again."""
 
 
 class GlobalSchedule:
@@ -54,10 +42,6 @@ class GlobalSchedule:
     Args:
         scheduler: one or several, which all stand at the same step.
         num_steps: see ``scheduler_steps`` of ``Learner``.
-
-    Attributes:
-        lengths: infers the length of a schedule. A guess sets it before `fit`.
-        branches: decides whether a branch restarts the schedule. A guess sets it before `fit`.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for a scheduler that is not a function of a step count,
@@ -69,8 +53,6 @@ class GlobalSchedule:
     ) -> None:
         given = scheduler if isinstance(scheduler, Sequence) else [scheduler]
         self._schedulers = [plain_scheduler(each) for each in given if each is not None]
-        self.lengths: LengthGuess | None = None
-        self.branches: BranchGuess | None = None
         self._left_at: list[int] | None = None
         self._step = 0
         self._driver = ScheduleDriver(may_jump=False)
@@ -113,22 +95,22 @@ class GlobalSchedule:
             return ""
         at_branch = progress._replace(global_step=first, num_tokens=progress.branch_tokens)
         step = self.step_at(at_branch)
-        self._is_own = choice == "own" or any(self._restarts(x, step) for x in self._schedulers)
+        # A fine-tuning's short schedule would be over before its first step, at a rate of 0.
+        has_restarted = choice != "own" and any(is_spent(each, step) for each in self._schedulers)
+        self._is_own = choice == "own" or has_restarted
         has_ended = not self._is_own and 0 < (self._stated_steps or 0) <= step
         for scheduler, created in self._created:
             is_parents = getattr(scheduler, _BRANCH_MARK, 0) != first
-            if is_parents and (self._is_own or self._restarts(scheduler, step_of(scheduler))):
+            if is_parents and (self._is_own or is_spent(scheduler, step_of(scheduler))):
+                has_restarted |= not self._is_own
                 scheduler.load_state_dict(dict(created))
                 apply_rates(scheduler)
-            elif is_parents and (span := stated_span(scheduler)):
+            elif is_parents and (span := find_span(scheduler)):
                 has_ended |= 0 < span.length <= step_of(scheduler)
             setattr(scheduler, _BRANCH_MARK, first)
         if has_ended:
             return f"its schedule has ended before this branch began; {OWN_SCHEDULE_ADVICE}"
-        return ""
-
-    def _restarts(self, scheduler: LRScheduler, step: int) -> bool:
-        return self.branches is not None and self.branches.restarts_scheduler(scheduler, step)
+        return FINE_TUNING_WARNING if has_restarted else ""
 
     def part_of(self, progress: RunProgress) -> RunProgress:
         """Returns the part of a run's progress that the schedule covers."""
@@ -136,8 +118,7 @@ class GlobalSchedule:
 
     @functools.cached_property
     def _stated_steps(self) -> int | None:
-        span_of = stated_span if self.lengths is None else self.lengths.span_of
-        spans = filter(None, map(span_of, self._schedulers))
+        spans = filter(None, map(find_span, self._schedulers))
         return max((span.length for span in spans), default=None)
 
     def _check_tokens(self, run: RunSettings) -> str:
@@ -160,9 +141,6 @@ class GlobalSchedule:
                 "run with total_tokens; give it any length, such as 10000, which is then spread "
                 "over the run"
             )
-        if self.lengths is not None and not any(map(stated_span, self._schedulers)):
-            remedy = "to declare its length, pass scheduler_steps"
-            self.lengths.on_stretched(Span(self._stated_steps), remedy)
         return ""
 
     def step_at(self, progress: RunProgress) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 from collections.abc import Callable
 from typing import Final
 
@@ -11,25 +12,20 @@ from torch.optim.lr_scheduler import LRScheduler
 from learner_client.checkpoint.schedulers import parts_of
 from learner_client.core.schedule import Span
 
-_LIBRARIES: Final = ("transformers", "torchtitan")
-"""Libraries whose schedule functions keep the arguments with which the script created them."""
+_NEGLIGIBLE: Final = 1e-3
+"""A schedule that ends above this fraction of its peak rate may be meant to stay there."""
 
 Factor = Callable[[int], float]
 """The function of a ``LambdaLR``."""
 
-InferSpan = Callable[[Factor, int | None], Span | None]
-"""Infers the phases from a script's own function and the steps within the trainer's limit."""
 
-
-def stated_span(
-    scheduler: LRScheduler, trainer_steps: int | None = None, infer: InferSpan | None = None
-) -> Span | None:
+def find_span(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | None:
     """Returns the phases of a schedule, or None if it is endless or its end is unknown.
 
     Args:
         scheduler: a scheduler that is a function of a step count.
-        trainer_steps: the scheduler's steps within the trainer's own limit. Only for ``infer``.
-        infer: returns the phases of a function that states none.
+        trainer_steps: the scheduler's steps within the trainer's own limit. With them, a function
+            that states no length is taken to end there if it decays until then.
     """
     if is_deepspeeds(scheduler) and hasattr(scheduler, "total_num_steps"):
         return Span(scheduler.total_num_steps, getattr(scheduler, "warmup_num_steps", 0))
@@ -43,31 +39,40 @@ def stated_span(
         case schedulers.LinearLR() if scheduler.end_factor < scheduler.start_factor:
             return Span(scheduler.total_iters)
         case schedulers.LambdaLR():
-            spans = (_span_of_function(x, trainer_steps, infer) for x in scheduler.lr_lambdas)
+            spans = (_span_of_function(x, trainer_steps) for x in scheduler.lr_lambdas)
             return next(filter(None, spans), None)
         case schedulers.SequentialLR() if parts_of(scheduler):
-            return _span_of_sequence(scheduler, trainer_steps, infer)
+            return _span_of_sequence(scheduler, trainer_steps)
         case schedulers.ChainedScheduler():
-            parts = [(x, stated_span(x, trainer_steps, infer)) for x in parts_of(scheduler)]
+            parts = [(x, find_span(x, trainer_steps)) for x in parts_of(scheduler)]
             lengths = [span.length for _, span in parts if span is not None]
             warmups = [getattr(x, "total_iters", 0) for x, span in parts if span is None]
             return Span(max(lengths), max(warmups, default=0)) if lengths else None
     return None
 
 
-def _span_of_function(
-    factor: Factor, trainer_steps: int | None, infer: InferSpan | None
-) -> Span | None:
-    stated = span_in_keywords(factor) if _is_of_library(factor) else None
-    return infer(factor, trainer_steps) if infer and not stated else stated
+def _span_of_function(factor: Factor, trainer_steps: int | None) -> Span | None:
+    if stated := _span_in_keywords(factor):
+        return stated
+    if trainer_steps is None or trainer_steps < 1:
+        return None
+    # Assume that any other function ends at the trainer's limit if it is still high halfway there
+    # and has decayed at the limit. This excludes shorter schedules and inverse square roots.
+    end = trainer_steps - 1
+    early, middle, late, last = (factor(int(part * end)) for part in (0.1, 0.5, 0.75, 1.0))
+    is_high_halfway = middle >= 0.2 * early
+    has_decayed = middle >= late >= last and last < 0.5 * middle
+    if not (is_high_halfway and has_decayed):
+        return None
+    # The warm-up ends at the first step after which the rate no longer rises.
+    peak = bisect.bisect(range(end // 2), False, key=lambda step: factor(step + 1) <= factor(step))
+    return Span(end, peak)
 
 
-def _span_of_sequence(
-    sequence: schedulers.SequentialLR, trainer_steps: int | None, infer: InferSpan | None
-) -> Span | None:
+def _span_of_sequence(sequence: schedulers.SequentialLR, trainer_steps: int | None) -> Span | None:
     starts = [0, *sequence._milestones]
     rest = None if trainer_steps is None else trainer_steps - starts[-1]
-    last = stated_span(sequence._schedulers[-1], rest, infer)
+    last = find_span(sequence._schedulers[-1], rest)
     if last is None or len(starts) == 1:
         return last
     length = starts[-1] + last.length
@@ -79,7 +84,7 @@ def _span_of_sequence(
     return Span(length, starts[1], last.length)
 
 
-def span_in_keywords(factor: Factor) -> Span | None:
+def _span_in_keywords(factor: Factor) -> Span | None:
     """Reads the lengths that transformers and torchtitan bind to their partial functions."""
     known = getattr(factor, "keywords", {})
     warmup = known.get("num_warmup_steps", 0)
@@ -95,18 +100,23 @@ def span_in_keywords(factor: Factor) -> Span | None:
     return None
 
 
-def _is_of_library(factor: Factor) -> bool:
-    module = getattr(getattr(factor, "func", factor), "__module__", None) or ""
-    return module.partition(".")[0] in _LIBRARIES
-
-
-def has_own_function(scheduler: LRScheduler) -> bool:
-    """Whether a schedule ends in a function of the script, which shows no length."""
-    if isinstance(scheduler, schedulers.LambdaLR):
-        return not all(map(_is_of_library, scheduler.lr_lambdas))
-    parts = parts_of(scheduler)
-    is_sequence = isinstance(scheduler, schedulers.SequentialLR)
-    return any(map(has_own_function, parts[-1:] if is_sequence else parts))
+def is_spent(scheduler: LRScheduler, step: int) -> bool:
+    """Whether a schedule has decayed to nothing by a step, so that it cannot be meant to go on."""
+    if (phases := find_span(scheduler)) is not None and step < phases.length:
+        return False
+    match scheduler:
+        case schedulers.CosineAnnealingLR():
+            return bool(scheduler.eta_min <= _NEGLIGIBLE * max(scheduler.base_lrs))
+        case schedulers.LinearLR():
+            return scheduler.end_factor <= _NEGLIGIBLE
+        case schedulers.LambdaLR() if phases is not None:
+            return all(factor(phases.length) <= _NEGLIGIBLE for factor in scheduler.lr_lambdas)
+        case schedulers.LambdaLR():  # A second warm-up would have left 0 after one step.
+            return all(factor(x) <= 0 for x in (step, step + 1) for factor in scheduler.lr_lambdas)
+        case schedulers.SequentialLR() if parts_of(scheduler):
+            rest = step - max(scheduler._milestones, default=0)
+            return rest > 0 and is_spent(scheduler._schedulers[-1], rest)
+    return isinstance(scheduler, schedulers.OneCycleLR | schedulers.PolynomialLR)
 
 
 def is_deepspeeds(scheduler: object) -> bool:

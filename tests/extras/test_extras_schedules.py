@@ -253,9 +253,9 @@ def test_jump_gives_the_rates_of_single_steps():
 @pytest.mark.parametrize(
     ("options", "is_stretched", "warning"),
     [
-        ({}, True, "-schedule_length"),
-        ({"automatic": "declared"}, False, "stretch_schedule=True"),
-        ({"automatic": "declared", "stretch_schedule": True}, True, ""),
+        ({}, True, "stretch_schedule=True"),
+        ({"stretch_schedule": False}, False, ""),
+        ({"stretch_schedule": True}, True, ""),
     ],
 )
 def test_a_function_is_stretched_by_a_guess_or_a_declaration(
@@ -271,7 +271,7 @@ def test_a_function_is_stretched_by_a_guess_or_a_declaration(
 
 
 def test_the_length_of_a_hugging_face_schedule_is_no_guess(tmp_path, caplog):
-    rates = hf_rates(tmp_path, local(huggingface, 4, automatic="declared"), max_steps=FAR)
+    rates = hf_rates(tmp_path, local(huggingface, 4), max_steps=FAR)
     assert rates == pytest.approx([1, 0.75, 0.5, 0.25])
     assert "SCHEDULE_NOT_FITTED" not in caplog.text
 

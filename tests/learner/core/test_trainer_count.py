@@ -4,9 +4,16 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from learner_client.automatic.fine_tuning import FineTuning
 from learner_client.automatic.trainer_stages import TrainerStages
-from learner_client.core.trainer_count import Count, Data, Start, begun, continued, role_of
+from learner_client.core.trainer_count import (
+    Count,
+    Data,
+    Start,
+    begun,
+    continued,
+    is_fine_tuning,
+    role_of,
+)
 from tests.support.learner.bare_script import bare_script
 
 PLAN = Count(limit=30, epoch_batches=19, step_batches=2)
@@ -72,7 +79,7 @@ def test_a_branch_continues_the_count_unless_it_is_a_fine_tuning(limit, facts, s
     facts, recorded = BRANCH | facts, PLAN.after(24)
     is_declared = facts.pop("is_declared", False)
     start = Start(own=replace(PLAN, limit=limit, branch_step=5), **facts)
-    is_guessed = FineTuning(bare_script()).restarts_trainer(recorded, start)
+    is_guessed = is_fine_tuning(recorded, start)
     count = begun(recorded, start, has_own_schedule=is_declared or is_guessed)
     assert (count.step, count.has_own_schedule) == (step, is_own)
     restarted, _ = resumed(count.after(3), replace(start, data=Data.LATEST))

@@ -6,26 +6,16 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LinearLR, Poly
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.values.endings import RunProgress
-from learner_client.automatic.fine_tuning import FineTuning
 from learner_client.services.schedule import GlobalSchedule
 from learner_client.train.schedule import RunSchedule
 from learner_client.train.settings import TrainSettings
 from synchronizer_server.node.branch import branch_stores
 from synchronizer_server.node.restore import restore_store
-from tests.support.learner.bare_script import bare_script
 from tests.support.learner.launched_script import Script
 from tests.support.synchronizer.branch_kit import names_in, settings, snapshot_of
 from tests.support.synchronizer.shard_kit import running
 
 HALFWAY = RunProgress(global_step=110, last_step=120, branch_step=100)
-
-
-def guessing(scheduler):
-    """Returns a schedule with the guess `fine_tuning`, and the mock that takes its warnings."""
-    script = bare_script()
-    script.schedule = GlobalSchedule(scheduler)
-    FineTuning(script).on_join()
-    return script.schedule, script.session.warn
 
 
 def sgd():
@@ -46,16 +36,17 @@ def sgd():
     ids=["short", "function", "forced", "cool-down", "long", "floor", "second warm-up"],
 )
 def test_only_a_spent_schedule_begins_with_the_branch_unasked(make, choice, rate, warns):
-    schedule, warn = guessing(scheduler := make(sgd()))
-    assert bool(schedule.fit(settings(branch_schedule=choice), HALFWAY)) == warns
+    schedule = GlobalSchedule(scheduler := make(sgd()))
+    warning = schedule.fit(settings(branch_schedule=choice), HALFWAY)
+    assert ("has ended" in warning) == warns
     schedule.follow(schedule.step_at(schedule.part_of(HALFWAY)))
     assert scheduler.get_last_lr() == [pytest.approx(rate)]
-    assert ("-fine_tuning" in str(warn.call_args)) == (choice == "auto" and rate == 0.5)
+    assert ("fine-tuning, and" in warning) == (choice == "auto" and rate == 0.5)
 
 
 @pytest.mark.parametrize("is_saved", [False, True])
-def test_without_the_guess_a_spent_schedule_stays_its_parents_with_a_warning(is_saved):
-    scheduler = PolynomialLR(sgd(), 20)
+def test_a_schedule_that_ends_above_zero_stays_its_parents_with_a_warning(is_saved):
+    scheduler = LinearLR(sgd(), 1, 0.1, 20)
     schedule = GlobalSchedule(None if is_saved else scheduler)
     if is_saved:
         schedule.watch([scheduler])
@@ -67,7 +58,7 @@ def test_without_the_guess_a_spent_schedule_stays_its_parents_with_a_warning(is_
 def test_a_saved_scheduler_drops_its_parents_state_and_keeps_the_branchs():
     state, rates = {"last_epoch": 50, "_last_lr": [0.0]}, []
     for _ in range(3):
-        (schedule, _), scheduler = guessing(None), LambdaLR(sgd(), lambda t: max(1 - t / 2, 0))
+        schedule, scheduler = GlobalSchedule(None), LambdaLR(sgd(), lambda t: max(1 - t / 2, 0))
         schedule.watch([scheduler])
         scheduler.load_state_dict(scheduler.state_dict() | state)
         schedule.fit(settings(), HALFWAY)
