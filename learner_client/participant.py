@@ -125,7 +125,7 @@ class Participant(ABC):
         self._joined_guesses = contextlib.ExitStack()
         self._ending = Ending(options)
         self.trainer_record = TrainerRecord(
-            self._script, self._guesses, lambda: self._view, self._call, self._ending
+            self._script, lambda: self._view, self._call, self._ending
         )
 
     def _find_copies(self, copies: WeightCopies, saved: WeightCopies | None) -> None:

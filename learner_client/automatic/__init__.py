@@ -13,6 +13,7 @@ from learner_client.config.automatic import GUESSES
 from learner_client.services.script import Guess
 
 _BUILT_IN = (
+    "trainer_stages",
     "fine_tuning",
     "schedule_length",
     "data_by_steps",

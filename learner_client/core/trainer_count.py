@@ -6,7 +6,10 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum, auto
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
+
+_KNOWN_STAGES: Final = 16
+"""The record of a data shard keeps the loaders of this many earlier trainers."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -164,6 +167,46 @@ class Start:
 
 
 def role_of(recorded: Count, start: Start) -> Finding:
+    """Returns a trainer's role. Where its data proves too little, its number and limit decide.
+
+    A script may run several trainers in turn, and each is a *stage*. After a restart it begins with
+    the first again, while the run has recorded the count of the last that trained.
+    """
+    proven = _proven_role(recorded, start)
+    likely = proven if start.is_stage_stated else _likely_role(recorded, start, proven.role)
+    return proven if likely.role is proven.role else likely
+
+
+def _likely_role(recorded: Count, start: Start, proven: Role) -> Finding:
+    """Returns the likeliest role of a trainer whose stage the script has not stated."""
+    own = start.own
+    if recorded.is_past(own):  # The record is of a later stage of the same script.
+        is_recorded_one = start.data is Data.LATEST and not recorded.is_shifted
+        is_untrained = start.data is Data.NEW and recorded.stage - own.stage <= _KNOWN_STAGES
+        if is_recorded_one or is_untrained:
+            return Finding(proven)
+        return Finding(
+            Role.PASSED,
+            f"the script's trainer number {own.stage + 1} takes no step, because number "
+            f"{recorded.stage + 1} had begun before the restart",
+        )
+    if own.stage < recorded.stage and recorded.is_complete:
+        return Finding(Role.OTHER, _counts_again(recorded, "it seems to be of another script"))
+    if own.stage != recorded.stage or own.step:
+        return Finding(proven)
+    if start.data not in (Data.NEW, Data.EARLIER):
+        if recorded.is_complete and start.may_repeat:  # As in a chain of jobs.
+            return Finding(Role.OTHER, _counts_again(recorded, "that one was complete"))
+        return Finding(proven)
+    if recorded.is_complete or (recorded.limit != own.limit and start.counts_epochs):
+        return Finding(proven)
+    # Data that is only drawn in another order must not start the count again.
+    return Finding(
+        Role.SAME, f"the trainer continues at step {recorded.step:,}, although it has other data"
+    )
+
+
+def _proven_role(recorded: Count, start: Start) -> Finding:
     """Returns a trainer's role, as far as the script has stated it or its data proves it."""
     own = start.own
     if own.stage > recorded.stage:
@@ -175,7 +218,7 @@ def role_of(recorded: Count, start: Start) -> Finding:
     if start.data in (Data.NEW, Data.EARLIER):
         if own.step:  # The trainer's checkpoint says that it continues.
             return Finding(Role.OTHER if recorded.is_complete else Role.SAME)
-        return Finding(Role.OTHER, counts_again(recorded, "it has other data"))
+        return Finding(Role.OTHER, _counts_again(recorded, "it has other data"))
     is_other_plan = (own.limit, own.epoch_steps) != (recorded.limit, recorded.epoch_steps)
     is_complete = not own.step and _moved(recorded, start).is_complete
     if is_complete and (start.may_repeat or is_other_plan):
@@ -206,11 +249,11 @@ def _role_before(recorded: Count, start: Start) -> Finding:
             f"the script's trainer number {own.stage + 1} continues the count of number "
             f"{recorded.stage + 1}, because its data does not tell them apart",
         )
-    doubt = counts_again(recorded, "nothing proves that this one is done")
+    doubt = _counts_again(recorded, "nothing proves that this one is done")
     return Finding(Role.OTHER, "" if own.step else doubt)
 
 
-def counts_again(recorded: Count, cause: str) -> str:
+def _counts_again(recorded: Count, cause: str) -> str:
     """Returns the warning for a trainer that does not continue the record."""
     return (
         f"the last trainer had taken {recorded.step:,} steps, and this one counts from 0 again, "

@@ -41,7 +41,6 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, RunProgress
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from learner_client import Island, Learner, OptimizerState, wait_for_settings
-from learner_client.automatic.trainer_stages import TrainerStages
 from learner_client.config.environment import read_environment
 from learner_client.core.connection import State
 from learner_client.core.schedule import ScheduleClock, length_of_run, position_of
@@ -539,16 +538,18 @@ class LearnerCallback:
         learner = self.learner
         own = start.own
         recorded = self._recorded_count
-        stages = None if start.is_stage_stated else self._trainer_record.guess(TrainerStages)
-        lacks_count = recorded is None and not own.step
-        if stages and lacks_count and learner.local_step and not learner.finished:
-            recorded = stages.count_without_record(start, learner.local_step)
+        lacks_count = recorded is None and not own.step and not start.is_stage_stated
+        if lacks_count and learner.local_step and not learner.finished:
+            self._trainer_record.warn(
+                Reason.TRAINER_LENGTH,
+                f"the data shard has {learner.local_step:,} steps but no record of a trainer, so "
+                "they count as this trainer's; to choose its step, resume from its checkpoint",
+            )
+            recorded = replace(own, branch_step=0).after(learner.local_step)
         # A count with another `branch_step` was recorded in the parent run.
         if recorded is not None and recorded.branch_step == own.branch_step:
             # This trainer is the recorded one, a stage that came before it, or a new one.
             finding = role_of(recorded, start)
-            if stages is not None:
-                finding = stages.revise(recorded, start, finding)
             if finding.doubt:
                 self._trainer_record.warn(Reason.TRAINER_LENGTH, f"{finding.doubt}; {STAGE_ADVICE}")
             count = continued(recorded, start, finding.role)

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import asdict
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.endings import RunProgress
 from learner_client.core.origin import Origin
 from learner_client.core.trainer_count import Count
 from learner_client.services.ending import Ending, finish_rounds
-from learner_client.services.script import Guess, Script
+from learner_client.services.script import Script
 from learner_client.session import Session, View
-
-G = TypeVar("G", bound=Guess)
 
 STAGE_ADVICE: Final = (
     "to say which of several trainers or jobs this is, give its callback stage=0, 1 and so on"
@@ -28,7 +26,6 @@ class TrainerRecord:
 
     Args:
         script: the process's declarations and services.
-        guesses: the guesses that are turned on.
         view: returns the session's state.
         call: runs a function on the session, and returns its JSON result on every rank.
         ending: judges whether the last weights are final.
@@ -42,14 +39,12 @@ class TrainerRecord:
     def __init__(
         self,
         script: Script,
-        guesses: Sequence[Guess],
         view: Callable[[], View],
         call: Callable[[str, Callable[[Session], Any]], Any],
         ending: Ending,
     ) -> None:
         self.ending = ending
         self._script = script
-        self._guesses = guesses
         self._view = view
         self._call = call
         self.options = script.options
@@ -97,10 +92,6 @@ class TrainerRecord:
         if not self.options.is_local:
             with self._script.watchdog.paused():
                 self._call("finish_rounds", finish_rounds)
-
-    def guess(self, kind: type[G]) -> G | None:
-        """Returns a guess, or None if it is off."""
-        return next((x for x in self._guesses if isinstance(x, kind)), None)
 
     def warn(self, reason: Reason, message: str) -> None:
         """Raises a warning in the run. Only the call on rank 0 has an effect."""

@@ -242,15 +242,15 @@ def test_a_branch_under_another_id_goes_on_or_has_its_own_schedule(recipe, serve
 
 
 @pytest.mark.parametrize(
-    ("automatic", "stages", "first_sample"),
+    ("stages", "first_sample", "warns"),
     [
-        ("all", (None, None), 0),
-        ("declared", (None, None), 20),
-        pytest.param("declared", (0, 1), 0, marks=pytest.mark.release),
+        ((None, None), 0, True),
+        ((None, None), 20, False),
+        pytest.param((0, 1), 0, False, marks=pytest.mark.release),
     ],
 )
 def test_a_script_of_two_stages_restarts_in_the_second(
-    automatic, stages, first_sample, tmp_path, caplog
+    stages, first_sample, warns, tmp_path, caplog
 ):
     def script(stop_at):
         def stop(step):
@@ -258,7 +258,7 @@ def test_a_script_of_two_stages_restarts_in_the_second(
                 raise KeyboardInterrupt  # It leaves a last checkpoint.
 
         model = Model()
-        options = {"checkpoints": tmp_path / "disk", "automatic": automatic}
+        options = {"checkpoints": tmp_path / "disk"}
         first, second = (local(huggingface, 0, stage=x, **options) for x in stages)
         rows = batches_of(HF, tmp_path, first, model=model)
         return rows, batches_of(replace(HF, first=first_sample), tmp_path, second, stop, model)
@@ -268,11 +268,7 @@ def test_a_script_of_two_stages_restarts_in_the_second(
     first, second = script(None)
     assert first == []
     assert [x[:3] for x in second] == [x[:3] for x in batches_of(HF, tmp_path) if x[0] >= 7]
-    assert (
-        ("TRAINER_LENGTH" in caplog.text)
-        == ("-trainer_stages" in caplog.text)
-        == (automatic == "all")
-    )
+    assert ("TRAINER_LENGTH" in caplog.text) == warns
 
 
 def interrupt_at(last):
@@ -283,12 +279,11 @@ def interrupt_at(last):
     return before_step
 
 
-@pytest.mark.parametrize("automatic", ["all", *for_release("declared")])
-def test_a_script_that_leaves_out_its_finished_stages_trains_the_others(automatic, tmp_path):
+def test_a_script_that_leaves_out_its_finished_stages_trains_the_others(tmp_path):
     def script(files, stop_at=None):
         model, rows = Model(), []
         for file in files:
-            diloco = local(huggingface, 0, checkpoints=tmp_path / "disk", automatic=automatic)
+            diloco = local(huggingface, 0, checkpoints=tmp_path / "disk")
             stop = interrupt_at(stop_at if file == files[-1] else None)
             rows.append(batches_of(replace(HF, first=20 * file), tmp_path, diloco, stop, model))
         return [x and x[0][0] for x in rows]

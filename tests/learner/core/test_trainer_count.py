@@ -4,7 +4,6 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from learner_client.automatic.trainer_stages import TrainerStages
 from learner_client.core.trainer_count import (
     Count,
     Data,
@@ -14,20 +13,15 @@ from learner_client.core.trainer_count import (
     is_fine_tuning,
     role_of,
 )
-from tests.support.learner.bare_script import bare_script
 
 PLAN = Count(limit=30, epoch_batches=19, step_batches=2)
 BRANCH = {"parent_steps": 20, "fleet_steps": 20, "decays": True}
 
 
-def resumed(recorded, start, *, guesses=True):
+def resumed(recorded, start):
     """Returns the count after a restart, and whether the run gets a warning."""
-    script, finding = bare_script(), role_of(recorded, start)
-    if guesses:
-        finding = TrainerStages(script).revise(recorded, start, finding)
-    return continued(recorded, start, finding.role), bool(
-        finding.doubt
-    ) or script.session.warn.called
+    finding = role_of(recorded, start)
+    return continued(recorded, start, finding.role), bool(finding.doubt)
 
 
 @pytest.mark.parametrize(
@@ -92,19 +86,19 @@ SHARING = replace(THIRD, is_shifted=True).after(14)
 
 
 @pytest.mark.parametrize(
-    ("recorded", "facts", "declared", "guessed"),
+    ("recorded", "facts", "expected"),
     [
-        (THIRD.after(14), {"data": Data.EARLIER}, (30, False), (30, False)),
-        (THIRD.after(14), {}, (14, False), (14, False)),
-        (THIRD.after(30), {"data": Data.NEW}, (0, True), (0, True)),
-        (PLAN.after(30), {"data": Data.NEW}, (0, True), (0, True)),
-        (SHARING, {}, (14, True), (30, True)),
-        (replace(SHARING, limit=50), {}, (30, False), (30, False)),
-        (SHARING, {"is_stage_stated": True}, (30, False), (30, False)),
-        (THIRD.after(30), {"data": Data.UNSEEN}, (0, True), (30, True)),
-        (replace(THIRD, stage=40).after(14), {"data": Data.NEW}, (0, True), (30, True)),
-        (PLAN.after(14), {"data": Data.NEW}, (0, True), (14, True)),
-        (PLAN.after(30), {"may_repeat": True}, (30, True), (0, True)),
+        (THIRD.after(14), {"data": Data.EARLIER}, (30, False)),
+        (THIRD.after(14), {}, (14, False)),
+        (THIRD.after(30), {"data": Data.NEW}, (0, True)),
+        (PLAN.after(30), {"data": Data.NEW}, (0, True)),
+        (SHARING, {}, (30, True)),
+        (replace(SHARING, limit=50), {}, (30, False)),
+        (SHARING, {"is_stage_stated": True}, (30, False)),
+        (THIRD.after(30), {"data": Data.UNSEEN}, (30, True)),
+        (replace(THIRD, stage=40).after(14), {"data": Data.NEW}, (30, True)),
+        (PLAN.after(14), {"data": Data.NEW}, (14, True)),
+        (PLAN.after(30), {"may_repeat": True}, (0, True)),
     ],
     ids=[
         *("from the top", "from its own stage", "from the next stage", "the next after one"),
@@ -112,12 +106,9 @@ SHARING = replace(THIRD, is_shifted=True).after(14)
         *("beyond the record", "other order", "chained job"),
     ],
 )
-def test_a_first_trainer_loses_steps_only_by_proof_or_with_a_warning(
-    recorded, facts, declared, guessed
-):
-    for guesses, expected in ((False, declared), (True, guessed)):
-        count, has_warned = resumed(recorded, Start(own=PLAN, **facts), guesses=guesses)
-        assert (count.step, has_warned) == expected
+def test_a_first_trainer_loses_steps_only_by_proof_or_with_a_warning(recorded, facts, expected):
+    count, has_warned = resumed(recorded, Start(own=PLAN, **facts))
+    assert (count.step, has_warned) == expected
 
 
 def test_a_record_of_release_0_5_0_has_no_plateaus():
@@ -129,7 +120,6 @@ def test_a_record_of_a_later_release_is_read():
     assert Count.read({}) is None
 
 
-@pytest.mark.parametrize("guesses", [True, False])
 @pytest.mark.parametrize(
     ("own", "is_warned"),
     [
@@ -138,9 +128,7 @@ def test_a_record_of_a_later_release_is_read():
         (replace(PLAN, limit=57, epoch_batches=38), True),
     ],
 )
-def test_a_trainer_that_takes_no_step_warns_if_its_plan_is_not_the_completed_one(
-    own, is_warned, guesses
-):
+def test_a_trainer_that_takes_no_step_warns_if_its_plan_is_not_the_completed_one(own, is_warned):
     start = Start(own=own, counts_epochs=True, decays=True)
-    count, has_warned = resumed(PLAN.after(30), start, guesses=guesses)
+    count, has_warned = resumed(PLAN.after(30), start)
     assert (count.is_complete, has_warned) == (True, is_warned)
