@@ -16,7 +16,6 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.urls import Url
-from learner_client.automatic import guesses_among
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.stateful import Stateful
@@ -112,9 +111,8 @@ class Learner(Participant):
         join_timeout_s: seconds that joining may go without progress. It does not expire while
             the parameters or a peer's state are being transferred, or while the synchronizer loads
             its store. None waits forever.
-        automatic: what the learner does by itself: ``all``, ``declared`` (no guesses about the
-            script) or ``none``, followed by any ``+NAME`` or ``-NAME``; see docs/automatic.md. It
-            applies after ``DILOCO_AUTOMATIC``, whose default is ``all``.
+        automatic: turns services and checks off by name, as in ``-signals``; see docs/automatic.md.
+            It applies after ``DILOCO_AUTOMATIC``.
         exit_on_sigterm: whether to raise ``SystemExit`` at the end of the ``with`` block after
             SIGTERM, so that the code after it does not treat the training as complete. The default
             is yes, unless the script has seen ``draining``.
@@ -209,7 +207,6 @@ class Learner(Participant):
             options,
             hooks,
             GlobalSchedule(scheduler, scheduler_steps),
-            guesses_among(options.behaviors),
             model=model,
             optimizers=copies.get("optimizers", ()),
         )

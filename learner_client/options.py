@@ -24,7 +24,7 @@ from learner_client.transport.base import Transport
 from learner_client.transport.runtime import Runtime
 
 _UPDATE_CHECKS: Final = frozenset({"stale_weights", "undone_updates", "equal_replicas"})
-"""The guesses that ``check_updates`` turns on or off."""
+"""The checks that ``check_updates`` turns on or off."""
 
 
 @dataclass(kw_only=True)
@@ -37,7 +37,7 @@ class LearnerOptions:
     Attributes:
         client: the settings, in which the arguments on checkpoints have replaced the variables.
         is_local: whether the learner trains alone.
-        behaviors: the names of the services and guesses that are on.
+        behaviors: the names of the services and checks that are on.
 
     The arguments that begin with an underscore are private to this project and its tests:
 

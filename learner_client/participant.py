@@ -42,11 +42,13 @@ from learner_client.options import LearnerOptions
 from learner_client.services import termination
 from learner_client.services.batches import Batches, LoopBatches
 from learner_client.services.ending import Ending
+from learner_client.services.frozen_changes import FrozenChanges
 from learner_client.services.hooks import StepHooks
 from learner_client.services.probe import LoopProbe
 from learner_client.services.replaced_weights import ReplacedWeights
+from learner_client.services.same_batches import SameBatches
 from learner_client.services.schedule import GlobalSchedule, describe_short_steps
-from learner_client.services.script import Guess, Script, ScriptWarning
+from learner_client.services.script import Script, ScriptWarning
 from learner_client.services.trainer_record import TrainerRecord
 from learner_client.services.undone_updates import UndoneUpdates
 from learner_client.services.watchdog import Watchdog
@@ -65,8 +67,8 @@ Step = tuple[int, float | None, int | None]
 class Participant(ABC):
     """The members that ``Learner`` and ``Island`` share. In an island, every rank has one.
 
-    It combines the session, the services and the guesses. Only rank 0 has a `Session`, and a
-    subclass defines how calls reach it. Every process has its own services and guesses.
+    It combines the session and the services. Only rank 0 has a `Session`, and a
+    subclass defines how calls reach it. Every process has its own services.
     """
 
     _session: Session | None = None
@@ -81,7 +83,6 @@ class Participant(ABC):
         options: LearnerOptions,
         hooks: StepHooks,
         schedule: GlobalSchedule,
-        guesses: Iterable[type[Guess]],
         *,
         model: object,
         optimizers: Sequence[Optimizer],
@@ -114,15 +115,12 @@ class Participant(ABC):
             options=options,
             rank=rank,
             model=model,
-            optimizers=optimizers,
             position=self._position,
-            schedule=schedule,
             probe=self._probe,
-            termination=self._termination,
             watchdog=self._watchdog,
         )
-        self._guesses = [create(self._script) for create in guesses]
-        self._joined_guesses = contextlib.ExitStack()
+        self._same_batches = SameBatches(self._script)
+        self._frozen_changes = FrozenChanges(self._script)
         self._ending = Ending(options)
         self.trainer_record = TrainerRecord(
             self._script, lambda: self._view, self._call, self._ending
@@ -322,8 +320,8 @@ class Participant(ABC):
         self._num_samples = None
         self._watchdog.on_step()
         self._ending.on_changed()
-        for guess in self._guesses:
-            guess.before_step()
+        self._frozen_changes.before_step()
+        self._same_batches.before_step()
         local_step, _ = self._step_and_progress
         self._position.on_step(local_step + 1)
         is_terminated = self._send_step(step, self._position.encoded, self._script.take_unsent())
@@ -334,8 +332,7 @@ class Participant(ABC):
         self._stepped_at = now
         if is_terminated:
             self._termination.end_loop()
-        for guess in self._guesses:
-            guess.after_step()
+        self._same_batches.after_step()
 
     def _follow_run(self) -> None:
         """Moves the schedulers to the run's progress, and records that progress for a replay."""
@@ -396,8 +393,7 @@ class Participant(ABC):
 
     def _on_batch(self, batch: object) -> None:
         self._watchdog.on_iteration()
-        for guess in self._guesses:
-            guess.on_batch(batch)
+        self._same_batches.on_batch(batch)
 
     def resume_loader(
         self,
@@ -414,7 +410,7 @@ class Participant(ABC):
 
         Args:
             loader: the trainer's loader.
-            batches_per_step: the batches to skip for each earlier step, if no position is recorded.
+            batches_per_step: the batches to skip for each earlier step that has left no record.
             start: as in ``batches``.
             set_epoch: called before each epoch, in place of the loader's and samplers' own methods.
 
@@ -675,9 +671,9 @@ class Participant(ABC):
         try:
             if self._session is not None:
                 self._session.start_observers()
-            for guess in self._guesses:
-                guess.on_join()
-                self._joined_guesses.callback(guess.on_leave)
+            self._frozen_changes.on_join()
+            if "same_batches" in self._options.behaviors:
+                self._same_batches.on_join()
             self._load_position()
             self._fit_schedule()
             self._follow_run()
@@ -772,7 +768,7 @@ class Participant(ABC):
     def _leave(self, reason: str, timeout_s: float = CLOSE_S) -> None:
         """Leaves the run without waiting for the other ranks."""
         with self._supervision, self.paused():
-            self._joined_guesses.close()
+            self._same_batches.on_leave()
             self._hooks.remove()
             self._transfers.release()
             if self._session is not None:

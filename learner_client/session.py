@@ -1,7 +1,7 @@
 """A learner's session: it joins a run, ends inner steps, waits for updates and leaves.
 
 It is the ``Learner`` of examples/reference.py with a network in place of the inbox. It installs
-nothing in the process and guesses nothing about the script. `wiring` builds its components.
+nothing in the process. `wiring` builds its components.
 """
 
 from __future__ import annotations
@@ -338,7 +338,7 @@ class Session:
                 calls_in_training=self._meter.num_calls,
             )
 
-    # -- for services and guesses ------------------------------------------------------------
+    # -- for services ------------------------------------------------------------------------
 
     def warn(self, reason: Reason, message: str) -> None:
         """Logs a warning and sends it at once. Any thread may call it."""

@@ -12,7 +12,6 @@ from typing import Final
 from decoupled_diloco.errors import Reason, UsageError
 
 SERVICES: Final = ("signals", "watchdog", "data_position")
-"""They act on what the script declares or the run has recorded."""
 
 GUESSES: Final = (
     "script_ending",
@@ -30,16 +29,18 @@ GUESSES: Final = (
     "same_batches",
     "skipped_steps",
 )
-"""They infer what a script means."""
+"""The other names that are accepted. Only those in `BEHAVIORS` have an effect."""
 
-CHECKS: Final = ("stale_weights", "undone_updates", "weight_copies")
+CHECKS: Final = ("stale_weights", "undone_updates", "weight_copies", "equal_replicas")
 """They protect the model, so every level includes them."""
 
-_LEVELS: Final = {"all": (*SERVICES, *GUESSES), "declared": (*SERVICES, *CHECKS), "none": CHECKS}
+BEHAVIORS: Final = (*SERVICES, "same_batches", *CHECKS)
+
+_LEVELS: Final = {"all": BEHAVIORS, "declared": BEHAVIORS, "none": CHECKS}
 _MISTAKES: Final = {"true": "all", "on": "all", "false": "none", "off": "none"}
 
 
-def select(items: str | Iterable[str], base: Iterable[str] = _LEVELS["all"]) -> frozenset[str]:
+def select(items: str | Iterable[str], base: Iterable[str] = BEHAVIORS) -> frozenset[str]:
     """Returns the names that a value of ``automatic`` selects.
 
     Args:
@@ -59,30 +60,30 @@ def select(items: str | Iterable[str], base: Iterable[str] = _LEVELS["all"]) -> 
         name = item[1:].replace("-", "_")
         if item in _LEVELS:
             names = set(_LEVELS[item])
-        elif sign == "+" and name in _LEVELS["all"]:
+        elif sign == "+" and name in (*SERVICES, *GUESSES):
             names.add(name)
-        elif sign == "-" and name in _LEVELS["all"]:
+        elif sign == "-" and name in (*SERVICES, *GUESSES):
             names.discard(name)
         else:
             raise _invalid(text, item)
-    return frozenset(names)
+    return frozenset(names.intersection(BEHAVIORS))
 
 
 def describe(names: frozenset[str]) -> str:
     """Returns the shortest value of ``automatic`` that selects these names."""
     level = min(_LEVELS, key=lambda x: len(names.symmetric_difference(_LEVELS[x])))
-    changed = (x for x in _LEVELS["all"] if (x in names) != (x in _LEVELS[level]))
+    changed = (x for x in BEHAVIORS if (x in names) != (x in _LEVELS[level]))
     return ",".join([level, *(f"{'+' if x in names else '-'}{x}" for x in changed)])
 
 
 def _invalid(value: object, item: str) -> UsageError:
     word = _MISTAKES.get(item, item.lstrip("+-"))
-    close = difflib.get_close_matches(word, [*_LEVELS, *_LEVELS["all"]], n=1)
+    close = difflib.get_close_matches(word, [*_LEVELS, *BEHAVIORS], n=1)
     if item.startswith(tuple(f"{level}{sign}" for level in _LEVELS for sign in "+-")):
-        remedy = "separate the entries with commas, as in declared,+same_batches"
+        remedy = "separate the entries with commas, as in all,-signals"
     elif not close:
-        names = ", ".join(_LEVELS["all"])
-        remedy = f"give all, declared or none, and then +NAME or -NAME for any of: {names}"
+        names = ", ".join(BEHAVIORS)
+        remedy = f"give all or none, and then +NAME or -NAME for any of: {names}"
     elif close[0] in _LEVELS:
         remedy = f"did you mean {close[0]}?"
     else:

@@ -26,8 +26,6 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Incarnation, Version
-from learner_client.automatic import guesses_among
-from learner_client.automatic.bases import IslandGuess
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.config.automatic import describe
 from learner_client.core.connection import State
@@ -71,7 +69,7 @@ class _RankStep(NamedTuple):
         loader_starts: how its loaders began their epochs; None if unchanged, because it is large.
         loader_places: how far they have been read.
         warnings: about the script, for rank 0 to report.
-        descriptions: the result of `IslandGuess.describe_step`, for each guess.
+        replicas: the result of `ReplicaCheck.after_step`.
     """
 
     step: Step
@@ -79,7 +77,7 @@ class _RankStep(NamedTuple):
     loader_starts: str | None
     loader_places: str
     warnings: Sequence[ScriptWarning]
-    descriptions: Sequence[object]
+    replicas: object
 
 
 class Island(Participant):
@@ -120,7 +118,7 @@ class Island(Participant):
         embedding_names: as for ``Learner``, with the names of the whole model.
         frozen_weights: as for ``Learner``.
         weight_copies: as for ``Learner``, for this rank.
-        check_updates: as for ``Learner``. It also switches the guess ``equal_replicas``.
+        check_updates: as for ``Learner``. False also stops comparing the ranks' replicas.
         inner_state: as for ``Learner``, for this rank.
         stateful: as for ``Learner``, for this rank.
         labels: as for ``Learner``. The number of ranks is added.
@@ -140,6 +138,7 @@ class Island(Participant):
     """
 
     _registry: IslandRegistry | None = None
+    _replicas: ReplicaCheck | None = None
     _shared_view: View | None = None
     _status: dict[str, Any]
     _sent_settings: RunSettings | None = None
@@ -202,7 +201,6 @@ class Island(Participant):
             resolved,
             hooks,
             GlobalSchedule(scheduler, scheduler_steps),
-            guesses_among(resolved.behaviors),
             model=parts_of(model)[0],
             optimizers=copy_options.get("optimizers", ()),
             rank=ranks.rank,
@@ -243,21 +241,21 @@ class Island(Participant):
                 self._registry = IslandRegistry(
                     ranks, self._calls, self._parameters, *registry_arguments
                 )
-            self._attach_guesses(parts_of(model))
+            self._attach_checks(parts_of(model))
             self._calls.serve()
             self._has_checkpoints = ranks.on_root(
                 lambda: self._open_session(self._parameters, self._registry)
             )
             on_failure.pop_all()  # Nothing has failed, so the channel stays open.
 
-    def _attach_guesses(self, parts: Sequence[nn.Module]) -> None:
+    def _attach_checks(self, parts: Sequence[nn.Module]) -> None:
         own = self._parameters.own
         saved_weight_copies = None if self._registry is None else self._registry.copies
         self._check_updates(own)
         self._find_copies(own.copies, saved_weight_copies)
-        self._island_guesses = [x for x in self._guesses if isinstance(x, IslandGuess)]
-        for guess in self._island_guesses:
-            guess.attach_island(lambda: ReplicaCheck(self._parameters, parts, self._script.warn))
+        if "equal_replicas" in self._options.behaviors:
+            # It notes which replicas begin with different weights, which the join then overwrites.
+            self._replicas = ReplicaCheck(self._parameters, parts, self._script.warn)
 
     @property
     def metrics(self) -> LearnerCollector | None:
@@ -287,7 +285,7 @@ class Island(Participant):
     def close(self, reason: str = "done", timeout_s: float = CLOSE_S) -> None:
         """Leaves like ``Learner.close``. All ranks must call it."""
         self._parameters.settle()
-        self._joined_guesses.close()
+        self._stop_comparing()
         # The last checkpoint needs all ranks, so they follow rank 0's orders while it closes.
         if self._saves_at_stop:
             try:
@@ -308,6 +306,7 @@ class Island(Participant):
 
     def _leave(self, reason: str, timeout_s: float = CLOSE_S) -> None:
         self._saves_at_stop = False
+        self._stop_comparing()
         try:
             super()._leave(reason, timeout_s)
         finally:
@@ -363,7 +362,7 @@ class Island(Participant):
             loader_starts=starts,
             loader_places=encoded.places,
             warnings=warnings,
-            descriptions=[guess.describe_step() for guess in self._island_guesses],
+            replicas=None if self._replicas is None else self._replicas.after_step(),
         )
         # ``reduce`` gathers the steps on rank 0, and broadcasts the result of `_step_on_root`.
         is_terminated = self._adopt_state(self._ranks.reduce("step", own_step, self._step_on_root))
@@ -371,14 +370,23 @@ class Island(Participant):
         return is_terminated
 
     def _after_call(self) -> None:
-        for guess in self._island_guesses:
-            guess.after_call()
+        """Samples the weights with which the next step begins, as the call may write updates."""
+        if self._replicas is not None and self._shared_view is not None:
+            self._replicas.look_ahead()
+
+    def _stop_comparing(self) -> None:
+        if self._replicas is not None:
+            self._replicas.close()
+            self._replicas = None
 
     def _step_on_root(self, received: Sequence[_RankStep]) -> dict[str, Any] | None:
         """Passes all ranks' steps to the session as one, and returns the state to broadcast."""
         rows = [_RankStep(*row) for row in received]  # JSON has turned them into lists.
-        for index, guess in enumerate(self._island_guesses):
-            guess.judge_step([row.descriptions[index] for row in rows])
+        if self._replicas is not None:
+            if message := self._replicas.judge([row.replicas for row in rows]):
+                self._script.warn(Reason.STATE_NOT_MERGED, message)
+            if self._replicas.is_undecided:  # The next step may refuse the model.
+                self._root.withhold_step()
         for rank, row in enumerate(rows):
             starts = row.loader_starts or self._positions_by_rank[rank].starts
             self._positions_by_rank[rank] = EncodedPosition(starts, row.loader_places)

@@ -336,12 +336,11 @@ def test_several_steps_in_one_call_give_a_warning(caplog, num_steps):
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ({"automatic": "declared,+undone_updates"}, "undone_updates needs a PyTorch model"),
         ({"params": {"mean": np.zeros(2), "var": np.ones(2)}}, "pass them as buffers"),
         ({"opt_state": {"average": "the weights"}}, "pass averaged weights as private"),
     ],
 )
-def test_a_missing_safeguard_or_a_misplaced_leaf_gives_a_warning(caplog, arguments, words):
+def test_a_misplaced_leaf_gives_a_warning(caplog, arguments, words):
     options = dict(arguments)
     params = jax.device_put(options.pop("params", create_params()))
     create_local(params, jax.tree.map(lambda _: params, options.pop("opt_state", ())), **options)

@@ -40,13 +40,6 @@ _TORCH_ONLY: Final = {
     "weight_copies": "pass the master weights as params",
     "check_updates": "leave it out",
 }
-_TORCH_GUESSES: Final = frozenset(
-    {
-        *("stale_weights", "undone_updates", "weight_copies"),
-        *("equal_replicas", "frozen_changes", "same_batches"),
-    }
-)
-"""The guesses that watch a PyTorch model."""
 
 
 class JaxLearner(Learner):
@@ -133,7 +126,6 @@ class JaxLearner(Learner):
         self._previous_step_marker: jax.Array | None = None
         super().__init__(self._parameters, inner_state=self._inner, **options)
         self._watchdog.has_computed = NewArrays().have_appeared
-        self._turn_off_torch_guesses()
         _warn_of_params(forms)
 
     @property
@@ -216,19 +208,6 @@ class JaxLearner(Learner):
             num_samples=num_samples,
         )
         return self.state
-
-    def _turn_off_torch_guesses(self) -> None:
-        """Leaves them out of the logged behaviors, and warns of those asked for by name."""
-        options = self._options
-        asked = f"{options.automatic} {options.client.automatic}".lower().replace("-", "_")
-        for name in sorted(options.behaviors & _TORCH_GUESSES):
-            if f"+{name}" in asked:
-                self._script.warn(
-                    Reason.FEATURE_DISABLED,
-                    f"the guess {name} needs a PyTorch model, and checks nothing in a JAX learner; "
-                    "remove it from automatic",
-                )
-        options.behaviors -= _TORCH_GUESSES
 
     def _check_step_counts(self) -> None:
         """Warns if the second call of `step` covers several of the optimizer's steps."""

@@ -7,15 +7,15 @@ import pytest
 from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.automatic import guesses_among
-from learner_client.automatic.same_batches import SameBatches
-from learner_client.config.automatic import GUESSES, SERVICES, describe, select
+from learner_client.config.automatic import BEHAVIORS, CHECKS, GUESSES, SERVICES, describe, select
 from learner_client.options import LearnerOptions
+from learner_client.services.same_batches import SameBatches
 from learner_client.services.termination import Termination
 from tests.support.learner.bare_script import bare_script
 
 ROOT = Path(__file__).parents[3]
-CHECKS = "-stale_weights,-undone_updates,-equal_replicas"
+NAMES = (*SERVICES, *GUESSES)
+UNCHECKED = "-stale_weights,-undone_updates,-equal_replicas"
 
 
 @pytest.mark.parametrize(
@@ -23,15 +23,15 @@ CHECKS = "-stale_weights,-undone_updates,-equal_replicas"
     [
         ({}, {}, "all"),
         ({"DILOCO_AUTOMATIC": ""}, {}, "all"),
-        ({"DILOCO_AUTOMATIC": "Declared, +same-batches"}, {}, "declared,+same_batches"),
-        ({"DILOCO_AUTOMATIC": "-double_skip"}, {}, "all,-double_skip"),
-        ({"DILOCO_AUTOMATIC": "none"}, {"automatic": "declared"}, "declared"),
+        ({"DILOCO_AUTOMATIC": "None, +same-batches"}, {}, "none,+same_batches"),
+        ({"DILOCO_AUTOMATIC": "-double_skip"}, {}, "all"),
+        ({"DILOCO_AUTOMATIC": "none"}, {"automatic": "declared"}, "all"),
         ({"DILOCO_AUTOMATIC": "none"}, {"automatic": ["+watchdog"]}, "none,+watchdog"),
         ({}, {"automatic": ()}, "none"),
         ({"DILOCO_CHECK_BATCHES": "false"}, {"automatic": "all"}, "all,-same_batches"),
-        ({}, {"check_updates": False}, f"all,{CHECKS}"),
-        ({"DILOCO_AUTOMATIC": CHECKS}, {"check_updates": "strict"}, "all"),
-        ({}, {"exit_on_sigterm": False}, "all,-script_ending"),
+        ({}, {"check_updates": False}, f"all,{UNCHECKED}"),
+        ({"DILOCO_AUTOMATIC": UNCHECKED}, {"check_updates": "strict"}, "all"),
+        ({}, {"exit_on_sigterm": False}, "all"),
         ({}, {"automatic": "none,+script_ending", "exit_on_sigterm": True}, "none,+signals"),
     ],
 )
@@ -49,7 +49,7 @@ def test_arguments_apply_after_the_variables(variables, arguments, expected):
         ("declared+same_batches", "separate the entries with commas"),
         ("off", "did you mean none"),
         (False, "did you mean none"),
-        (3, "give all, declared or none"),
+        (3, "give all or none"),
     ],
 )
 def test_an_unknown_entry_is_refused_with_its_remedy(value, remedy):
@@ -57,15 +57,14 @@ def test_an_unknown_entry_is_refused_with_its_remedy(value, remedy):
         LearnerOptions(_environ={}, automatic=value)
 
 
-def test_a_warning_names_the_guess_and_its_switch_and_other_ranks_raise_each_reason_once():
+def test_other_ranks_raise_each_reason_once():
     root, other = bare_script(), bare_script()
     other.session = None
     for _ in range(2):
-        SameBatches(other).warn(Reason.SAME_BATCHES, "it acted")
+        other.warn(Reason.SAME_BATCHES, "it acted")
     root.relay(other.take_unsent())
     [(reason, message)] = (call.args for call in root.session.warn.call_args_list)
-    assert reason is Reason.SAME_BATCHES
-    assert re.fullmatch(r"it acted\..*-same_batches to automatic or DILOCO_AUTOMATIC", message)
+    assert (reason, message) == (Reason.SAME_BATCHES, "it acted")
     assert other.take_unsent() == []
 
 
@@ -89,23 +88,17 @@ def test_a_missing_private_name_disables_one_feature_with_a_warning(monkeypatch,
     assert (reason, path in message) == (Reason.FEATURE_DISABLED, True)
 
 
-def test_the_manual_lists_every_behavior_with_its_trigger_effect_and_switch():
+def test_the_manual_lists_every_name():
     page = (ROOT / "docs/automatic.md").read_text()
-    services, guesses = page.split("\n## Services\n")[1].split("\n## Guesses\n")
-    for part, names in ((services, SERVICES), (guesses, GUESSES)):
-        sections = dict(re.findall(r"(?s)\n### `(\w+)`\n(.*?)(?=\n### |$)", part))
-        assert tuple(sections) == names
-        for name, text in sections.items():
-            assert re.findall(r"(?m)^\*\*(\w+)\.\*\*", text) == ["Trigger", "Effect", "Switch"]
-            assert f"**Switch.** `-{name}`" in text
+    assert tuple(re.findall(r"(?m)^### `(\w+)`$", page)) == BEHAVIORS
+    assert [name for name in NAMES if f"`{name}`" not in page] == []
 
 
-def test_every_guess_in_the_code_has_a_name_in_the_setting():
-    assert tuple(guess.name for guess in guesses_among(GUESSES)) == GUESSES
-    assert guesses_among(SERVICES) == []
-    sources = (path.read_text() for path in (ROOT / "learner_client").rglob("*.py"))
-    classes = r'(?s)\nclass \w+\(\w*Guess\):.*?\n    name = "(\w+)"'
-    assert sorted(x for text in sources for x in re.findall(classes, text)) == sorted(GUESSES)
+@pytest.mark.parametrize("level", ["all", "declared", "none"])
+def test_every_level_protects_the_model_and_accepts_every_name(level):
+    assert select(level) >= set(CHECKS)
+    assert select([level, *(f"+{name}" for name in NAMES)]) == select("all")
+    assert select([level, *(f"-{name}" for name in NAMES)]) == set()
 
 
 def enter(context):

@@ -12,10 +12,10 @@ import pytest
 import torch
 from torch import nn
 
-from learner_client.automatic import fingerprints
-from learner_client.automatic.same_batches import SameBatches
 from learner_client.core.openings import OPENING_STEPS
 from learner_client.model.devices import LateCopy
+from learner_client.services import fingerprints
+from learner_client.services.same_batches import SameBatches
 from tests.support.learner.bare_script import bare_script
 
 
@@ -170,7 +170,7 @@ def test_the_rate_is_the_highest_that_can_be_read_on_the_host_unless_one_is_reco
 
 _COMPILES_LATE = """
 import sys, torch
-from learner_client.automatic.fingerprints import BatchFingerprints
+from learner_client.services.fingerprints import BatchFingerprints
 model, fingerprints = torch.nn.Linear(2, 2), BatchFingerprints()
 fingerprints.start(model)
 for step in range(6):

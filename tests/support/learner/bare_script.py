@@ -1,4 +1,4 @@
-"""A `Script` without a run, for tests of single guesses."""
+"""A `Script` without a run, for tests of single checks."""
 
 from __future__ import annotations
 
@@ -7,9 +7,7 @@ from unittest import mock
 from learner_client.data.position import DataPosition
 from learner_client.options import LearnerOptions
 from learner_client.services.probe import LoopProbe
-from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import Script
-from learner_client.services.termination import Termination
 from learner_client.services.watchdog import Watchdog
 
 
@@ -21,11 +19,8 @@ def bare_script(model=None, optimizers=()):
         options=LearnerOptions(_environ={}),
         rank=0,
         model=model,
-        optimizers=optimizers,
         position=position,
-        schedule=GlobalSchedule(None),
         probe=LoopProbe(position, optimizers),
-        termination=Termination(),
         watchdog=Watchdog("a", may_idle=lambda: False, warn=session.warn),
         session=session,
     )

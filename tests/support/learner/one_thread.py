@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 
-from learner_client.automatic import fingerprints
+from learner_client.services import fingerprints
 
 _MAX_TURNS = 300
 

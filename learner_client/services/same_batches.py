@@ -9,31 +9,29 @@ from __future__ import annotations
 
 from torch import nn
 
-from learner_client.automatic.fingerprints import BatchFingerprints
 from learner_client.core.openings import OpeningRecorder
-from learner_client.services.script import Guess, Script
+from learner_client.services.fingerprints import BatchFingerprints
+from learner_client.services.script import Script
 
 
-class SameBatches(Guess):
+class SameBatches:
     """Reports the opening of this process's batches. In an island, only rank 0 does."""
 
-    name = "same_batches"
-
     def __init__(self, script: Script) -> None:
-        super().__init__(script)
+        self._script = script
         self._fingerprints = BatchFingerprints()
         self._recorder: OpeningRecorder | None = None
 
     def on_join(self) -> None:
         """Begins to sample. Only an ``nn.Module`` shows its batches."""
-        session = self.script.session
-        model = self.script.model
-        if session is None or self.script.options.is_local or not isinstance(model, nn.Module):
+        session = self._script.session
+        model = self._script.model
+        if session is None or self._script.options.is_local or not isinstance(model, nn.Module):
             return
         # The leader hands out leased data, and rightly hands out a lost lease again.
         if session.view.settings.data_mode == "shards":
             self._recorder = OpeningRecorder(session.view.local_step)
-            self._fingerprints.start(model, self.script.warn)
+            self._fingerprints.start(model, self._script.warn)
 
     def on_batch(self, batch: object) -> None:
         """Keeps a sample, in case the model's inputs cannot be seen."""
@@ -47,11 +45,11 @@ class SameBatches(Guess):
             recorder.observe(fingerprint)
         if recorder.is_done:
             self._fingerprints.stop()
-        position = self.script.position
+        position = self._script.position
         opening = recorder.opening
         if opening is not None and position.first_opening in (None, opening._replace(recurs=False)):
             position.first_opening = opening
-        self.script.probe.opening = opening
+        self._script.probe.opening = opening
 
     def after_step(self) -> None:
         """Prepares to sample the next forward pass."""

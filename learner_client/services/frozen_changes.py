@@ -16,24 +16,22 @@ from learner_client.errors import some_of
 from learner_client.model.devices import LateCopy
 from learner_client.model.parameters import plain_name
 from learner_client.model.tensors import local_tensor, sample_of
-from learner_client.services.script import Guess, Script
+from learner_client.services.script import Script
 
 _FIRST_CHECK: Final = 16
 _MIN_CHANGE: Final = 0.02
 """Relative to the weights. It is above the rounding of bf16, which unmerging an adapter leaves."""
 
 
-class FrozenChanges(Guess):
+class FrozenChanges:
     """Finds learned state among the frozen parameters, such as a codebook or averaged weights.
 
     It reads samples at the first inner step, and then at ever longer intervals. In an island, it
     reads rank 0's part of the model.
     """
 
-    name = "frozen_changes"
-
     def __init__(self, script: Script) -> None:
-        super().__init__(script)
+        self._script = script
         self._model: nn.Module | None = None
         self._names: set[str] = set()
         self._first_samples: dict[str, Tensor] = {}
@@ -42,8 +40,8 @@ class FrozenChanges(Guess):
 
     def on_join(self) -> None:
         """Notes the frozen parameters outside the layout, which should be equal on all learners."""
-        session = self.script.session
-        if session is None or self.script.options.is_local or session.exchange.layout is None:
+        session = self._script.session
+        if session is None or self._script.options.is_local or session.exchange.layout is None:
             return
         self._model = session.module
         merged = {spec.name for spec in session.exchange.layout.tensors}
@@ -75,7 +73,7 @@ class FrozenChanges(Guess):
         if changed:
             self._names = set()
             self._first_samples = {}
-            self.warn(
+            self._script.warn(
                 Reason.STATE_NOT_MERGED,
                 f"the frozen parameters {some_of(changed)} change in training, but the run does "
                 "not merge or export them; begin the run with "
