@@ -31,11 +31,10 @@ from learner_client.data.loaded import JoinResult
 from learner_client.data.position import DataPosition
 from learner_client.data.record import EncodedPosition, combine_ranks
 from learner_client.model.checks import check_not_capturing
-from learner_client.model.close_state import CloseState
 from learner_client.model.derived import replacing_weights
 from learner_client.model.parameters import ModuleParameters, Parameters
 from learner_client.model.transfers import Transfers
-from learner_client.model.weight_copies import WeightCopies
+from learner_client.model.weight_copies import CloseState, WeightCopies
 from learner_client.monitoring.overhead import Overhead, OverheadMeter
 from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
@@ -370,9 +369,9 @@ class Participant(ABC):
         it. The count begins at the sampler's own ``epoch``. This method does not split the data
         among learners; use ``shard`` or ``FleetBatchSampler`` for that.
 
-        After a restart, a loader with the same samples continues where the data shard left off. With
-        a warning, one whose samples cannot be compared continues by count, and any other begins at
-        its first batch. Nothing is skipped if the script has restored the learner.
+        After a restart, a loader with the same samples continues where the data shard left off. One
+        whose samples cannot be compared continues by count, and any other begins at its first
+        batch, both with a warning. Nothing is skipped if the script has restored the learner.
 
         Args:
             loader: any iterable. An iterator gives only one epoch. In an island, the loader must

@@ -61,8 +61,8 @@ class PassedSettings:
     )
     automatic: str = setting(
         "all",
-        "what a learner does by itself: all, declared (no guesses about the script) or none, "
-        "followed by any +NAME or -NAME, as in declared,+same_batches",
+        "what a learner does by itself: all or none, followed by any -NAME or +NAME, as in "
+        "all,-watchdog",
         Group.COMMAND,
     )
 

@@ -12,8 +12,7 @@ run, learners restart and differ in speed, so the callback takes over both:
 
 A script may run several trainers in turn, and each is a *stage*. A *restore* sets the run back to a
 snapshot, and discards the later steps. A *branch* is a new run from a snapshot of a parent run. The
-*published* parameters are the run's merged model. A *guess* is an optional inference about the
-script, and is None if it is turned off.
+*published* parameters are the run's merged model.
 
 To *join* is to register with the run's leader and receive its model. A learner is *draining* once
 it is told to stop before the run's end. An *island* is several ranks that act as one learner.

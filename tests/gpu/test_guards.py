@@ -21,7 +21,6 @@ GUARDS = (
     "undone_updates.py",
     "frozen_changes.py",
     "weight_copies.py",
-    "close_state.py",
     "devices.py",
 )
 

@@ -14,7 +14,7 @@ from tests.support.learner.learner_kit import flat, make_model
 
 
 def test_the_core_imports_no_private_module_of_torch():
-    folders = ("automatic", "island", "model", "state", "step", "sync")
+    folders = ("services", "island", "model", "state", "step", "sync")
     paths = [x for folder in folders for x in (ROOT / "learner_client" / folder).glob("*.py")]
     pattern = re.compile(r"^(from|import) torch\S*(\._| import .*\b_)", re.MULTILINE)
     assert [x.name for x in paths if pattern.search(x.read_text(encoding="utf-8"))] == []

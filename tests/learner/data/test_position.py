@@ -176,29 +176,18 @@ def test_a_script_that_drops_the_trained_batches_itself_does_not_skip_twice(
     assert [int(x[0]) for x in again.train(batches, 2)] == [expected, expected + 4]
 
 
-@pytest.mark.parametrize(
-    ("num_steps", "computed", "expected"),
-    [
-        pytest.param(3, range(3), 6, id="accumulates more than before"),
-        pytest.param(3, [0], 3, id="warms up, then drops"),
-        pytest.param(3, [2], 3, id="drops, then warms up"),
-        pytest.param(40, range(40), 40, id="replays its forward passes"),
-    ],
-)
-def test_batches_of_a_longer_first_step_are_not_taken_for_dropped(num_steps, computed, expected):
-    again = Process(trained(range(100), num_steps=num_steps))
-    batches = again.batches(range(100))
-    for index, batch in enumerate(islice(batches, num_steps)):
-        if index in computed:
-            (batch * torch.ones((), requires_grad=True)).backward()
+@pytest.mark.parametrize(("num_taken", "expected"), [(2, 5), (3, 3)])
+def test_only_a_first_step_that_repeats_the_skip_goes_back(num_taken, expected):
+    again = Process(trained(range(100), num_steps=3))
+    batches = islice(again.batches(range(100)), num_taken, None)
     assert again.train(batches, 1) == [expected]
-    assert any("count as trained" in x for x in again.warnings) == (expected > num_steps)
+    assert len(again.warnings) == (num_taken == 3)
 
 
 def test_an_iterator_that_is_skipped_twice_cannot_go_back_and_warns():
     again = Process(trained(iter(range(100)), num_steps=5))
     assert again.train(islice(again.batches(iter(range(100))), 5, None), 1) == [10]
-    assert any("they are left out" in x for x in again.warnings)
+    assert any("batches of an iterator" in x for x in again.warnings)
 
 
 def test_a_sampler_that_gives_whole_batches_continues():

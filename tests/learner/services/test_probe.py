@@ -45,7 +45,7 @@ def probe_of(model, optimizer=None):
 
 def end_step(probe):
     probe.before_step()
-    signals = probe.script.probe.signals()
+    signals = probe._script.probe.signals()
     probe.after_step()
     return signals
 
@@ -163,7 +163,7 @@ def test_the_rate_is_the_highest_that_can_be_read_on_the_host_unless_one_is_reco
         group["lr"] = rate
     probe = probe_of(model, optimizer)
     assert end_step(probe).learning_rate == 0.5
-    probe.script.probe.recorded_rate = 0.0
+    probe._script.probe.recorded_rate = 0.0
     assert end_step(probe).learning_rate == 0
     assert end_step(probe_of(model)).learning_rate is None
 
