@@ -34,7 +34,6 @@ with participant(
     scheduler=scheduler,  # The learner steps it, and spreads its steps over the run.
     scheduler_steps=SCHEDULE_STEPS,
     stateful={"scaler": accelerator.scaler} if accelerator.scaler else None,
-    automatic="declared",
 ) as learner:
     # The sampler gives each rank of each site its own samples. Do not prepare this loader, because
     # Accelerate would divide its batches among the ranks once more.

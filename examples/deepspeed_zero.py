@@ -36,7 +36,7 @@ engine, *_ = deepspeed.initialize(
     },
 )
 
-with Island(engine, automatic="declared") as island:
+with Island(engine) as island:
     index, count = island.rank_shard
     own = SAMPLES[index::count]
     chance = torch.Generator().manual_seed(island.seed())

@@ -47,7 +47,6 @@ def train(address: str, learner_id: str, output: Path) -> None:
         scheduler=warm_up,
         inner_state=OptimizerState(model, optimizer),
         recover="checkpoint",
-        automatic="declared",
     )
     sampler = FleetBatchSampler(learner, len(SAMPLES), BATCH, batches_per_step=MICROBATCHES)
     loader = StatefulDataLoader(SAMPLES, batch_sampler=sampler)

@@ -29,7 +29,7 @@ def evaluate(model: ByteModel) -> None:
 def train(model: ByteModel) -> None:
     """Trains as one learner until the run is complete."""
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-    with Learner(model, automatic="declared") as learner:
+    with Learner(model) as learner:
         for indices in learner.batches(FleetBatchSampler(learner, len(TRAINING), BATCH)):
             loss = train_step(model, optimizer, TRAINING[indices])
             learner.step(num_tokens=BATCH * CONTEXT, loss=loss)

@@ -113,7 +113,7 @@ def train() -> None:
     # Compiling before the join keeps the fleet from taking this learner for a slow one.
     step = step.lower(params, opt_state, TRAINING[:BATCH], PEAK_RATE).compile()
 
-    with JaxLearner(params, opt_state, axes=AXES, automatic="declared") as learner:
+    with JaxLearner(params, opt_state, axes=AXES) as learner:
         params, opt_state = learner.state
         for indices in learner.batches(FleetBatchSampler(learner, len(TRAINING), BATCH)):
             rate = schedule(learner.progress) if learner.settings.has_end else PEAK_RATE

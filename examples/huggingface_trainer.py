@@ -38,7 +38,7 @@ with example(__doc__) as args:
     text = IterableDataset.from_text(files).map(tokenize, remove_columns="text")
 
     place = {"address": args.address, "learner_id": args.learner_id}
-    with DilocoCallback(automatic="declared", **place) as diloco:
+    with DilocoCallback(**place) as diloco:
         data = ShardedStream(text, diloco, samples_per_step=BATCH * training.world_size)
         trainer = Trainer(
             LlamaForCausalLM(config), training, train_dataset=data, callbacks=[diloco]

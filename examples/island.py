@@ -69,7 +69,6 @@ def train(args: argparse.Namespace, device: torch.device) -> None:
         learner_id=args.learner_id,
         inner_state=OptimizerState(model, optimizer),
         recover="peer",
-        automatic="declared",
     ) as island:
         log.info("rank %d of %d trains, pid %d", island.rank, island.world_size, os.getpid())
         index, count = island.rank_shard

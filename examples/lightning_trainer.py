@@ -42,7 +42,6 @@ with example(__doc__) as args:
         address=args.address,
         learner_id=args.learner_id,
         count_tokens=lambda batch: len(batch) * CONTEXT,
-        automatic="declared",
     )
     trainer = Trainer(
         callbacks=[diloco],

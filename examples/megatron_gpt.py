@@ -152,7 +152,7 @@ def main() -> None:
         wd_incr_style="constant",
     )
 
-    with MegatronCallback(automatic="declared") as diloco:
+    with MegatronCallback() as diloco:
         diloco.begin(model, optimizer, scheduler, increment=1)
         generator = torch.Generator().manual_seed(diloco.learner.seed())
         is_over = diloco.learner.finished

@@ -64,7 +64,7 @@ model = GPT()
 optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95))
 
 tokens = ACCUMULATE * BATCH * BLOCK
-with Learner(model, optimizer, tokens_per_step=tokens, automatic="declared") as learner:
+with Learner(model, optimizer, tokens_per_step=tokens) as learner:
     torch.manual_seed(learner.seed(1337))  # differs by learner, and after a restart
     while not (learner.finished or learner.draining):
         for group in optimizer.param_groups:

@@ -117,7 +117,7 @@ def train(args: argparse.Namespace, device: torch.device) -> None:
     options = {"mode": "local", "settings": alone} if args.alone else {}
 
     size = args.batch * args.length
-    with Island(model, optimizer, tokens_per_step=size, automatic="declared", **options) as island:
+    with Island(model, optimizer, tokens_per_step=size, **options) as island:
         loader = build_loader(args, island, training, pin=device.type != "cpu")
         for batch in island.batches(loader):
             for group in optimizer.param_groups:

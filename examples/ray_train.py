@@ -49,7 +49,7 @@ def train(config: dict) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 
     # Entering restores the weights, the optimizer and the position in the data.
-    with Island(model, optimizer, tokens_per_step=BATCH * CONTEXT, automatic="declared") as island:
+    with Island(model, optimizer, tokens_per_step=BATCH * CONTEXT) as island:
         data = ShardedDataset(config["files"], read, island, batch_size=BATCH)
         for batch in island.batches(data):
             tokens = batch["tokens"].to(get_device())

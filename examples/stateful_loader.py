@@ -10,10 +10,9 @@ from learner_client.integrations.loading import FleetBatchSampler
 if __name__ == "__main__":
     model = ByteModel()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-    options = {"automatic": "declared"}
     with (
         example(__doc__, data_mode="leases", data_length=len(SAMPLES)) as args,
-        Learner(model, address=args.address, learner_id=args.learner_id, **options) as learner,
+        Learner(model, address=args.address, learner_id=args.learner_id) as learner,
     ):
         loader = StatefulDataLoader(
             SAMPLES,

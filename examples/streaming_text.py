@@ -10,10 +10,9 @@ from learner_client.integrations.loading import ShardedStream
 
 model = ByteModel()
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-options = {"automatic": "declared"}
 with (
     example(__doc__) as args,
-    Learner(model, address=args.address, learner_id=args.learner_id, **options) as learner,
+    Learner(model, address=args.address, learner_id=args.learner_id) as learner,
 ):
     text = IterableDataset.from_text(text_files(args.output))
     stream = ShardedStream(text, learner, samples_per_step=BATCH, shuffle_buffer=256)

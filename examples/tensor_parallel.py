@@ -63,8 +63,7 @@ def train() -> None:
     torch.manual_seed(dist.get_rank())
     model = Mlp()
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-    options = {"placement": placement, "automatic": "declared"}
-    with Island(model, optimizer, tokens_per_step=BATCH, **options) as island:
+    with Island(model, optimizer, tokens_per_step=BATCH, placement=placement) as island:
         chance = torch.Generator().manual_seed(island.seed())  # All ranks draw the same batch.
         while not (island.finished or island.draining):
             batch = samples[torch.randint(len(samples), (BATCH,), generator=chance)].long()

@@ -9,10 +9,9 @@ from learner_client.integrations.trackers import Trackers
 
 model = ByteModel()
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-options = {"automatic": "declared"}
 with (
     example(__doc__) as args,
-    Learner(model, address=args.address, learner_id=args.learner_id, **options) as learner,
+    Learner(model, address=args.address, learner_id=args.learner_id) as learner,
     Trackers(learner, ["tensorboard", "wandb"], folder=args.output, name=args.learner_id) as curves,
 ):
     for indices in learner.batches(FleetBatchSampler(learner, len(SAMPLES), BATCH)):

@@ -51,7 +51,6 @@ with Learner(
     tokens_per_step=BATCH * LENGTH,
     scheduler=schedule,  # the learner steps it,
     scheduler_steps=1000,  # and spreads these steps over the whole run
-    automatic="declared",
     **({} if "DILOCO_ADDRESS" in os.environ else alone),  # set in a fleet
 ) as learner:
     print(f"starting at global step {learner.global_step}")

@@ -59,7 +59,7 @@ training = TrainingArguments(
     dataloader_pin_memory=torch.cuda.is_available(),
     disable_tqdm=True,
 )
-with DilocoCallback(split_data=True, automatic="declared", tokenizer=tokenizer) as diloco:
+with DilocoCallback(split_data=True, tokenizer=tokenizer) as diloco:
     trainer = Trainer(
         model,
         training,
