@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.storage.files import storage_errors, write_file
+from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.storage.store_format import SHARDS_FOLDER
 
 RUNS_FOLDER: Final = Path("runs")

@@ -25,10 +25,14 @@ from learner_client.data.record import EncodedPosition
 from learner_client.model.checks import check_single_process
 from learner_client.model.deepspeed import check_single_engine
 from learner_client.model.inner_state import InnerState
-from learner_client.model.parameters import ModuleParameters, Parameters
+from learner_client.model.parameters import (
+    ModuleParameters,
+    Parameters,
+    checked_parameters,
+    module_parameters_in,
+)
 from learner_client.model.parts import own_names
 from learner_client.model.weight_copies import WeightCopiesAdapter
-from learner_client.model.wrapped_parameters import checked_parameters, module_parameters_in
 from learner_client.model.wrappers import unwrapped
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.monitoring.status import LearnerStatus

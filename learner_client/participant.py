@@ -25,7 +25,7 @@ from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.automatic import describe
-from learner_client.core.failures import is_own_failure
+from learner_client.core.retry import is_own_failure
 from learner_client.data.cursor import Cursor
 from learner_client.data.loaded import JoinResult
 from learner_client.data.position import DataPosition
@@ -43,11 +43,10 @@ from learner_client.services.batches import Batches, LoopBatches
 from learner_client.services.ending import Ending
 from learner_client.services.frozen_changes import FrozenChanges
 from learner_client.services.hooks import StepHooks
-from learner_client.services.probe import LoopProbe
 from learner_client.services.replaced_weights import ReplacedWeights
 from learner_client.services.same_batches import SameBatches
 from learner_client.services.schedule import GlobalSchedule, describe_short_steps
-from learner_client.services.script import Script, ScriptWarning
+from learner_client.services.script import LoopProbe, Script, ScriptWarning
 from learner_client.services.trainer_record import TrainerRecord
 from learner_client.services.undone_updates import UndoneUpdates
 from learner_client.services.watchdog import Watchdog

@@ -19,16 +19,14 @@ from learner_client.checkpoint.training_state import TrainingState
 from learner_client.data.leased_data import LeasedData
 from learner_client.model.module_buffers import buffers_of
 from learner_client.model.observers import WeightObserver
-from learner_client.model.parameters import KnowsModel, Parameters
+from learner_client.model.parameters import KnowsModel, Parameters, module_parameters_in
 from learner_client.model.saved_forms import export_names_of
-from learner_client.model.wrapped_parameters import module_parameters_in
 from learner_client.monitoring.metrics import LearnerCollector
 from learner_client.monitoring.monitor import Monitor
 from learner_client.monitoring.overhead import OverheadMeter
 from learner_client.options import LearnerOptions
 from learner_client.state.exchange import Exchange
-from learner_client.step.boundary import Boundary
-from learner_client.step.divergence import DivergenceGuard
+from learner_client.step.boundary import Boundary, DivergenceGuard
 from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.carrier import DividedModel, carrier_of
 from learner_client.sync.link import Identity

@@ -62,17 +62,20 @@ from synchronizer_server.node.shard import ShardProcess
 from synchronizer_server.node.snapshot_folder import WAIT_S, SnapshotFolder
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner, ThreadRunner
-from synchronizer_server.service.misdirected import add_misdirected
 from synchronizer_server.service.reflection import add_reflection
-from synchronizer_server.service.replicate import ReplicationService
-from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, SwitchedSynchronizer
+from synchronizer_server.service.switchboard import (
+    ReplicationService,
+    Switchboard,
+    SwitchedAdmin,
+    SwitchedSynchronizer,
+    add_misdirected,
+)
 from synchronizer_server.settings import ServerSettings
-from synchronizer_server.shards.group import Shards
+from synchronizer_server.shards.group import DeferredSync, Shards
 from synchronizer_server.shards.resharding import Resharding
-from synchronizer_server.shards.syncing import DeferredSync
 from synchronizer_server.stats.loop_delay import LoopDelay
 from synchronizer_server.stats.run_warnings import RunWarnings
-from synchronizer_server.stats.store_watch import INTERVAL_S, StoreWatch
+from synchronizer_server.stats.timings import INTERVAL_S, StoreWatch
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.paths import SNAPSHOTS

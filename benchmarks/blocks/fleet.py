@@ -12,7 +12,7 @@ from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases.samples import Index
 from learner_client.data.leases.values import Lease
 from learner_client.data.mixture import Mixture
-from learner_client.island.dealing import BlockDealer
+from learner_client.island.data import BlockDealer
 from learner_client.sync.lease_messages import add_places
 from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.leases import DataLeases

@@ -19,7 +19,7 @@ from benchmarks.paper.small_model import (
 from benchmarks.quality.corpora import torch_files
 from decoupled_diloco.values.data_sources import DataSource
 from learner_client.data.order import make_order
-from learner_client.train.schedule import learning_rate_at
+from learner_client.train.optimizer import learning_rate_at
 from learner_client.train.settings import TrainSettings
 
 SAMPLE_BYTES: Final = 32

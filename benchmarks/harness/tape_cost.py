@@ -14,8 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from synchronizer_server.tape.recording import TapeSession
-from synchronizer_server.tape.writer import TapeWriter
+from synchronizer_server.tape.recording import TapeSession, TapeWriter
 
 
 def _nothing() -> None:

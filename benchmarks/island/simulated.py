@@ -35,10 +35,9 @@ from learner_client.data.position import DataPosition
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.registry import IslandRegistry
 from learner_client.island.replicas import ReplicaCheck
-from learner_client.island.rpc.calls import Call
+from learner_client.island.rpc.calls import Call, HandleTable
 from learner_client.island.rpc.commands import Commands
 from learner_client.island.rpc.frames import frame_of, value_of
-from learner_client.island.rpc.handle_table import HandleTable
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.safetensors_io import noted, notes_of

@@ -27,7 +27,7 @@ from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from learner_client.core.schedule import ScheduleClock
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.model_config import ModelConfig
-from learner_client.train.schedule import learning_rate_at
+from learner_client.train.optimizer import learning_rate_at
 from learner_client.train.setup import Setup
 
 COMPILER: Final = "cc"

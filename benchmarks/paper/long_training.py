@@ -22,8 +22,8 @@ from benchmarks.paper.training import (
     setup_for,
     simulated,
 )
+from decoupled_diloco.files import write_file
 from decoupled_diloco.layout import layout_in
-from decoupled_diloco.storage.files import write_file
 from learner_client.checkpoint.outline import flatten, unflatten
 from learner_client.train.corpus import Corpus
 from learner_client.train.evaluate import evaluate

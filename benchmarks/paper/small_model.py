@@ -23,7 +23,7 @@ from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.corpus import Corpus, Tokens
 from learner_client.train.layers import Embedding, Linear
-from learner_client.train.schedule import learning_rate_at
+from learner_client.train.optimizer import learning_rate_at
 from learner_client.train.settings import TrainSettings
 
 Array = npt.NDArray[Any]

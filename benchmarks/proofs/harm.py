@@ -33,9 +33,9 @@ from benchmarks.paper.training import SEQUENCE_LENGTH
 from benchmarks.quality.corpora import write_corpora
 from benchmarks.quality.report import table_of
 from benchmarks.quality.runs import DENSE
+from decoupled_diloco.files import write_atomically
 from decoupled_diloco.recipes import FAST
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.files import write_atomically
 from learner_client.model.parameters import ModuleParameters
 from learner_client.services.replaced_weights import ReplacedWeights
 from learner_client.train.corpus import Corpus, open_corpus

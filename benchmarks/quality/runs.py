@@ -33,7 +33,7 @@ from benchmarks.paper.training import (
 )
 from benchmarks.quality import narrow_tasks, scripts
 from decoupled_diloco.config.spellings import TIME
-from decoupled_diloco.storage.files import write_file
+from decoupled_diloco.files import write_file
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import SYNCHRONIZER, RunFiles
 from learner_client.train.corpus import Corpus, open_corpus

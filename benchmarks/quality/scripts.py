@@ -34,8 +34,7 @@ from learner_client.train.corpus import open_corpus
 from learner_client.train.images import read_images
 from learner_client.train.model import build_model
 from learner_client.train.model_config import config_for
-from learner_client.train.optimizer import build_optimizer, set_learning_rate
-from learner_client.train.schedule import learning_rate_at
+from learner_client.train.optimizer import build_optimizer, learning_rate_at, set_learning_rate
 from learner_client.train.settings import TrainSettings
 
 Samples = tuple[Tensor, Tensor]

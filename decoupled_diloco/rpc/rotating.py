@@ -12,9 +12,14 @@ import grpc.aio
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.calls import count_call
-from decoupled_diloco.rpc.channel import ChannelOpener, error_from_rpc, open_channel, parse_address
+from decoupled_diloco.rpc.channel import (
+    DEAD_CONNECTION,
+    ChannelOpener,
+    error_from_rpc,
+    open_channel,
+    parse_address,
+)
 from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
-from decoupled_diloco.rpc.transport_errors import DEAD_CONNECTION
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2_grpc

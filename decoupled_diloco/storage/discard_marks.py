@@ -11,8 +11,8 @@ import re
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco.files import fsync_path, storage_errors
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.files import fsync_path, storage_errors
 from decoupled_diloco.values.urls import Url
 
 MARK_SUFFIX: Final = ".discarded"

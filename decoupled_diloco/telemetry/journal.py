@@ -17,8 +17,8 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.fault_points import wall as wall_clock
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.spool import Spool
-from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.telemetry.segments import move_to_segment
 from decoupled_diloco.telemetry.summary import fold_old_segments
 from decoupled_diloco.threads import Thread

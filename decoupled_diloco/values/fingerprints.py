@@ -1,9 +1,9 @@
-"""Fingerprints: named texts, such as a tokenizer's digest, that all learners must state alike."""
+"""Digests by which learners are compared: named fingerprints, and a process's opening."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import Reason, UsageError
 
@@ -18,6 +18,20 @@ DETECTED_ADDED_TOKENS: Final = "detected_added_tokens"
 
 _MAX_COUNT: Final = 16
 _MAX_CHARACTERS: Final = 256
+
+
+class Opening(NamedTuple):
+    """Identifies the first batches that one process trained on.
+
+    Attributes:
+        digest: equal only if the batches and their order were equal.
+        local_step: the learner's local step when the process began.
+        recurs: whether one of these batches came again, as in a later epoch.
+    """
+
+    digest: int
+    local_step: int
+    recurs: bool = False
 
 
 def check_fingerprints(fingerprints: object) -> dict[str, str]:

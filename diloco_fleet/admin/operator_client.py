@@ -13,8 +13,14 @@ import grpc
 from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.admin.formatting import wait_text
-from diloco_fleet.admin.status import REFUSALS, Link, StatusClient, find_leader, unavailable
+from diloco_fleet.admin.status import (
+    REFUSALS,
+    Link,
+    StatusClient,
+    find_leader,
+    unavailable,
+    wait_text,
+)
 from diloco_fleet.admin.target import open_target
 
 PATIENCE_S: Final = 600.0

@@ -13,6 +13,7 @@ from typing import Final
 import grpc
 
 from decoupled_diloco.compat.wire import is_older_status, too_old
+from decoupled_diloco.config.spellings import DAY_S
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Strategy, build_layout
 from decoupled_diloco.rpc.channel import check_target, error_from_rpc, open_blocking_channel
@@ -298,3 +299,30 @@ class StatusPoller:
                     latest = replace(latest, layout=latest.layout or self._client.layout())
             self._latest = latest, math.inf if leading else answered_at
             self._stop.wait(INTERVAL_S)
+
+
+# Formats status values for display.
+
+
+def duration(seconds: float) -> str:
+    """Formats a duration, as in ``45 s``, ``1:02:03`` or ``12.5 days``."""
+    if seconds < 60.0:
+        return f"{seconds:.0f} s"
+    if seconds >= 2 * DAY_S:
+        return f"{seconds / DAY_S:.1f} days"
+    minutes, rest = divmod(round(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
+
+
+def loss_text(value: float) -> str:
+    """Formats a loss, as in ``2.345``, ``3e-07`` or ``1.25e+12``."""
+    return f"{value:.3f}" if 0.01 <= abs(value) < 1e5 else f"{value:.3g}"
+
+
+def wait_text(wait: admin_pb2.Wait) -> str:
+    """Describes a wait: its subject, duration and reason."""
+    if wait.subject == "seed" and wait.reason in ("learners", "seeder"):
+        return f"starting: {wait.detail} ({duration(wait.seconds)})"
+    detail = f": {wait.detail}" if wait.detail else ""
+    return f"{wait.subject} has waited {duration(wait.seconds)}, {wait.reason}{detail}"

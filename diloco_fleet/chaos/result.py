@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from decoupled_diloco.storage.files import write_file
+from decoupled_diloco.files import write_file
 from decoupled_diloco.text import printable
 from diloco_fleet.chaos.judge import Check, Figures, Verdict
 from diloco_fleet.chaos.record import Record

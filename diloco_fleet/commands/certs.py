@@ -14,8 +14,13 @@ import click
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.security.identity import Role, check_site
-from diloco_fleet.admin.certificates import CertificateFolder, Existing, Principal
-from diloco_fleet.admin.kubernetes_secrets import datacenter_secrets, hub_secrets
+from diloco_fleet.admin.certificates import (
+    CertificateFolder,
+    Existing,
+    Principal,
+    datacenter_secrets,
+    hub_secrets,
+)
 
 F = TypeVar("F", bound=Callable[..., Any])
 

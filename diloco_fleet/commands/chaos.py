@@ -20,7 +20,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage import presence
 from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.admin.target import NAMESPACE
-from diloco_fleet.chaos.exclusive import lock_fleet
+from diloco_fleet.chaos.runner import lock_fleet
 from diloco_fleet.chaos.scenario import Scenario
 from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED, load_scenario
 from diloco_fleet.chaos.schedule import Injection, draw_schedule
@@ -332,7 +332,7 @@ def _run_one(experiment: _Experiment, runtime: Runtime, *, of: int) -> str:
 
 def _run(experiment: _Experiment, runtime: Runtime) -> Result:
     # Imported late, so that `diloco chaos list` does not import torch.
-    from decoupled_diloco.storage.files import storage_errors
+    from decoupled_diloco.files import storage_errors
     from diloco_fleet.chaos.result import summary_lines, write_result
     from diloco_fleet.chaos.runner import run_scenario
     from diloco_fleet.chaos.timeline import write_timeline

@@ -9,7 +9,7 @@ import click
 from decoupled_diloco.config.flags import INTEGER
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.local.settings import stored_fleet
-from diloco_fleet.report.sample import sample_text
+from diloco_fleet.report.writing import sample_text
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
 
 

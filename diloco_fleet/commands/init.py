@@ -17,8 +17,8 @@ import click
 from decoupled_diloco.config.fields import parse_value, settings_of, toml_value
 from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.files import storage_errors, write_file
 
 _PACKAGE: Final = Path(__file__).parents[1]
 _FILES: Final = ("run.toml", "Dockerfile", ".dockerignore", "compose.env", "values.yaml")

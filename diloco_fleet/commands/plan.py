@@ -23,24 +23,24 @@ from decoupled_diloco.config.help import GroupedCommand
 from decoupled_diloco.config.loading import click_options, load_settings
 from decoupled_diloco.config.spellings import DAY_S, TIME, TOKENS
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.files import write_atomically
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.recipe_choice import explain_recipe, given_in
 from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.files import write_atomically
 from diloco_fleet.local.plan import run_flags
 from diloco_fleet.planning.chart_values import (
     MARGIN,
     certificate_command,
     chart_values,
 )
-from diloco_fleet.planning.matrices import MatrixLoad
 from diloco_fleet.planning.model import CODEC_BITS, COUNT, RATE, FleetModel
 from diloco_fleet.planning.options import fleet_options, load_fleet
 from diloco_fleet.planning.planner import (
     Option,
     best_of_each,
     chosen_settings,
+    explain_choice,
     learner_settings,
     passed_over,
     recommend,
@@ -55,10 +55,8 @@ from diloco_fleet.planning.ranks import (
     RankLoad,
     hub_connections,
 )
-from diloco_fleet.planning.reasons import explain_choice
-from diloco_fleet.planning.relays import SiteSizing, size_site
-from diloco_fleet.planning.site_shards import SiteShards, offer_site_shards
-from diloco_fleet.planning.sizing import Hub, Sizing, size_hub
+from diloco_fleet.planning.site_shards import SiteShards, SiteSizing, offer_site_shards, size_site
+from diloco_fleet.planning.sizing import Hub, MatrixLoad, Sizing, size_hub
 from diloco_fleet.report.plots import new_figure, save_figure
 from diloco_fleet.view.learner_table import size
 from synchronizer_server.capacity import costs

@@ -8,8 +8,8 @@ from pathlib import Path
 import click
 
 from decoupled_diloco.config.loading import click_options
+from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.files import storage_errors, write_file
 from diloco_fleet.local.command_argument import TakesFiles
 from diloco_fleet.local.corpus_options import corpus_options
 from diloco_fleet.local.prepare import with_corpus, with_known_hash, write_run

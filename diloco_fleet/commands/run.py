@@ -21,10 +21,10 @@ from decoupled_diloco.config.flags import INTEGER
 from decoupled_diloco.config.help import GroupedCommand, GroupedOption
 from decoupled_diloco.config.loading import CommandT, click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.recipe_choice import describe_defaults
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
 from decoupled_diloco.values.endings import LOOP_ADVICE, RunProgress
 from decoupled_diloco.values.urls import Url, path_or_url

@@ -14,8 +14,7 @@ from decoupled_diloco.compat.wire import TOO_OLD_REMEDY, is_older
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import NUMPY_REMEDY, this_platform
 from decoupled_diloco.protocol import ours
-from decoupled_diloco.rpc.channel import is_loopback, parse_address
-from decoupled_diloco.rpc.transport_errors import NO_TUNNEL
+from decoupled_diloco.rpc.channel import NO_TUNNEL, is_loopback, parse_address
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import TIMEOUT_S
 from decoupled_diloco.security.identity import Role

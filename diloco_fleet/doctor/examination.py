@@ -3,29 +3,120 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from decoupled_diloco import open_files
+from decoupled_diloco.codecs import AUTO_CODECS, codec_in_force, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.machine import free_memory
+from decoupled_diloco.outer_registry import MissingOptimizerError
+from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.wire import tensors_from
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.v1.admin_pb2 import GetStatusResponse
+from decoupled_diloco.v1.admin_pb2 import GetStatusResponse, ShardStatus
 from decoupled_diloco.v1.probe_pb2 import ProbeResponse
-from diloco_fleet.doctor import contact, link, machine, shards
-from diloco_fleet.doctor.client import Client
+from diloco_fleet.doctor import contact, machine
+from diloco_fleet.doctor.client import Client, Pings
+from diloco_fleet.doctor.contact import Leader, explain
 from diloco_fleet.doctor.findings import Check, Finding, failed, skipped
+from diloco_fleet.view.learner_table import size
+from diloco_fleet.view.live import is_failing, shard_text
+from synchronizer_server.capacity import costs
 
 if TYPE_CHECKING:
     from diloco_fleet.doctor.model import Factory
+
+MOST_SKEW_S: Final = 2.0
+_TRIPS_PER_ROUND: Final = 2
+"""Report up and pull down, push up and update down."""
+
+_MOST_AT_ONCE: Final = 32
+_RELAYED: Final = "until then its traffic goes through the leader"
+
+
+@dataclass(frozen=True, slots=True)
+class _Target:
+    """A process that learners send to.
+
+    Attributes:
+        name: how the report names it.
+        address: its advertised address.
+        status: its synchronizer's view of it; None if these credentials may not read that.
+    """
+
+    name: str
+    address: str
+    status: ShardStatus | None = None
+
+
+def check_shards(leader: Leader, status: GetStatusResponse, run: RunSettings) -> list[Finding]:
+    """Returns one finding per shard. None is a failure, because a learner can join regardless.
+
+    Args:
+        leader: the leader.
+        status: its status; empty if these credentials may not read it.
+        run: settings of the run.
+    """
+    targets = list(_targets("the leader", status)) or [
+        _Target(f"shard {number} of the leader", address)
+        for number, address in enumerate(leader.run.shard_addresses)
+    ]
+    if not targets:
+        return [Finding(Check.SHARDS, "none; the synchronizer holds the model itself")]
+    for standby in leader.standbys:
+        with suppress(DilocoError):
+            targets += _targets(f"standby {standby.address}", standby.status())
+    with ThreadPoolExecutor(_MOST_AT_ONCE) as pool:
+        return list(pool.map(partial(_check, leader.client.security, run), targets))
+
+
+def _targets(whose: str, status: GetStatusResponse) -> Iterator[_Target]:
+    for number, shard in enumerate(status.shards):
+        yield _Target(f"shard {number} of {whose}", shard.info.advertise or shard.address, shard)
+
+
+def _check(security: Security, run: RunSettings, target: _Target) -> Finding:
+    shard = target.status
+    name = target.name
+    values: dict[str, float | str] = {"address": target.address}
+    if shard is not None and is_failing(shard):
+        found = Finding(Check.SHARDS, f"{name} at {shard.address}: {shard_text(shard)}", values)
+        return found.warn("start or repair it; that synchronizer cannot merge without it")
+    if problem := _route_problem(Client(parse_address(target.address), security)):
+        found = Finding(Check.SHARDS, f"{name}: {problem.detail}", values)
+        return found.warn(f"{problem.remedy}; {_RELAYED}")
+    detail = f"{name} answers at {target.address}"
+    if shard is None:
+        return Finding(Check.SHARDS, detail, values)
+    found = Finding(Check.SHARDS, f"{detail}: {shard_text(shard)}", values)
+    try:
+        usual = round(costs.PROCESS_BYTES + costs.memory_bytes(run) * shard.num_parameters)
+    except MissingOptimizerError:  # Only the hub needs its package, which knows the size.
+        return found
+    if 0 < shard.info.memory_limit_bytes < usual:
+        return found.warn(f"it usually needs {size(usual)}: give it more, or use more shards")
+    return found
+
+
+def _route_problem(client: Client) -> Finding | None:
+    """Returns why this machine does not reach the process; None if it does."""
+    try:
+        if client.pings().answer.is_shard:
+            return None
+    except DilocoError as error:
+        return explain(client, error, expected="a shard")
+    found = Finding(Check.SHARDS, f"{client.address} answers, but not as a shard")
+    return found.warn("correct that shard's --advertise")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +210,7 @@ class _Examination:
         with suppress(DilocoError):
             status = leader.client.status()
         self.num_shards = len(leader.run.shard_addresses) or 1
-        yield from shards.check_shards(leader, status, run)
+        yield from check_shards(leader, status, run)
         step_s = self.candidate.step_s or status.pace.step_seconds or None
         yield from self._of_model(leader, run)
         yield from self._of_pings(leader, run, step_s)
@@ -152,8 +243,8 @@ class _Examination:
             yield from (_unmeasured(x, error) for x in (Check.CLOCK, Check.ROUND_TRIP))
         else:
             self.answer = pings.answer
-            yield link.check_clock(pings)
-            yield link.check_round_trip(pings.round_trip_s, run, step_s)
+            yield check_clock(pings)
+            yield check_round_trip(pings.round_trip_s, run, step_s)
         caller = self.answer.caller if self.answer else ""
         yield contact.check_protection(leader.client, caller, self.candidate.role)
         yield contact.check_versions(leader.run, self.answer)
@@ -169,7 +260,7 @@ class _Examination:
             return _unmeasured(way, error)
         # The bandwidth requirement applies to a learner's link. A relay's carries as much.
         layout = None if self.candidate.role is Role.SYNCHRONIZER else self.layout
-        return link.check_bandwidth(way, bytes_per_s, run, layout, step_s)
+        return check_bandwidth(way, bytes_per_s, run, layout, step_s)
 
 
 def _unmeasured(check: Check, error: DilocoError) -> Finding:
@@ -180,3 +271,63 @@ def _unmeasured(check: Check, error: DilocoError) -> Finding:
     return Finding(check, f"the probe failed: {error.message}").fail(
         Reason.UNAVAILABLE, "check the MTU of the path, and proxies that buffer or cut streams"
     )
+
+
+# Checks clock skew, round-trip time and bandwidth against the run's requirements.
+
+
+def check_clock(pings: Pings) -> Finding:
+    """Warns of a skew that the round trip cannot explain."""
+    offset_s = pings.offset_s
+    within_s = pings.uncertainty_s
+    side = "behind" if offset_s > 0 else "ahead of"
+    detail = f"{abs(offset_s):.3f} s {side} the leader, +/- {within_s:.3f} s"
+    found = Finding(Check.CLOCK, detail, {"offset_s": offset_s, "uncertainty_s": within_s})
+    if abs(offset_s) - within_s > MOST_SKEW_S:
+        return found.warn("run NTP on both: training needs no wall clock, certificates and logs do")
+    return found
+
+
+def check_round_trip(took_s: float, run: RunSettings, step_s: float | None) -> Finding:
+    """Checks the round trip against the run's timing. ``step_s`` is an inner step, if known."""
+    found = Finding(Check.ROUND_TRIP, f"{took_s * 1e3:.1f} ms", {"round_trip_s": took_s})
+    if took_s > run.heartbeat_timeout_s - run.heartbeat_interval_s:
+        return found.warn("one lost packet makes a learner look dead: raise heartbeat_timeout_s")
+    if step_s and _TRIPS_PER_ROUND * took_s > run.overlap * step_s:
+        return found.warn(
+            f"a round takes longer than {run.overlap} inner steps of {step_s:.3g} s: raise "
+            "overlap, or take longer steps"
+        )
+    return found
+
+
+def check_bandwidth(
+    way: Check, bytes_per_s: float, run: RunSettings, layout: Layout | None, step_s: float | None
+) -> Finding:
+    """Whether all fragments cross within H inner steps, and the largest within tau of them.
+
+    Args:
+        way: UPLOAD or DOWNLOAD.
+        bytes_per_s: as measured.
+        run: the run's settings.
+        layout: None where no model is known.
+        step_s: time of an inner step; None where it is not known.
+    """
+    detail = f"{bytes_per_s * 8e-6:,.1f} Mbit/s"
+    values = {"bytes_per_s": bytes_per_s}
+    if layout is None:
+        return Finding(way, detail, values)
+    setting = "codec_up" if way is Check.UPLOAD else "codec_down"
+    # `auto` can fall back to its smallest codec. Savings from zstd depend on the data.
+    name = codec_in_force(getattr(run, setting), AUTO_CODECS[-1]).removesuffix("+zstd")
+    sizes = [get_codec(name).planned_bytes(x.num_elements) for x in layout.fragments]
+    shortest_s = max(sum(sizes) / run.sync_interval, max(sizes) / run.overlap) / bytes_per_s
+    detail += f": in {name}, enough for inner steps of {shortest_s:.2g} s or longer"
+    found = Finding(way, detail, values | {"shortest_step_s": shortest_s})
+    smaller = f"choose a smaller {setting}, or raise"
+    if way is Check.UPLOAD and max(sizes) / bytes_per_s > run.push_timeout_s:
+        risk = "the largest push is dropped if a quorum of learners is over twice as fast"
+        return found.warn(f"{risk}: {smaller} num_fragments or push_timeout_s")
+    if step_s and shortest_s > step_s:
+        return found.warn(f"steps take {step_s:.2g} s: {smaller} sync_interval and overlap")
+    return found

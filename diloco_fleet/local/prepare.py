@@ -15,8 +15,8 @@ from rich.console import Console
 from rich.filesize import decimal
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.storage import presence
-from decoupled_diloco.storage.files import storage_errors, write_file
 from decoupled_diloco.text import printable
 from diloco_fleet.local.corpus_options import READING, as_prepared
 from diloco_fleet.local.settings import Resolved, begun_in

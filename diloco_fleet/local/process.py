@@ -24,7 +24,7 @@ from decoupled_diloco.errors import (
     Reason,
     UsageError,
 )
-from decoupled_diloco.storage.files import storage_errors
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.telemetry.segments import copy_to_segment
 from diloco_fleet.local.launch import launch_command
 from diloco_fleet.local.process_tree import KILL_TREE, reaper_command

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.storage import presence
-from decoupled_diloco.storage.files import storage_errors, write_file
 from diloco_fleet.local.process import ProcessSpec
 from diloco_fleet.run_files import RunFiles
 

@@ -11,7 +11,7 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import MOST_OF_LINK, FleetModel
 from diloco_fleet.planning.planner import chosen_settings, learner_settings
 from diloco_fleet.planning.ranks import STATE_COPY_BYTES, RankLoad
-from diloco_fleet.planning.relays import SiteSizing
+from diloco_fleet.planning.site_shards import SiteSizing
 from diloco_fleet.planning.sizing import Hub, Sizing, cores_for
 from synchronizer_server.capacity import costs
 from synchronizer_server.rpc.limits import OWN_STREAMS, STREAMS_PER_RANK, PeerBounds

@@ -9,14 +9,14 @@ from typing import Any, Final
 from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.recipes import CLASSIC, FAST, RECIPES
+from decoupled_diloco.rpc.extra_connections import connections_for
+from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS, MIN_STRIPED_BYTES, SEND_BUFFER_BYTES
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.availability import Availability, measure_availability
-from diloco_fleet.planning.distance import at_distance
 from diloco_fleet.planning.exact import usual_recovery_s
-from diloco_fleet.planning.limits import MOST_STEPS_OF_ONE, check_run
 from diloco_fleet.planning.model import CODEC_BITS, MOST_OF_LINK, FleetModel
 from diloco_fleet.planning.ranks import Hosts, RankLoad, size_rank
-from diloco_fleet.planning.simulate import make_timelines, simulate
+from diloco_fleet.planning.simulate import MOST_STEPS_OF_ONE, check_run, make_timelines, simulate
 from diloco_fleet.planning.site_shards import hub_traffic
 from diloco_fleet.planning.sizing import Hub, size_hub, with_scavenged
 from diloco_fleet.planning.timeline import Interval, Timeline
@@ -49,6 +49,9 @@ _H_TOLERANCE: Final = 0.2
 _SHORT_SHARE_OF_LINK: Final = 0.5  # on a fuller link, slow recoveries cost what a short H gains
 _CYCLES: Final = 8
 _DOUBLINGS: Final = 6
+
+_RELAY_ROUND_TRIPS: Final = 2
+"""The leader asks a relay for the norms of its pushes, and then for their sum."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -420,3 +423,107 @@ def _play(model: FleetModel, run: RunSettings, option: Option) -> Option:
         measured_h=merging.measured_h,
         objection=next((text for text, holds in objections.items() if holds), ""),
     )
+
+
+def at_distance(
+    model: FleetModel, run: RunSettings, *, num_senders: int, num_shards: int, is_relayed: bool
+) -> FleetModel:
+    """Returns the model with the link that a learner can fill, and the whole time of a commit.
+
+    Args:
+        model: has the link and its latency.
+        run: determines the size of a push.
+        num_senders: the ranks of a learner that connect to the hub.
+        num_shards: the processes that they send to.
+        is_relayed: whether relays send in their place, one range for each shard.
+    """
+    round_trip_s = 2 * model.latency
+    num_parts = num_shards if is_relayed else max(num_senders, num_shards)
+    part_bytes = model.fragment_bits(run.codec_up, run.num_fragments) / 8 / num_parts
+    num_connections = num_parts
+    if num_parts <= MAX_STRIPED_SIBLINGS * num_shards and part_bytes >= MIN_STRIPED_BYTES:
+        num_connections *= connections_for(round_trip_s)
+    return replace(
+        model,
+        link=min(model.link, num_connections * 8 * SEND_BUFFER_BYTES / round_trip_s),
+        commit=model.commit + is_relayed * _RELAY_ROUND_TRIPS * round_trip_s,
+    )
+
+
+def explain_choice(options: Sequence[Option], best: Option, run: RunSettings) -> list[str]:
+    """Returns a paragraph for each setting in which the planner had a choice.
+
+    Args:
+        options: all that were compared.
+        best: the recommended one.
+        run: the settings from which the survey began.
+    """
+    paragraphs = (
+        _explain_learners(options, best),
+        _explain_quorum(options, best),
+        _explain_traffic(options, best, run),
+        _explain_recovery(best.applied_to(run)),
+    )
+    return [text for sentences in paragraphs if (text := " ".join(sentences))]
+
+
+def _explain_learners(options: Sequence[Option], best: Option) -> Iterator[str]:
+    rows = best_of_each(options)
+    if len(rows) == 1:
+        return
+    yield (
+        f"M = {best.num_learners} is the fewest learners within {100 * GOODPUT_GIVEN_UP:g} points "
+        "of the best goodput, and fewer learn more per token."
+    )
+    if fewer := [x for x in rows if x.num_learners < best.num_learners]:
+        yield f"M = {fewer[-1].num_learners} {_drawback(fewer[-1])}."
+    elif best.num_learners == 1:
+        yield "If your chips are in several datacenters, give their number as --sites."
+
+
+def _explain_quorum(options: Sequence[Option], best: Option) -> Iterator[str]:
+    if len({x.quorum for x in options if x.num_learners == best.num_learners}) == 1:
+        return
+    yield f"K = {best.quorum} is the lowest quorum that works, so rounds wait the least."
+    if lower := [x for x in passed_over(options, best) if _traffic(x) == _traffic(best)]:
+        yield f"K = {lower[-1].quorum} {_drawback(lower[-1])}."
+
+
+def _explain_traffic(options: Sequence[Option], best: Option, run: RunSettings) -> Iterator[str]:
+    if len({_traffic(x) for x in options}) == 1:
+        return
+    if best.sync_interval < run.sync_interval:
+        yield (
+            f"H = P = {best.sync_interval} lowers the loss of {MANY_LEARNERS} or more learners in "
+            f"a run of at most {SHORT_RUN_STEPS:,} steps, and the links and the hub have room."
+        )
+        return
+    drawbacks: dict[str, str] = {}
+    for option in passed_over(options, best):
+        if _traffic(option) != _traffic(best):
+            drawbacks.setdefault(_traffic(option), _drawback(option))
+    if not drawbacks:
+        yield f"{_traffic(best)} fits the links, the ranks and the hub, so H need not rise."
+        return
+    yield f"{_traffic(best)} merges as often and as exactly as the fleet allows."
+    yield from (f"{name} {drawback}." for name, drawback in drawbacks.items())
+    if best.codec == SMALL_CODEC:
+        yield f"Halving the traffic with {SMALL_CODEC} costs no more loss than doubling H does."
+
+
+def _explain_recovery(run: RunSettings) -> Iterator[str]:
+    if source := learner_settings(run).get("recover"):
+        yield (
+            f"--recover {source} spares the link: at so short an H, every restart would "
+            "otherwise fetch a peer's optimizer state."
+        )
+
+
+def _traffic(option: Option) -> str:
+    return f"H = {option.sync_interval} in {option.codec}"
+
+
+def _drawback(option: Option) -> str:
+    if option.objection in ("", NOT_SIMULATED):
+        return f"has a goodput of only {option.goodput:.1%}"
+    return f"is ruled out ({option.objection})"

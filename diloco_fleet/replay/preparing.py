@@ -10,7 +10,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from diloco_fleet.replay.script import Follow, Merge, Script
 from diloco_fleet.replay.stats import platform_text
 from diloco_fleet.run_files import RunFiles
-from learner_client.model.platforms import this_platform
+from learner_client.model.devices import this_platform
 from learner_client.train.corpus import INFO_FILE
 from learner_client.train.image_corpus import write_corpus_for
 from learner_client.train.settings import TrainSettings

@@ -19,8 +19,7 @@ from learner_client.train.device import claim_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
 from learner_client.train.loop import Batch
 from learner_client.train.model import Model
-from learner_client.train.optimizer import build_optimizer, inner_step
-from learner_client.train.schedule import RunSchedule
+from learner_client.train.optimizer import RunSchedule, build_optimizer, inner_step
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.storage.curve_files import decode_curves, rows_of
-from decoupled_diloco.storage.files import storage_errors, write_file
 from decoupled_diloco.storage.records import read_file
 from decoupled_diloco.storage.store_format import CURVES_FILE, group_name
 from decoupled_diloco.values.curves import Curve, Curves, rank_name

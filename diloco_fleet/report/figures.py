@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from bisect import bisect_left
-from collections import Counter
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from typing import Any
 
 from decoupled_diloco.telemetry.blocks import RoundBlock, StepBlock
+from decoupled_diloco.telemetry.records import SiteTotals
+from decoupled_diloco.telemetry.stepping import Interval, clip, length, stepping_intervals, union
 from decoupled_diloco.telemetry.waits import Waits, WaitTime
 from decoupled_diloco.values.curves import Curve
 from decoupled_diloco.values.work import Work
 from diloco_fleet.report.data_ledger import DataLedger, add_named_sources, compute_ledger
-from diloco_fleet.report.goodput import measure_stepping
 from diloco_fleet.report.lineage import (
     LeaderChange,
     count_lost_rounds,
@@ -26,8 +27,118 @@ from diloco_fleet.report.lineage import (
 )
 from diloco_fleet.report.records import Evaluation, RunMetrics
 from diloco_fleet.report.run_warnings import RunWarning, run_warnings
-from diloco_fleet.report.sites import SiteFigures, site_figures
 from diloco_fleet.run_files import EVALUATOR, FLEET, is_synchronizer
+
+# What each site's link has carried during a run.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SiteFigures:
+    """One site over all terms.
+
+    Attributes:
+        name: its name.
+        learners: the learners that have named it.
+        sums: sums that its relays sent in place of pushes.
+        bytes_up: bytes of the accepted pushes and sums that came from there.
+        bytes_down: bytes of the updates that went there.
+    """
+
+    name: str
+    learners: tuple[str, ...]
+    sums: int
+    bytes_up: int
+    bytes_down: int
+
+
+def site_figures(metrics: RunMetrics) -> tuple[SiteFigures, ...]:
+    """Returns the sites in the order of their names."""
+    learners: defaultdict[str, set[str]] = defaultdict(set)
+    for mark in metrics.hub_marks("site"):
+        if isinstance(ids := mark.values.get("learners"), list):
+            learners[str(mark.values.get("site"))].update(map(str, ids))
+    terms: defaultdict[str, list[SiteTotals]] = defaultdict(list)
+    for last in metrics.term_totals:
+        for name, totals in last.sites.items():
+            terms[name].append(totals)
+    return tuple(
+        SiteFigures(
+            name=name,
+            learners=tuple(sorted(learners[name])),
+            sums=sum(x.num_sums for x in own),
+            bytes_up=sum(x.bytes_up for x in own),
+            bytes_down=sum(x.bytes_down for x in own),
+        )
+        for name, own in sorted(terms.items())
+    )
+
+
+# Goodput and uptime of a run, from the step records of its learners (paper section 3.3).
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stepping:
+    """How much of the time was spent on inner steps.
+
+    Attributes:
+        window_s: length of the window.
+        goodput: the learners' total time in inner steps, over planned learners times ``window_s``.
+        uptime: share of the window in which at least one learner was stepping.
+    """
+
+    window_s: float
+    goodput: float
+    uptime: float
+
+
+def measure_stepping(metrics: RunMetrics, num_learners: int) -> Stepping | None:
+    """Computes goodput and uptime of ``num_learners`` planned learners.
+
+    The window runs from the start of the fleet's first inner step to the last committed round. A
+    resumed run has one window per session, and the time between sessions does not count.
+
+    A summary keeps only a learner's longest gaps between steps. The others still lower the goodput,
+    but not the uptime.
+
+    Returns:
+        The figures; None where no learner stepped before a committed round.
+    """
+    intervals = [_intervals(metrics, learner) for learner in metrics.learners]
+    window_s = covered_s = 0.0
+    stepping_s = -sum(summary.bridged_s for summary in metrics.summaries.values())
+    for window in _windows(intervals, metrics):
+        inside = [clip(periods, window) for periods in intervals]
+        window_s += window[1] - window[0]
+        stepping_s += sum(length(periods) for periods in inside)
+        covered_s += length(union([period for periods in inside for period in periods]))
+    if window_s <= 0.0:
+        return None
+    stepping_s = max(stepping_s, 0.0)
+    return Stepping(
+        window_s=window_s,
+        goodput=stepping_s / (num_learners * window_s),
+        uptime=covered_s / window_s,
+    )
+
+
+def _intervals(metrics: RunMetrics, learner: str) -> list[Interval]:
+    summary = metrics.summary_of(learner)
+    recent = stepping_intervals(metrics.steps.get(learner, ()), summary.last_step)
+    return union([*summary.stepping, *recent])
+
+
+def _windows(intervals: Sequence[Sequence[Interval]], metrics: RunMetrics) -> list[Interval]:
+    begins = sorted(period[0] for periods in intervals for period in periods)
+    commits = sorted(entry.time for entry in metrics.round_blocks)
+    sessions = [mark.time for mark in metrics.marks_of(FLEET, "start")]
+    bounds = [float("-inf"), *sorted(sessions)[1:], float("inf")]
+    windows = []
+    for start, stop in pairwise(bounds):
+        first = next((begin for begin in begins if start <= begin < stop), None)
+        last_index = bisect_right(commits, stop) - 1
+        if first is not None and last_index >= 0 and commits[last_index] > first:
+            windows.append((first, commits[last_index]))
+    return windows
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -11,7 +11,7 @@ from itertools import accumulate, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from decoupled_diloco.storage.files import write_atomically
+from decoupled_diloco.files import write_atomically
 from decoupled_diloco.telemetry.blocks import StepBlock, condensed
 from decoupled_diloco.telemetry.stepping import GAP_FACTOR
 from decoupled_diloco.text import printable

@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from decoupled_diloco.storage.files import storage_errors
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.telemetry.blocks import RoundBlock, StepBlock
 from decoupled_diloco.telemetry.records import (
     MAX_PROBLEMS,

@@ -14,7 +14,7 @@ from rich.text import Text
 
 from decoupled_diloco.text import printable
 from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.admin.formatting import loss_text
+from diloco_fleet.admin.status import loss_text
 
 _STATE_STYLES: Final = {
     "live": "green", "expected": "yellow", "disconnected": "yellow", "gone": "red", "left": "dim",

@@ -15,8 +15,7 @@ from rich.text import Text
 from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.admin.formatting import duration, wait_text
-from diloco_fleet.admin.status import LEADING, Seen, find_leader
+from diloco_fleet.admin.status import LEADING, Seen, duration, find_leader, wait_text
 from diloco_fleet.run_files import FleetFile
 from diloco_fleet.view.curve_lines import split_curves
 from diloco_fleet.view.learner_table import LearnerTable, literal, natural, size

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from decoupled_diloco.text import printable
-from diloco_fleet.admin.formatting import duration, loss_text, wait_text
+from diloco_fleet.admin.status import duration, loss_text, wait_text
 from diloco_fleet.view.curve_lines import rank_evaluations
 from diloco_fleet.view.learner_table import HAS_LEFT
 from diloco_fleet.view.live import Scene, leadership_lines, shown_phase, tokens_text

@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import Iterable
 from pathlib import Path
 
+from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.storage import objects, presence
-from decoupled_diloco.storage.files import storage_errors, write_file
 from decoupled_diloco.values.urls import Url
 
 Location = Path | Url

@@ -37,7 +37,6 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.checkpoint import resharding
 from learner_client.checkpoint.compat import numbered_groups_in
-from learner_client.checkpoint.generators import capture_rng, check_rng, restore_rng
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import CopyNeed
 from learner_client.checkpoint.outline import Tensors, flatten
@@ -49,14 +48,17 @@ from learner_client.checkpoint.training_state import (
     COPY_MARK,
     OBJECT_MARK,
     TrainingState,
+    capture_rng,
+    check_rng,
     model_mismatch,
+    restore_rng,
     tensors_of,
 )
 from learner_client.checkpoint.transfer import Incoming, IncomingTensors, OutgoingTensors
 from learner_client.data.position import DataPosition
 from learner_client.errors import some_of
 from learner_client.model.boxes import Box, whole_box
-from learner_client.model.device_order import DeviceOrder
+from learner_client.model.devices import DeviceOrder
 from learner_client.model.group_values import GROUPS, GroupValues
 from learner_client.model.handles import Published
 from learner_client.model.inner_state import InnerState, OptimizerState, check_finite, copied

@@ -17,8 +17,8 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.files import fsync_path, storage_errors
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.files import fsync_path, storage_errors
 from decoupled_diloco.storage.snapshots import USED_SUFFIX, SnapshotName, names_among, part_name
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.urls import Url, path_or_url

@@ -25,7 +25,7 @@ from learner_client.checkpoint.outline import Tensors, flatten, json_from, json_
 from learner_client.checkpoint.schedulers import apply_rates, parts_of, plain_scheduler
 from learner_client.checkpoint.training_state import OBJECT_MARK
 from learner_client.data.position import DataPosition
-from learner_client.model.device_order import DeviceOrder
+from learner_client.model.devices import DeviceOrder
 from learner_client.model.subclasses import plain_copy
 
 _DEVICES: Final = "devices"

@@ -16,7 +16,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import trace_pb2 as pb
 from decoupled_diloco.v1.synchronizer_pb2 import RecoverHeader
 from decoupled_diloco.values.versions import Version
-from learner_client.model.platforms import this_platform
+from learner_client.model.devices import this_platform
 
 MOST_ENTRIES: Final = 4096
 """Maximum unacknowledged entries. Beyond this, the oldest are dropped."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import random
 import re
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
@@ -15,26 +16,26 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
+import numpy as np
 import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.files import storage_errors, write_atomically
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.files import storage_errors, write_atomically
 from decoupled_diloco.values.urls import Url, path_or_url
 from learner_client.checkpoint import locations
 from learner_client.checkpoint.compat import upgrade_tensors
 from learner_client.checkpoint.files import write_slices
-from learner_client.checkpoint.generators import capture_rng, check_rng, restore_rng
 from learner_client.checkpoint.outline import Tensors, json_from
 from learner_client.checkpoint.saved_state import check_saved_state
 from learner_client.core.origin import Origin
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io
-from learner_client.model.device_order import DeviceOrder
+from learner_client.model.devices import DeviceOrder
 from learner_client.model.inner_state import InnerState, copied
 from learner_client.model.parameters import plain_name
 from learner_client.model.safetensors_io import metadata_for, noted, notes_in, notes_of
@@ -57,6 +58,8 @@ _HEADER_BYTES: Final = 1024
 _LABEL: Final = re.compile(r'"(origin|global_step)":("(?:[^"\\]|\\.)*")')
 _PARTS: Final = ("model", "inner", "learner", "rng", "data", "extra")
 _SLICE_BYTES: Final = 4 << 20
+
+_MT19937_WORDS: Final = 624
 
 
 class SavedLearner(Protocol):
@@ -325,3 +328,59 @@ def model_mismatch(why: str) -> UsageError:
         Reason.LAYOUT_MISMATCH,
         f"the training state belongs to another model: {why}; start without it or use that model",
     )
+
+
+# Saves and restores the global random generators of Python, NumPy, PyTorch and its devices.
+
+
+def capture_rng(order: DeviceOrder) -> Tensors:
+    """Returns the states of this process's global random generators."""
+    _, words, gauss = random.getstate()
+    kind, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
+    assert kind == "MT19937", kind
+    state = {
+        "torch": torch.get_rng_state(),
+        "python": torch.tensor(words, device="cpu"),
+        "python_gauss": torch.tensor(
+            [] if gauss is None else [gauss], dtype=torch.float64, device="cpu"
+        ),
+        "numpy": torch.tensor([*np.asarray(keys).tolist(), position, has_gauss], device="cpu"),
+        "numpy_gauss": torch.tensor([cached], dtype=torch.float64, device="cpu"),
+    }
+    if order.is_in_use:
+        state |= {k: torch.get_device_module(x).get_rng_state(x) for k, x in _by_key(order).items()}
+    return state
+
+
+def check_rng(rng: Tensors) -> None:
+    """Raises ``CONFIG_INVALID`` unless generators of each kind accept these states."""
+    try:
+        _load_rng(rng, random.Random(), np.random.RandomState(), torch.Generator())
+    except (KeyError, ValueError, TypeError, IndexError, OverflowError, RuntimeError) as error:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"this is not a training state: the state of a random generator is invalid ({error!r})",
+        ) from None
+
+
+def restore_rng(rng: Tensors, order: DeviceOrder) -> None:
+    """Loads the result of `capture_rng`."""
+    _load_rng(rng, random, np.random, torch.default_generator)
+    for key, device in _by_key(order).items():
+        if key in rng:
+            torch.get_device_module(device).set_rng_state(rng[key], device)
+
+
+def _load_rng(rng: Tensors, python: Any, numpy: Any, pytorch: torch.Generator) -> None:  # noqa: ANN401
+    gauss = rng["python_gauss"].tolist()
+    python.setstate((3, tuple(rng["python"].tolist()), gauss[0] if gauss else None))
+    *keys, position, has_gauss = rng["numpy"].tolist()
+    if not 0 <= position <= len(keys) == _MT19937_WORDS:  # NumPy would read beyond its state.
+        raise ValueError("NumPy's state has the wrong size or position")
+    numpy.set_state(("MT19937", keys, position, has_gauss, float(rng["numpy_gauss"])))
+    pytorch.set_state(rng["torch"])
+
+
+def _by_key(order: DeviceOrder) -> dict[str, torch.device]:
+    """Returns each device under its key in a file, such as ``cuda`` and ``cuda.1``."""
+    return {f"{x.type}.{i}" if i else x.type: x for i, x in enumerate(order.devices)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
-from decoupled_diloco.values.openings import Opening
+from decoupled_diloco.values.fingerprints import Opening
 
 OPENING_STEPS: Final = 12
 _MIN_DISTINCT: Final = 4

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from decoupled_diloco.values.data_sources import LeasePlaces
+from decoupled_diloco.values.fingerprints import Opening
 from decoupled_diloco.values.frequent import frequent
-from decoupled_diloco.values.openings import Opening
 
 
 class LoaderNotes(NamedTuple):

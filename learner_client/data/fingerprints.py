@@ -1,4 +1,4 @@
-"""Hashes a few samples of a data set, so that sites notice if their copies differ.
+"""Hashes samples of a data set and a tokenizer, so that sites notice if their copies differ.
 
 Only known containers are read. A script's own class might open files or draw random numbers, and
 the script does not expect that before its loader starts.
@@ -7,12 +7,16 @@ the script does not expect that before its loader starts.
 from __future__ import annotations
 
 import bisect
+import hashlib
+import json
 from typing import Any, Final
 
 import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 from xxhash import xxh3_64_hexdigest
+
+from decoupled_diloco.values.fingerprints import DETECTED_ADDED_TOKENS, DETECTED_TOKENIZER
 
 _NUM_SAMPLES: Final = 16
 _CONTAINERS: Final = (list, tuple, range, np.ndarray, np.memmap, torch.Tensor, TensorDataset)
@@ -70,3 +74,29 @@ def _to_plain(value: object) -> object:
     if isinstance(value, str | bytes | int | float | None):
         return value
     raise TypeError(type(value))
+
+
+def tokenizer_fingerprint(tokenizer: object) -> dict[str, str]:
+    """Returns digests of the ids of the base vocabulary, and of the added tokens if there are any.
+
+    Correct learners may differ in padding, chat template and the version of the library. An object
+    that lists no vocabulary has no digests.
+
+    Args:
+        tokenizer: one of ``transformers`` or ``tokenizers``, or a wrapper or processor of one.
+    """
+    inner: Any = getattr(tokenizer, "tokenizer", tokenizer)
+    try:
+        size = getattr(inner, "vocab_size", None) or inner.get_vocab_size(with_added_tokens=False)
+        pairs = sorted((i, token) for token, i in inner.get_vocab().items())
+        parts = {
+            DETECTED_TOKENIZER: [pair for pair in pairs if pair[0] < size],
+            DETECTED_ADDED_TOKENS: [pair for pair in pairs if pair[0] >= size],
+        }
+        return {name: _digest(json.dumps(part)) for name, part in parts.items() if part}
+    except Exception:  # A script's own class must not fail the join.
+        return {}
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:16]

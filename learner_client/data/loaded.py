@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from decoupled_diloco.values.openings import Opening
+from decoupled_diloco.values.fingerprints import Opening
 from learner_client.compat.data_records import BareCount
 from learner_client.data.record import EncodedPosition, LoaderPosition, Place, Record
 from learner_client.data.sources import SourceCounts

@@ -53,8 +53,8 @@ from learner_client.core.trainer_count import (
     role_of,
 )
 from learner_client.data.cursor import loader_parts
+from learner_client.data.fingerprints import tokenizer_fingerprint
 from learner_client.data.sources import SourceMeter
-from learner_client.data.vocabulary import tokenizer_fingerprint
 from learner_client.integrations.feed import Feed
 from learner_client.integrations.schedule import (
     FleetSchedule,

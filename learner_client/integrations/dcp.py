@@ -38,7 +38,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.storage.files import fsync_path, storage_errors
+from decoupled_diloco.files import fsync_path, storage_errors
 from learner_client.checkpoint.outline import flatten, unflatten
 from learner_client.model.subclasses import decoded, is_encoded, write_values
 

@@ -29,7 +29,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from decoupled_diloco.errors import EXIT_OK, EXIT_RETRY, EXIT_TERMINATED, EXIT_TOLD_TO_LEAVE
-from learner_client.config.launcher_link import HELLO, LAUNCHER_VARIABLE, TO_ROOT
+from learner_client.config.environment import HELLO, LAUNCHER_VARIABLE, TO_ROOT
 
 logger = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from typing import Final
 
 import click
 
-from learner_client.config.launcher_link import LINKED_KEY
+from learner_client.config.environment import LINKED_KEY
 from learner_client.launcher.environment import TORCHRUN_PORT
 
 _TIMEOUT_S: Final = 5.0

@@ -14,7 +14,7 @@ from enum import Enum, auto
 from typing import Final
 
 from decoupled_diloco.errors import EXIT_RETRY, EXIT_TERMINATED, DilocoError, Reason
-from learner_client.core.failures import LOST_PEER
+from learner_client.core.retry import LOST_PEER
 
 _TAIL_LINES: Final = 25
 _TORCHRUN_SUMMARY: Final = re.compile(

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.storage.files import storage_errors
+from decoupled_diloco.files import storage_errors
 from learner_client.config.settings import LearnerSettings
 
 _FILES: Final = {"tls_cert": "tls.crt", "tls_key": "tls.key", "tls_ca": "ca.crt"}

@@ -8,15 +8,101 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 
 from decoupled_diloco import threads
-from learner_client.model.events import StreamEvent
+from decoupled_diloco.v1.trace_pb2 import Platform
 from learner_client.private_names import private_name
+
+_POLL_S: Final = 0.002
+
+# Numbers a process's accelerators by their role, so that saved state finds its device again.
+#
+# A device's own index may change at a restart, as when a rank gets another GPU.
+
+
+class DeviceOrder:
+    """The devices of some parameters, then the current accelerator, then all others.
+
+    Creating it initializes no device.
+
+    Attributes:
+        devices: the accelerators in that order.
+        is_in_use: whether the process has used any of them.
+    """
+
+    def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
+        self.devices: list[torch.device] = []
+        self.is_in_use = False
+        if (kind := accelerator_type()) is None:
+            return
+        module = torch.get_device_module(kind)
+        indices = [x.device.index for x in parameters if x.device.type == kind]
+        self.is_in_use = bool(indices) or getattr(module, "is_initialized", bool)()
+        if self.is_in_use and hasattr(module, "current_device"):
+            indices.append(module.current_device())
+        indices += range(module.device_count())
+        self.devices = [torch.device(kind, x) for x in dict.fromkeys(indices)]
+
+    def number_of(self, device: torch.device) -> int | None:
+        """Returns the number to save for a device; None for the host."""
+        return self.devices.index(device) if device in self.devices else None
+
+    def device_of(self, number: int | None) -> torch.device:
+        """Undoes `number_of`. State of a device that this process lacks follows the parameters."""
+        if number is None or not self.is_in_use:
+            return torch.device("cpu")
+        return self.devices[number if number < len(self.devices) else 0]
+
+
+# Events that any thread can use or drop without touching another device.
+#
+# CUDA creates a context of about 500 MiB on a thread's current GPU when that thread records,
+# queries, awaits or frees a ``torch.Event``. A script need not have selected its model's GPU, and
+# the garbage collector runs on its threads too.
+
+
+class StreamEvent:
+    """The end of the work that a stream has been given so far."""
+
+    def __init__(self, stream: torch.Stream) -> None:
+        module = torch.get_device_module(stream.device)
+        self._selected = functools.partial(module.device, stream.device_index)
+        with self._selected():
+            self._event = stream.record_event()
+
+    def has_passed(self) -> bool:
+        """Whether the device has done that work."""
+        with self._selected():
+            return self._event.query()
+
+    def wait(self) -> None:
+        """Returns as soon as the event has passed."""
+        with self._selected():
+            if not self._event.query():
+                self._event.synchronize()
+
+    def sleep(self) -> None:
+        """Waits on a background thread, where `wait` would keep a core busy."""
+        while not self.has_passed():
+            time.sleep(_POLL_S)
+
+    def precede(self, stream: torch.Stream) -> None:
+        """Makes a stream's further work wait for the event. The host does not wait."""
+        with self._selected():
+            stream.wait_event(self._event)
+
+    def __del__(self) -> None:
+        try:
+            with self._selected():
+                del self._event
+        except Exception:
+            pass  # The device has failed, or this process is a fork or is exiting.
 
 
 def accelerator_type() -> str | None:
@@ -180,3 +266,12 @@ def _alike(tensors: Sequence[Tensor]) -> dict[tuple[torch.device, torch.dtype], 
     for index, tensor in enumerate(tensors):
         indices.setdefault((tensor.device, tensor.dtype), []).append(index)
     return indices
+
+
+def this_platform() -> Platform:
+    """Version of PyTorch, its vector instructions and its threads, now."""
+    return Platform(
+        torch_version=str(torch.__version__),
+        cpu_capability=torch.backends.cpu.get_cpu_capability(),
+        threads=torch.get_num_threads(),
+    )

@@ -20,12 +20,15 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
-from learner_client.model.dispatch import intercepting
 from learner_client.model.tensors import leaves_of
+from learner_client.private_names import private_name
 
 Recipe: TypeAlias = str | dict[str, Any]
 
 _aten = torch.ops.aten
+
+Handler = Callable[[Any, tuple[Any, ...], dict[str, Any]], object]
+"""Called with an operation and its positional and keyword arguments. Returns its result."""
 
 
 def sources_of(recipe: Recipe) -> list[str]:
@@ -168,3 +171,27 @@ class RecipeRecorder:
 
 def _is_meta(value: object) -> bool:
     return isinstance(value, Tensor) and value.is_meta and value.layout is torch.strided
+
+
+def intercepting(
+    handler: Handler, *, without: str
+) -> contextlib.AbstractContextManager[object] | None:
+    """Returns a context in which a handler runs all operations of this thread.
+
+    If PyTorch lacks the means, it warns of the consequence ``without`` and returns None.
+    """
+    base = private_name("torch.utils._python_dispatch:TorchDispatchMode", without=without)
+    if base is None:
+        return None
+
+    class Mode(base):  # type: ignore[misc, valid-type]
+        def __torch_dispatch__(
+            self,
+            func: object,
+            types: object,
+            args: tuple[Any, ...] = (),
+            kwargs: dict[str, Any] | None = None,
+        ) -> object:
+            return handler(func, args, kwargs or {})
+
+    return Mode()

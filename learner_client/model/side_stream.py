@@ -34,8 +34,7 @@ from decoupled_diloco.layout.in_flight import (
     PINNED_BUFFER_ELEMENTS,
 )
 from learner_client.model.copying import carried_over, cut_portions, pack, unpack
-from learner_client.model.devices import pinned_vector, using
-from learner_client.model.events import StreamEvent
+from learner_client.model.devices import StreamEvent, pinned_vector, using
 
 
 class HostCopy(NamedTuple):

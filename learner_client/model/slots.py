@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.model.device_order import DeviceOrder
+from learner_client.model.devices import DeviceOrder
 from learner_client.model.optimizers import Slots
 from learner_client.model.tensors import local_tensor
 from learner_client.model.views import View

@@ -16,8 +16,8 @@ import numpy as np
 import torch
 
 from decoupled_diloco import memory
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.kernels import Floats, bytes_of
-from decoupled_diloco.storage.files import storage_errors
 
 _LOG = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 import safetensors
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.files import fsync_path, storage_errors
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.files import fsync_path, storage_errors
 from decoupled_diloco.values.urls import Url
 from learner_client.errors import some_of
 from learner_client.model.pretrained_files import TOKENIZER_FILES

@@ -9,7 +9,7 @@ import torch
 
 from decoupled_diloco.layout import Layout, Piece, TensorSpec
 from decoupled_diloco.storage.buffer_sets import BufferSet
-from learner_client.model.buffer_payloads import decode_buffers
+from learner_client.model.module_buffers import decode_buffers
 from learner_client.model.vector_file import Vector, values_of
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.storage.snapshots import MANIFEST, download_cut, names_among
 from decoupled_diloco.values.urls import Url, is_url
 from learner_client.config.environment import read_environment

@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.storage import records
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.discard_marks import read_marks
-from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.storage.records import RecordFile, StoredRound
 from decoupled_diloco.storage.run_identity import description_file, uid_at
 from decoupled_diloco.storage.snapshots import MANIFEST, names_among, pending_restore

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from decoupled_diloco.errors import DilocoError
-from decoupled_diloco.storage.files import storage_errors, write_file
+from decoupled_diloco.files import storage_errors, write_file
 
 _LOG: Final = logging.getLogger("learner_client")
 

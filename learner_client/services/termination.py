@@ -19,8 +19,7 @@ from decoupled_diloco.errors import EXIT_TERMINATED
 from decoupled_diloco.threads import Thread
 from decoupled_diloco.values.endings import SCRIPT_ENDED
 from learner_client.private_names import Warn, log_warning
-from learner_client.services.loader_workers import SignalCount
-from learner_client.services.spawned_workers import Prepare, watch_starts
+from learner_client.services.loader_workers import Prepare, SignalCount, watch_starts
 
 _LOG = logging.getLogger(__name__)
 

@@ -15,12 +15,14 @@ steps, `catch_up` writes updates as they arrive, and counts and copies nothing.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
 from torch import Tensor
 
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Fragment, Layout
 from decoupled_diloco.settings import RunSettings
 from learner_client.checkpoint.saved_state import ResumePoint, SnapshotCut
@@ -28,14 +30,63 @@ from learner_client.checkpoint.snapshots import SnapshotExchange
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases.values import LeaseProgress, SavedLeases
+from learner_client.model.buffer_pool import BufferGuard
 from learner_client.model.captures import Capture
-from learner_client.model.forked_workers import BufferGuard
 from learner_client.model.handles import Published
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Update
 
 _POLL_S: Final = 0.02
 """An update ends a wait at once. Other changes of state are noticed at this interval."""
+
+_LOG = logging.getLogger(__name__)
+
+MAX_RESTORES: Final = 5
+"""Restores in a row, without a full sync of accepted pushes in between, before giving up."""
+
+
+class DivergenceGuard:
+    """Asks for a reset to the published copy when a push is refused as ``NON_FINITE``.
+
+    The synchronizer checks every push anyway, so healthy steps pay for no check of their own.
+    """
+
+    def __init__(self, learner_id: str, exchange: Exchange) -> None:
+        self._learner_id = learner_id
+        self._exchange = exchange
+        self._restored_at_step = -1
+        self._accepted_at_restore = 0
+        self._num_restores = 0
+
+    def needs_restore(self) -> bool:
+        """Whether to reset the model to the published copy at this step boundary.
+
+        Raises:
+            DilocoError: ``NON_FINITE`` if restoring has not helped.
+        """
+        exchange = self._exchange
+        # Pushes that were copied before the last restore may still be refused after it.
+        if exchange.non_finite_step <= self._restored_at_step:
+            return False
+        assert exchange.layout is not None, "joined"
+        accepted = exchange.counts.pushes["ACCEPTED"]
+        if accepted - self._accepted_at_restore >= exchange.layout.num_fragments:
+            self._num_restores = 0
+        if self._num_restores == MAX_RESTORES:
+            raise DilocoError(
+                Reason.NON_FINITE,
+                f"the parameters of {self._learner_id} became NaN or infinite again after each of "
+                f"{MAX_RESTORES} restores from the published copy; check its data, hardware and "
+                "learning rate, and give the Learner the optimizer so that its state is reset too",
+            )
+        self._num_restores += 1
+        self._restored_at_step = exchange.core.local_step
+        self._accepted_at_restore = accepted
+        _LOG.warning(
+            "%s: the parameters are NaN or infinite; restoring the published copy",
+            self._learner_id,
+        )
+        return True
 
 
 class ModelAccess(Protocol):

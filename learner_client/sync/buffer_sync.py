@@ -35,9 +35,13 @@ from decoupled_diloco.v1 import buffers_pb2
 from learner_client.core.connection import State
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
 from learner_client.errors import some_of
-from learner_client.model.buffer_payloads import decode_buffers, encode_buffers, float_arrays
-from learner_client.model.drift import DriftCheck
-from learner_client.model.module_buffers import ModuleBuffers
+from learner_client.model.module_buffers import (
+    DriftCheck,
+    ModuleBuffers,
+    decode_buffers,
+    encode_buffers,
+    float_arrays,
+)
 from learner_client.state.exchange import Exchange
 from learner_client.sync.link import LearnerLink
 from learner_client.transport.buffers import download_buffers, upload_buffers

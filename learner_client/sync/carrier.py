@@ -30,9 +30,8 @@ from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version, copy_digest
-from learner_client.model.buffer_pool import host_vector
+from learner_client.model.buffer_pool import host_vector, keep_buffers_in_workers
 from learner_client.model.captures import Capture, HostCapture
-from learner_client.model.forked_workers import keep_buffers_in_workers
 from learner_client.model.handles import Published, Residual
 from learner_client.model.parameters import (
     CapturesAhead,

@@ -26,8 +26,8 @@ from learner_client.core.learner_core import LearnerCore
 from learner_client.core.progress import ProgressMeter, Watchdog
 from learner_client.state.grants import Grant
 from learner_client.sync import striped_recovery
+from learner_client.sync.lane import OutgoingInLane
 from learner_client.sync.link import LearnerLink
-from learner_client.sync.single_lane import OutgoingInLane
 from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger("learner_client")

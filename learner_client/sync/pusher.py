@@ -37,7 +37,7 @@ from learner_client.sync.push_messages import (
     seed_header,
 )
 from learner_client.sync.uplink import Uplink, Upload
-from learner_client.transport.loading import number_in
+from learner_client.transport.leaders import number_in
 
 _LOG = logging.getLogger("learner_client")
 

@@ -32,8 +32,8 @@ from learner_client.core.sources import CHECKPOINTS, Choice, Download, Offer, St
 from learner_client.model.safetensors_io import NotedTensors
 from learner_client.state.grants import Grant
 from learner_client.sync import striped_recovery
+from learner_client.sync.lane import IncomingInLane, without_lanes
 from learner_client.sync.link import LearnerLink
-from learner_client.sync.single_lane import IncomingInLane, without_lanes
 from learner_client.sync.watcher import Watcher
 
 _LOG = logging.getLogger("learner_client")

@@ -12,11 +12,14 @@ is done once training may start.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Mapping
+import threading
+from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
+from contextlib import aclosing
 from functools import partial
-from typing import Final
+from typing import Any, Final, Generic, TypeVar
 
 from decoupled_diloco.codecs import MAX_CHUNK_BYTES
 from decoupled_diloco.compat.wire import with_flags
@@ -30,11 +33,10 @@ from decoupled_diloco.values.versions import Version
 from learner_client.core.retry import Backoff
 from learner_client.model.handles import Published
 from learner_client.state.grants import Grant, Update
-from learner_client.sync.candidates import Candidates
 from learner_client.sync.carrier import Fetched
 from learner_client.sync.link import LearnerLink
-from learner_client.sync.prefetch import Prefetcher, is_announcement, skip_outdated
 from learner_client.sync.updates import FRAGMENT_BROKEN, StagedUpdate, UpdateStager
+from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger("learner_client")
 
@@ -53,6 +55,175 @@ _STREAM_BROKEN: Final = frozenset(
 """Errors for invalid stream contents, after which the watch restarts from the held versions."""
 
 Held = dict[int, tuple[Version, Published]]
+
+T = TypeVar("T")
+Responses = AsyncGenerator[pb.WatchResponse, None]
+
+_END: Final = object()
+
+# Fetches the next update from the shards while the current one arrives and is applied.
+#
+# The leader's watch stream only announces an update, and the synchronizer's shards have its bytes.
+# Without a fetch in flight, the shards' links would idle for a round trip and for the arithmetic of
+# every update.
+
+
+def is_announcement(header: pb.UpdateHeader) -> bool:
+    """Whether no chunks follow a header, because the watcher fetches the update."""
+    # ``max_parts`` invites the ranks of an island to fetch, even from a leader without shards.
+    return bool(header.shard_addresses or header.max_parts)
+
+
+async def skip_outdated(responses: Responses) -> Responses:
+    """Yields a stream's messages, and skips an announcement if a newer one of its fragment waits.
+
+    Announcements are so small that flow control never holds them back. A learner that is slower
+    than the rounds would otherwise fall ever further behind, and ask for versions that are gone.
+    The stream's error is raised after the last message.
+    """
+    # Announcements are keyed by fragment, so a newer one replaces an older one in the queue. Any
+    # other message has the key None and waits for an empty queue, which keeps flow control working.
+    waiting: dict[object, pb.WatchResponse] = {}
+    changed = asyncio.Condition()
+
+    async def read() -> None:
+        async with aclosing(responses):
+            async for response in responses:
+                async with changed:
+                    key: object = response.header.fragment
+                    if not is_announcement(response.header):
+                        key = None
+                        await changed.wait_for(lambda: not waiting)
+                    waiting[key] = response
+                    changed.notify_all()
+
+    async def read_to_end() -> None:
+        try:
+            await read()
+        finally:
+            async with changed:
+                waiting[_END] = pb.WatchResponse()
+                changed.notify_all()
+
+    reading = asyncio.create_task(read_to_end())
+    try:
+        while True:
+            async with changed:
+                await changed.wait_for(lambda: waiting)
+                key = next(iter(waiting))
+                response = waiting.pop(key)
+                changed.notify_all()
+            if key is _END:
+                break
+            yield response
+        await reading
+    finally:
+        await cancel(reading)
+
+
+class Prefetcher(Generic[T]):
+    """Reads one watch stream a message ahead of its consumer.
+
+    Args:
+        fetch: fetches the ranges of the update that a header announces.
+    """
+
+    def __init__(self, fetch: Callable[[pb.UpdateHeader], Coroutine[Any, Any, T]]) -> None:
+        self._fetch = fetch
+        self._started: dict[int, asyncio.Task[T]] = {}  # by fragment
+
+    async def result(self, header: pb.UpdateHeader) -> T:
+        """Returns the ranges for the header that was yielded last. Raises what ``fetch`` raises."""
+        if header.fragment in self._started:
+            return await self._started.pop(header.fragment)
+        return await self._fetch(header)
+
+    async def read_ahead(self, responses: Responses) -> Responses:
+        """Yields the same messages, and raises the stream's error after the last of them."""
+        queue: asyncio.Queue[pb.WatchResponse | None] = asyncio.Queue()
+        reading = asyncio.create_task(self._read(responses, queue))
+        reading.add_done_callback(lambda _: queue.put_nowait(None))  # None marks the end.
+        try:
+            while (response := await queue.get()) is not None:
+                yield response
+                queue.task_done()
+            await reading
+        finally:
+            await cancel(reading, *self._started.values())
+
+    async def _read(
+        self, responses: Responses, queue: asyncio.Queue[pb.WatchResponse | None]
+    ) -> None:
+        """Queues each message once the consumer has finished the last, and starts fetches early."""
+        previous_fragment: int | None = None
+        async with aclosing(responses):
+            async for response in responses:
+                header = response.header
+                fragment = header.fragment if is_announcement(header) else None
+                # A fetch names the version that the learner holds, so it starts early only if the
+                # consumer is working on an announcement of another fragment. Any other message
+                # (None) may change this fragment's version.
+                if fragment is not None and previous_fragment not in (None, fragment):
+                    self._started[fragment] = asyncio.create_task(self._fetch(header))
+                await queue.join()
+                queue.put_nowait(response)
+                previous_fragment = fragment
+
+
+# Finds weights that a joining learner has already, so that it need not download them.
+#
+# A *candidate* is a fragment's published copy in the restored checkpoint, or else its weights in
+# the model. When the learner asks for updates, it sends each candidate's digest as a
+# ``Version.guess``. If the leader knows that digest, it sends only the later updates, and otherwise
+# the whole fragment. A wrong candidate therefore costs only the time to read it.
+
+
+class Candidates:
+    """Reads each candidate once, and keeps it until the fragment's first update.
+
+    Args:
+        link: the learner's connection and shared state.
+        saved_copy: returns a fragment's published copy from the checkpoint, if any. It blocks.
+
+    Attributes:
+        by_fragment: each candidate's version, which has only a digest, and its values.
+    """
+
+    def __init__(
+        self, link: LearnerLink, saved_copy: Callable[[Fragment], Published | None]
+    ) -> None:
+        self._link = link
+        self._saved_copy = saved_copy
+        # A read goes on in its thread after a lost connection, and the next connection asks again.
+        self._reading = threading.Lock()
+        self.by_fragment: dict[int, tuple[Version, Published]] = {}
+
+    async def read(self, fragment: Fragment) -> Published:
+        """Returns the values of a fragment's candidate. The model must not be training."""
+        return await self._link.runtime.offload(partial(self._read_once, fragment))
+
+    def find_matching(self, fragment: int, version: Version) -> Published | None:
+        """Returns the values of a fragment's candidate, if they have the digest of ``version``."""
+        candidate, values = self.by_fragment.get(fragment, (None, None))
+        return values if candidate == Version.guess(version.digest) else None
+
+    def drop(self, fragment: int) -> None:
+        """Frees a fragment's candidate, if there is one."""
+        self.by_fragment.pop(fragment, None)
+
+    def _read_once(self, fragment: Fragment) -> Published:
+        carrier = self._link.carrier
+        connection = self._link.exchange.connection
+        with self._reading:
+            if fragment.index not in self.by_fragment:
+                if (values := self._saved_copy(fragment)) is None:
+                    values = connection.errands.call(partial(carrier.read, fragment))
+                digest = carrier.digest(fragment, values)
+                self.by_fragment[fragment.index] = Version.guess(digest), values
+                # Keeps the join from timing out.
+                connection.join_progress.reach("candidate", fragment.index)
+            _, candidate_values = self.by_fragment[fragment.index]
+            return candidate_values
 
 
 class Watcher:

@@ -38,7 +38,6 @@ from learner_client.state.grants import Grant
 from learner_client.sync import join_wait
 from learner_client.sync.admission import Admission, fetch_facts
 from learner_client.sync.buffer_sync import BufferSync
-from learner_client.sync.candidates import Candidates
 from learner_client.sync.carrier import AnyCarrier, caller_of
 from learner_client.sync.lease_client import Leaser
 from learner_client.sync.lease_messages import add_failures
@@ -47,7 +46,7 @@ from learner_client.sync.loader_notes import NoteSender
 from learner_client.sync.pusher import Pusher
 from learner_client.sync.routes import Routes
 from learner_client.sync.state_manager import StateManager
-from learner_client.sync.watcher import Watcher
+from learner_client.sync.watcher import Candidates, Watcher
 from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.runtime import Runtime
 from learner_client.transport.tasks import cancel, together

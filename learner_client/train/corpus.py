@@ -26,7 +26,7 @@ import numpy.typing as npt
 
 from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.storage.files import fsync_path, storage_errors
+from decoupled_diloco.files import fsync_path, storage_errors
 from learner_client.train.images import ImageShape
 from learner_client.train.python_docs import python_docs
 from learner_client.train.sources.reading import Reading, TokenReader

@@ -22,8 +22,7 @@ from learner_client.step.readings import LateNumber
 from learner_client.train.data import LeasedBatches
 from learner_client.train.device import claim_device, upload
 from learner_client.train.model import Model
-from learner_client.train.optimizer import build_optimizer, inner_step
-from learner_client.train.schedule import RunSchedule
+from learner_client.train.optimizer import RunSchedule, build_optimizer, inner_step
 from learner_client.train.setup import Setup, load_setup
 from learner_client.train.stopping import StopRequest
 

@@ -20,10 +20,10 @@ from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2, types_pb2
 from learner_client.config.addresses import read_addresses, usable_addresses
 from learner_client.core.leadership import Answer, Leadership, Move, Stall
+from learner_client.core.progress import Reminder
 from learner_client.core.retry import REJOIN, is_fatal
 from learner_client.transport.base import Transport
 from learner_client.transport.grpc import GrpcTransport
-from learner_client.transport.loading import LoadWatcher, number_in
 from learner_client.transport.runtime import Runtime
 from learner_client.transport.switching import SwitchingTransport
 from learner_client.transport.tasks import cancel
@@ -40,6 +40,52 @@ _CREDENTIAL_ERRORS: Final = frozenset(
     {Reason.TLS_FAILED, Reason.UNAUTHENTICATED, Reason.CERTIFICATE_EXPIRED}
 )
 """Errors about this process's credentials. They are reported in preference to "no leader"."""
+
+_MAX_DIGITS: Final = 18
+
+# Follows synchronizers that are loading their stores, so that a join waits for them.
+
+
+def number_in(error: DilocoError, key: str) -> int | None:
+    """Returns a detail of a peer's error, or None unless it is a whole number."""
+    text = error.details.get(key, "")
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= _MAX_DIGITS else None
+
+
+class LoadWatcher:
+    """Reads the count of loaded fragments in the errors of synchronizers that cannot serve yet.
+
+    Only a new highest count is an advance, so a process that keeps crashing while it loads cannot
+    keep a learner waiting. An error without a count is ignored.
+
+    Args:
+        name: the caller's name, for log lines.
+        clock: returns monotonic seconds. It may need a running event loop.
+
+    Attributes:
+        on_advance: called when a load has advanced.
+    """
+
+    def __init__(self, name: str, clock: Callable[[], float]) -> None:
+        self._name = name
+        self._clock = clock
+        self._reminder: Reminder | None = None
+        self._highest: dict[tuple[str, Reason], int] = {}
+        self.on_advance: Callable[[], None] = lambda: None
+
+    def observe(self, address: str, error: DilocoError) -> None:
+        """Reads the count in any error of the synchronizer at an address."""
+        key = address, error.reason  # A leader counts only the ranges of its shards.
+        before = self._highest.get(key, 0)
+        count = number_in(error, "num_loaded") or 0
+        if count <= before:
+            return
+        self._highest[key] = count
+        self.on_advance()
+        self._reminder = self._reminder or Reminder(self._clock)
+        # The first count may come from a standby whose load ended long ago.
+        if before and self._reminder.is_due():
+            _LOG.info("%s: the synchronizer at %s is still loading the model", self._name, address)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -21,8 +21,8 @@ from decoupled_diloco.values.urls import Url
 from synchronizer_server.capacity import costs
 from synchronizer_server.merge.flattening import warn_of_narrow_tiles, warn_of_one_thread
 from synchronizer_server.settings import ServerSettings
+from synchronizer_server.shards.description import check_norms_fit
 from synchronizer_server.shards.links import ShardView
-from synchronizer_server.shards.norms import check_norms_fit
 
 logger = logging.getLogger(__name__)
 

@@ -27,11 +27,9 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
 from decoupled_diloco.values.versions import DIGEST_BYTES, Version
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
-from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
+from synchronizer_server.merge.accumulate import Accumulator, Granularity, MergeMethod, units_of
 from synchronizer_server.merge.samples import coded_sample_of, sample_of
 from synchronizer_server.merge.sums import Summands, sum_of
-from synchronizer_server.merge.units import Granularity, units_of
-from synchronizer_server.merge.validate import check_norm
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +43,9 @@ _DIVERGED: Final = (
     "round %d changes nothing: the outer step would publish NaN or infinity; the run has diverged: "
     "lower the outer learning rate and resume from the last good round"
 )
+
+MAX_NORM: Final = 1e24
+"""Norm above which nothing is accepted, bound or not: fp32 sums of such vectors may overflow."""
 
 
 class ValidatedGradient(NamedTuple):
@@ -467,3 +468,31 @@ class Merger:
             why = f"{self._share} holds no range of fragment {fragment}"
             raise DilocoError(Reason.UNKNOWN_FRAGMENT, why)
         return part.start, part.stop
+
+
+def check_norm(norm: float, norm_bound: float | None) -> float:
+    """Returns the L2 norm of an outer gradient, if that may be merged.
+
+    Args:
+        norm: the norm, which is finite if all elements are.
+        norm_bound: largest norm that is accepted; None leaves only `MAX_NORM`.
+
+    Raises:
+        DilocoError: ``NON_FINITE`` for NaN or infinity, ``NORM_BOUND`` for a norm above the bound.
+    """
+    if not math.isfinite(norm):
+        raise DilocoError(
+            Reason.NON_FINITE,
+            "outer gradient holds NaN or infinity and is not merged; the learner's parameters have "
+            "diverged: look at its loss and inner learning rate",
+        )
+    bound = MAX_NORM if norm_bound is None else min(norm_bound, MAX_NORM)
+    if norm > bound:
+        raise DilocoError(
+            Reason.NORM_BOUND,
+            f"norm {norm:.6g} of the outer gradient is above the bound {bound:.6g} and is not "
+            "merged; look at the learner's loss, or raise the bound if such norms are usual",
+            norm=norm,
+            bound=bound,
+        )
+    return norm

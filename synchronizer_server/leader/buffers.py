@@ -18,8 +18,7 @@ from collections.abc import Callable, Coroutine
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.storage.buffer_means import BufferMean
-from decoupled_diloco.storage.buffer_sets import BufferSet, newly_non_finite
+from decoupled_diloco.storage.buffer_sets import BufferMean, BufferSet, newly_non_finite
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.leader.dependencies import Dependencies

@@ -27,7 +27,7 @@ from decoupled_diloco.layout import Layout
 from decoupled_diloco.telemetry.waits import PAUSED
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.values.versions import Incarnation
+from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.pushes import SUM_LOST
@@ -44,7 +44,6 @@ from synchronizer_server.leader.health.monitor import HealthMonitor
 from synchronizer_server.leader.local_fragments import LocalFragments
 from synchronizer_server.leader.positions import DataPositions
 from synchronizer_server.leader.recovery import Recoveries
-from synchronizer_server.leader.roll_backs import RollBacks
 from synchronizer_server.leader.round_work import RoundWork
 from synchronizer_server.leader.sharded_fragments import ShardedFragments
 from synchronizer_server.leader.sites.monitor import SiteMonitor
@@ -62,6 +61,42 @@ logger = logging.getLogger(__name__)
 
 _CLOSE_TRIES: Final = 5
 _CLOSE_TRY_S: Final = 1.0
+
+
+class RollBacks:
+    """Pending rollbacks by fragment. Requests for the same fragment share one result."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[int, asyncio.Future[Version]] = {}
+
+    def wait(self, fragment: int) -> asyncio.Future[Version]:
+        """Returns a future for the version that the rollback publishes."""
+        if fragment not in self._waiting:
+            self._waiting[fragment] = asyncio.get_running_loop().create_future()
+        return self._waiting[fragment]
+
+    def published(self, fragment: int, version: Version) -> None:
+        """Completes the requests for a fragment that was rolled back."""
+        waiting = self._waiting.pop(fragment, None)
+        if waiting is not None:
+            waiting.set_result(version)
+
+    def failed(self, fragment: int, error: DilocoError) -> None:
+        """Fails the requests for a fragment that cannot be rolled back."""
+        waiting = self._waiting.pop(fragment, None)
+        if waiting is not None:
+            waiting.set_exception(error)
+            waiting.exception()  # marks it as retrieved; all callers may have disconnected
+
+    def ended(self) -> None:
+        """Fails all requests, because no further round will open."""
+        for fragment in list(self._waiting):
+            self.failed(
+                fragment,
+                DilocoError(
+                    Reason.DRAINING, f"merging ended before fragment {fragment} was rolled back"
+                ),
+            )
 
 
 class Engine:

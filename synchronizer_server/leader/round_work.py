@@ -25,7 +25,7 @@ from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments
-from synchronizer_server.leader.frozen_pieces import FrozenPieces
+from synchronizer_server.leader.frozen import FrozenPieces
 from synchronizer_server.leader.laggards import warn_of_laggards
 from synchronizer_server.leader.positions import DataPositions
 from synchronizer_server.leader.sites.routing import Sites

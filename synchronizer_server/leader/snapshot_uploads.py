@@ -9,7 +9,7 @@ from pathlib import Path
 
 from decoupled_diloco.storage.snapshots import SnapshotName
 from synchronizer_server.runner import Runner
-from synchronizer_server.store.manifest import Manifest
+from synchronizer_server.store.base import Manifest
 from synchronizer_server.store.remote_snapshots import RemoteSnapshots
 
 

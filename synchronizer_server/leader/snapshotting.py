@@ -32,7 +32,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
-from synchronizer_server.store.manifest import Manifest
+from synchronizer_server.store.base import Manifest
 from synchronizer_server.store.positions import Positions
 
 logger = logging.getLogger(__name__)

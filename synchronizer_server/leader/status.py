@@ -18,8 +18,7 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.health.verdict import health_to, judge_engine
 from synchronizer_server.leader.laggards import name_shards
 from synchronizer_server.leader.sites.monitor import learners_by_site
-from synchronizer_server.leader.sites.relay_links import RelayLink
-from synchronizer_server.leader.sites.routing import Site
+from synchronizer_server.leader.sites.routing import RelayLink, Site
 from synchronizer_server.leader.source_totals import count_by_source
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.shards.status import shard_statuses

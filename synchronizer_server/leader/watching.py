@@ -15,7 +15,7 @@ from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_sender
 from synchronizer_server.leader.yielding import Yielder
-from synchronizer_server.replication.progress import SLOWEST_DISK_BYTES_PER_S
+from synchronizer_server.replication.messages import SLOWEST_DISK_BYTES_PER_S
 from synchronizer_server.rpc.access import Download
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER, MAX_STRIPES

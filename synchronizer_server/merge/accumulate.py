@@ -9,12 +9,14 @@ average of nearly orthogonal vectors would shrink it. For each unit (a tensor, a
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from enum import StrEnum
 from typing import Final
 
 import numpy as np
 
 from decoupled_diloco.kernels import Doubles, Sum, Term, Units, Vector
+from decoupled_diloco.layout import Piece
 from decoupled_diloco.outer.measuring import Measuring, locally
 
 MIN_DIRECTION: Final = 1e-6
@@ -25,6 +27,31 @@ MIN_NORM: Final = 1e-30
 
 _MAX_RELATIVE_WEIGHT: Final = 2.0**20
 _MAX_HELD_BYTES_PER_ELEMENT: Final = 8
+
+# The units of RDA in a fragment.
+
+
+class Granularity(StrEnum):
+    """What RDA treats as one vector, with a norm and a direction of its own.
+
+    TENSOR is the piece where a tensor is cut; ROW is a row along the first dimension of a piece
+    with two dimensions or more (a piece with fewer is one row).
+    """
+
+    TENSOR = "tensor"
+    FRAGMENT = "fragment"
+    ROW = "row"
+
+
+def units_of(pieces: Sequence[Piece], granularity: Granularity) -> Units:
+    """Returns the units of a fragment with these pieces."""
+    sizes = np.array([piece.num_elements for piece in pieces])
+    if granularity is Granularity.FRAGMENT:
+        return Units([sizes.sum()])
+    if granularity is Granularity.TENSOR:
+        return Units(sizes)
+    rows = np.array([piece.rows for piece in pieces])
+    return Units(np.repeat(sizes // rows, rows))
 
 
 class MergeMethod(StrEnum):

@@ -31,8 +31,7 @@ from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.fragments.commits import Committer, Persisted, RecordMaker
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.updates import UpdateHistory, without_values
-from synchronizer_server.leader.clock import AwakeClock
-from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.dependencies import AwakeClock, Dependencies
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.first_layout import RoomCheck
 from synchronizer_server.leader.joining import CapacityCheck, JoinHandler

@@ -38,7 +38,7 @@ from synchronizer_server.node.restore import (
     complete_snapshots,
     restore_stores,
 )
-from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.base import Manifest, RunDescription
 from synchronizer_server.store.envelope import (
     decode_record,
     decode_run,
@@ -47,7 +47,6 @@ from synchronizer_server.store.envelope import (
     encode_run,
 )
 from synchronizer_server.store.files import make_directory, storage_errors, sync_path, write_blocks
-from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import SNAPSHOTS, StorePaths, listing
 from synchronizer_server.store.run_layout import recipe_values
 

@@ -41,12 +41,12 @@ from synchronizer_server.core.restored_data import (
     skip_samples,
     skip_trained,
 )
+from synchronizer_server.store.base import Manifest
 from synchronizer_server.store.curves import restore_curves
 from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_record
 from synchronizer_server.store.files import read_if_exists
-from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import SNAPSHOTS, StorePaths
 from synchronizer_server.store.positions import Positions, ShardPosition
 from synchronizer_server.store.remote_snapshots import RemoteSnapshots

@@ -36,8 +36,7 @@ from synchronizer_server.node.assembly import Loaded, Resources
 from synchronizer_server.node.election_setup import Election
 from synchronizer_server.node.handover import Offers
 from synchronizer_server.replication.follower import Follower
-from synchronizer_server.replication.fragments import StandbyFragments
-from synchronizer_server.replication.sharded_fragments import ShardedStandbyFragments
+from synchronizer_server.replication.fragments import ShardedStandbyFragments, StandbyFragments
 from synchronizer_server.shards.status import shard_statuses
 
 logger = logging.getLogger(__name__)

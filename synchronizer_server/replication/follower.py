@@ -75,14 +75,13 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.replication.fragments import StandbyFragments
 from synchronizer_server.replication.messages import (
+    ProgressReporter,
     check_num_shards,
     check_settings,
     description_from,
 )
 from synchronizer_server.replication.outbox import MAX_RECORDS
-from synchronizer_server.replication.progress import ProgressReporter
-from synchronizer_server.replication.staging import RecordStager, Transfer
-from synchronizer_server.replication.warm_states import WarmStates
+from synchronizer_server.replication.staging import RecordStager, Transfer, WarmStates
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.curves import CurveWriter

@@ -10,18 +10,79 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final, NoReturn
+
+import grpc.aio
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.wire import malformed
-from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2_grpc
+from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, shard_pb2_grpc, synchronizer_pb2_grpc
+from decoupled_diloco.v1 import replication_pb2 as pb
+from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from synchronizer_server.election.authentication import NONCE_BYTES, signed_status
 from synchronizer_server.replication.leader import ReplicationLeader
-from synchronizer_server.rpc.answers import Context, answer, refuse
+from synchronizer_server.rpc.answers import Context, answer, answers, refuse
 from synchronizer_server.rpc.convert import MAX_ID_CHARS
+from synchronizer_server.rpc.limits import StreamLimits
+from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.synchronizer import SynchronizerService
+
+_NO_SHARD: Final = "this process is a synchronizer; give the address of `diloco-synchronizer shard`"
+
+
+class ReplicationService(rpc.ReplicationServiceServicer):
+    """Serves standbys while this process leads.
+
+    Args:
+        leader: returns the replication leader; None while this process does not lead.
+        not_leading: builds the error for calls that arrive while it does not lead.
+    """
+
+    def __init__(
+        self,
+        leader: Callable[[], ReplicationLeader | None],
+        not_leading: Callable[[], DilocoError],
+    ) -> None:
+        self._leader = leader
+        self._not_leading = not_leading
+
+    async def Replicate(
+        self, request_iterator: AsyncIterator[pb.ReplicateRequest], context: Context
+    ) -> AsyncIterator[pb.ReplicateResponse]:
+        """Serves one standby."""
+        leader = self._leader()
+        if leader is None:
+            await refuse(context, self._not_leading())
+        async for message in answers(context, leader.replicate(request_iterator)):
+            yield message
+
+
+def add_misdirected(server: grpc.aio.Server, refusals: Refusals) -> None:
+    """Adds the shards' service to a synchronizer's server."""
+    shard_pb2_grpc.add_ShardServiceServicer_to_server(_Misdirected(StreamLimits(refusals)), server)
+
+
+class _Misdirected(shard_pb2_grpc.ShardServiceServicer):
+    def __init__(self, limits: StreamLimits) -> None:
+        self._limits = limits
+
+    async def Control(
+        self, request_iterator: AsyncIterator[object], context: Context
+    ) -> AsyncIterator[NoReturn]:
+        yield await self.Write(request_iterator, context)
+
+    async def Read(self, request: object, context: Context) -> AsyncIterator[NoReturn]:
+        yield await refuse(context, DilocoError(Reason.CONFIG_CONFLICT, _NO_SHARD))
+
+    async def Write(self, request_iterator: AsyncIterator[object], context: Context) -> NoReturn:
+        """Reads the first message before it refuses, or the caller could miss the status."""
+        try:
+            await self._limits.first("misdirected", request_iterator)
+        except Exception as invalid:
+            await refuse(context, invalid)
+        await refuse(context, DilocoError(Reason.CONFIG_CONFLICT, _NO_SHARD))
 
 
 @dataclass(slots=True, kw_only=True)

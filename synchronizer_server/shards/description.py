@@ -7,18 +7,23 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from decoupled_diloco.layout import Layout
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout import Layout, Role
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import shard_pb2 as pb
+from synchronizer_server.merge.accumulate import Granularity, MergeMethod, units_of
 from synchronizer_server.store.remembering import remembering_last
 from synchronizer_server.store.run_layout import layout_from
 
 _DESCRIPTION_CHARS: Final = MAX_MESSAGE_BYTES - (1 << 16)
 
 _to_json = remembering_last(json.dumps)
+
+_MAX_SQUARES: Final = (MAX_MESSAGE_BYTES - 1024) // 8
+"""The fp64 values that a command holds beside its other fields."""
 
 
 @remembering_last
@@ -52,3 +57,18 @@ def read_run(description: str, settings_json: str) -> tuple[Layout, RunSettings]
         raise
     except (ValueError, TypeError, AttributeError) as error:
         raise malformed(f"the description of the run cannot be read: {error}") from None
+
+
+def check_norms_fit(layout: Layout, settings: RunSettings) -> None:
+    """Raises UsageError CONFIG_CONFLICT if a fragment has too many rows for RDA on shards."""
+    if settings.merge != MergeMethod.RDA or settings.granularity != Granularity.ROW:
+        return
+    for fragment in layout.fragments:
+        count = len(units_of(fragment.pieces, Granularity.ROW).ends)
+        if fragment.role is not Role.EMBEDDING and count > _MAX_SQUARES:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"with granularity row, fragment {fragment.index} needs {count:,} norms, but "
+                f"shards exchange at most {_MAX_SQUARES:,}; use more fragments, granularity "
+                "tensor, or no shards",
+            )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import dataclasses
-from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -42,7 +42,6 @@ from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.description import describe_run
 from synchronizer_server.shards.lateness import Lateness
 from synchronizer_server.shards.links import Result, ShardLink, ShardView, checked
-from synchronizer_server.shards.syncing import DeferredSync
 from synchronizer_server.shards.transfer import (
     Incoming,
     Outgoing,
@@ -51,6 +50,7 @@ from synchronizer_server.shards.transfer import (
     responses_of,
 )
 from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.range_log import MAX_UNSYNCED_ROUNDS
 
 RETRY_S: Final = 0.25
 """Seconds between two attempts to connect."""
@@ -67,6 +67,29 @@ _REMEDY: Final = (
     "start that shard with its own store, in the same order of --shard-addresses; if the store is "
     "gone, restore a snapshot or promote a standby"
 )
+
+# Applies the ``durability`` setting to a synchronizer with shards.
+#
+# With ``disk``, every file is synced as it is written. Otherwise the record and the shards' log
+# entries are synced together, every few rounds. Shards remove old files only then, so a power cut
+# always leaves a recent record whose versions all of them hold.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeferredSync:
+    """A durability other than ``disk``.
+
+    Attributes:
+        needs_standby: whether a round is synced unless a standby has acknowledged it.
+        sync_record: syncs the newest record of the synchronizer's store, or raises DilocoError.
+    """
+
+    needs_standby: bool
+    sync_record: Callable[[], Awaitable[None]]
+
+    def is_due(self, num_unsynced: int, *, lacks_standby: bool) -> bool:
+        """Whether to sync the round that follows ``num_unsynced`` rounds without a sync."""
+        return num_unsynced >= MAX_UNSYNCED_ROUNDS or (self.needs_standby and lacks_standby)
 
 
 class Shards:

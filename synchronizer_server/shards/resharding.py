@@ -26,8 +26,8 @@ from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.runner import Runner
+from synchronizer_server.shards.description import check_norms_fit
 from synchronizer_server.shards.group import RETRY_S, Group, Shards
-from synchronizer_server.shards.norms import check_norms_fit
 from synchronizer_server.shards.snapshots import SnapshotTransfer, finish_rescue
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.run_layout import layout_from

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, M
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 import grpc.aio
 
@@ -42,7 +42,7 @@ from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.merge.flattening import threads_for, warn_of_one_thread
 from synchronizer_server.rpc.stripes import StripedWatches
-from synchronizer_server.shards.busy import BusyClock, TimedRunner
+from synchronizer_server.runner import Runner
 from synchronizer_server.shards.control_stream import Obeying
 from synchronizer_server.shards.description import read_run
 from synchronizer_server.shards.exchange import MatrixExchange
@@ -62,6 +62,54 @@ _DESCRIPTION_S: Final = 5.0
 """Longest wait of a push for the description of the run."""
 _COPIES_AT_ONCE: Final = 2
 """One range crosses the link while another is requested, applied or written."""
+
+T = TypeVar("T")
+
+# Measures how long a shard works, as opposed to waiting for other processes.
+
+
+class BusyClock:
+    """A stopwatch that runs while any of its runners has a job, even a job that hangs."""
+
+    def __init__(self) -> None:
+        self._clock = asyncio.get_running_loop().time
+        self._num_jobs = 0
+        self._seconds = 0.0
+        self._updated_at = 0.0
+
+    def seconds(self) -> float:
+        """Returns the time for which it has run."""
+        now = self._clock()
+        if self._num_jobs:
+            self._seconds += now - self._updated_at
+        self._updated_at = now
+        return self._seconds
+
+    def count(self, job: asyncio.Future[T]) -> asyncio.Future[T]:
+        """Keeps the clock running until a job is done, and returns that job."""
+        self._add_jobs(1)
+        job.add_done_callback(lambda _: self._add_jobs(-1))
+        return job
+
+    def _add_jobs(self, number: int) -> None:
+        self.seconds()
+        self._num_jobs += number
+
+
+class TimedRunner(Runner):
+    """A runner whose jobs count on a clock."""
+
+    def __init__(self, runner: Runner, clock: BusyClock) -> None:
+        self._runner = runner
+        self._clock = clock
+
+    def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
+        """See `Runner`."""
+        return self._clock.count(self._runner.submit(job))
+
+    def close(self) -> None:
+        """See `Runner`."""
+        self._runner.close()
 
 
 def not_connected() -> DilocoError:

@@ -23,9 +23,9 @@ from synchronizer_server.store.files import (
     storage_errors,
     write_durably,
 )
-from synchronizer_server.store.originals import Originals
 from synchronizer_server.store.paths import listing
 from synchronizer_server.store.range_log import Background, RangeLog
+from synchronizer_server.store.scrubbing import Originals
 
 
 class ShardStore:

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import math
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
 from typing import Final
 
 from prometheus_client import Histogram
 
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.machine import free_disk
 from synchronizer_server.core.effects import RoundSummary
+from synchronizer_server.core.health.writes import describe_hang
 from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.state import CoreState
+from synchronizer_server.runner import Runner
 from synchronizer_server.stats import metric_table
 
 _BUCKETS_S: Final = (
@@ -21,6 +28,47 @@ _BUCKETS_S: Final = (
     *(1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0),
 )
 _RECENT_ROUNDS: Final = 9
+
+INTERVAL_S: Final = 1.0
+
+
+class StoreWatch:
+    """Queues a query of the free space behind the store's jobs, and times its answer.
+
+    Args:
+        runner: runs the store's jobs, in order.
+        folder: the store's directory.
+        clock: monotonic seconds.
+
+    Attributes:
+        free_bytes: the newest answer; None before the first, or if the volume does not tell.
+    """
+
+    def __init__(self, runner: Runner, folder: Path, clock: Callable[[], float]) -> None:
+        self.free_bytes: int | None = None
+        self._runner = runner
+        self._folder = folder
+        self._clock = clock
+        self._asked_at = 0.0
+        self._limit_s = math.inf
+
+    async def run(self, limit_s: Callable[[], float]) -> None:
+        """Asks every `INTERVAL_S` until cancelled.
+
+        Args:
+            limit_s: returns how long the jobs that are queued now may take, in seconds. A query
+                keeps its limit, so a write still hangs after its process has changed roles.
+        """
+        while True:
+            self._asked_at = self._clock()
+            self._limit_s = limit_s()
+            self.free_bytes = await self._runner.submit(partial(free_disk, self._folder))
+            self._limit_s = math.inf
+            await asyncio.sleep(INTERVAL_S)
+
+    def describe_hang(self) -> str:
+        """Describes the hang; empty while the store answers in time."""
+        return describe_hang(self._clock() - self._asked_at, self._limit_s)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -24,7 +24,7 @@ The durability modes:
   Rounds are lost only if both machines fail at once.
 
 The seed, the start of a term and a standby's first record of a term are always synced. For a store
-whose fragments are in shards, see `synchronizer_server.shards.syncing`.
+whose fragments are in shards, see `synchronizer_server.shards.group`.
 """
 
 from __future__ import annotations
@@ -85,7 +85,6 @@ from synchronizer_server.store.files import (
     write_durably,
 )
 from synchronizer_server.store.lineage import load_lineage, newest_num_shards
-from synchronizer_server.store.originals import Originals
 from synchronizer_server.store.paths import StorePaths, listing
 from synchronizer_server.store.positions import Positions
 from synchronizer_server.store.range_log import (
@@ -95,8 +94,8 @@ from synchronizer_server.store.range_log import (
     Held,
     RangeLog,
 )
-from synchronizer_server.store.run_file import read_run
-from synchronizer_server.store.scrubbing import Check, Damage
+from synchronizer_server.store.run_layout import read_run
+from synchronizer_server.store.scrubbing import Check, Damage, Originals
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 from synchronizer_server.store.snapshots import DiskSnapshots
 

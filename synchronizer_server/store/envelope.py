@@ -14,8 +14,7 @@ from decoupled_diloco.storage.store_format import RECORD_FORMAT, STORE_FORMAT, s
 from decoupled_diloco.values.canonical import Encoded
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store.base import RunDescription
-from synchronizer_server.store.manifest import Manifest
+from synchronizer_server.store.base import Manifest, RunDescription
 from synchronizer_server.store.record_json import record_from_dict, record_to_json
 
 

@@ -24,9 +24,9 @@ from decoupled_diloco.storage.snapshots import (
     names_among,
 )
 from decoupled_diloco.values.urls import Url
+from synchronizer_server.store.base import Manifest
 from synchronizer_server.store.envelope import encode_manifest
 from synchronizer_server.store.files import make_directory, storage_errors
-from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import listing
 from synchronizer_server.store.snapshots import check_written, manifest_in, retained
 

@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError
 from synchronizer_server.runner import Runner
+from synchronizer_server.store.files import (
+    FileContents,
+    WriterLock,
+    holds,
+    read_if_exists,
+    write_durably,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -20,6 +30,42 @@ _LONG_PASS_S: Final = 5.0
 _PAUSE_FACTOR: Final = 50
 _MAX_PAUSE_S: Final = 60.0
 """A background check is followed by a pause of `_PAUSE_FACTOR` times its duration, up to this."""
+
+
+class Originals(FileContents):
+    """The parts of each file, as it was last written or read under a store's lock."""
+
+    def __init__(self, lock: WriterLock) -> None:
+        self._lock = lock
+
+    def read(self, path: Path) -> bytes | None:
+        """Returns and remembers a file's contents; None without it. Raises STORAGE_FAILED."""
+        if data := read_if_exists(path):
+            self[path] = (data,)
+        return data
+
+    def write(self, path: Path, *parts: bytes) -> None:
+        """Replaces a file durably. Raises DISK_FULL, STORAGE_FAILED or STORE_REMOVED."""
+        self._lock.check()
+        write_durably(path, *parts)
+        self[path] = parts
+
+    def checks(self) -> list[Check]:
+        """Returns the checks of all files, for a `Scrubber`."""
+        return [partial(self._check, path) for path in self]
+
+    def _check(self, path: Path) -> Damage | None:
+        with contextlib.suppress(OSError), path.open("rb") as content:
+            if holds(content, *self.get(path, ())):
+                return None
+        return Damage(f"{path} is damaged or missing", partial(self._repair, path))
+
+    def _repair(self, path: Path) -> bool:
+        # The file may have been replaced or removed on purpose while it was checked.
+        if path not in self or self._check(path) is None:
+            return False
+        self.write(path, *self[path])
+        return True
 
 
 class Damage(NamedTuple):

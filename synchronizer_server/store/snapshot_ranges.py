@@ -29,9 +29,9 @@ from decoupled_diloco.storage.store_format import (
 )
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.store.checking import check_range_file
 from synchronizer_server.store.envelope import Envelope, decode_run
 from synchronizer_server.store.files import (
+    check_range_file,
     read_if_exists,
     storage_errors,
     write_durably,

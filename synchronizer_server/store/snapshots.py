@@ -55,7 +55,7 @@ from decoupled_diloco.storage.store_format import (
 )
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store.base import snapshot_missing
+from synchronizer_server.store.base import Manifest, snapshot_missing
 from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.envelope import (
     Envelope,
@@ -74,7 +74,6 @@ from synchronizer_server.store.files import (
     write_blocks,
     write_durably,
 )
-from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import StorePaths, listing
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 from synchronizer_server.store.volume import volume_of

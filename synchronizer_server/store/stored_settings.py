@@ -28,8 +28,7 @@ from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.envelope import decode_record
 from synchronizer_server.store.files import FileContents, read_if_exists, sync_path, write_atomic
 from synchronizer_server.store.paths import StorePaths
-from synchronizer_server.store.run_file import read_run
-from synchronizer_server.store.run_layout import is_lengthened, layout_from, recipe_values
+from synchronizer_server.store.run_layout import is_lengthened, layout_from, read_run, recipe_values
 from synchronizer_server.tape.reader import Tape
 
 STORED: Final = tuple(x.name for x in settings_of(RunSettings))

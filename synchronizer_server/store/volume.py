@@ -20,8 +20,8 @@ import numpy as np
 
 from decoupled_diloco import memory
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.files import fsync_path
 from decoupled_diloco.storage import presence
-from decoupled_diloco.storage.files import fsync_path
 from decoupled_diloco.storage.fragment_files import BLOCK_BYTES, MIN_DIRECT_BYTES
 
 _DIRECT_BUFFER_BYTES: Final = 1 << 22

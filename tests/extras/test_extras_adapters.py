@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from torch import nn
 from transformers import AutoModelForCausalLM, GPT2Config
 
-from learner_client.model.buffer_payloads import encode_buffers
+from learner_client.model.module_buffers import encode_buffers
 from tests.support.learner.published_kit import StoredRun, bits, run_export
 
 peft = pytest.importorskip("peft", reason="`make test-lowest` installs none")

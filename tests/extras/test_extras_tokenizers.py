@@ -9,7 +9,7 @@ import tokenizers
 import transformers
 
 from learner_client import DilocoError
-from learner_client.data.vocabulary import tokenizer_fingerprint
+from learner_client.data.fingerprints import tokenizer_fingerprint
 from learner_client.integrations import huggingface
 from tests.extras.trainers import QUIET, hf_trainer
 

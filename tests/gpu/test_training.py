@@ -23,8 +23,7 @@ from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.rpc.channel import Address, is_loopback
 from diloco_fleet.commands.doctor import text_of
 from diloco_fleet.doctor.findings import exit_code_of
-from diloco_fleet.doctor.island import check_group
-from diloco_fleet.doctor.meeting import Meeting
+from diloco_fleet.doctor.island import Meeting, check_group
 from diloco_fleet.doctor.nodes import Nodes, read_nodes
 from diloco_fleet.doctor.transport import check_rdma
 from diloco_fleet.local.plan import free_ports

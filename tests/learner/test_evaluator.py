@@ -21,7 +21,7 @@ from diloco_fleet.local.plan import free_ports
 from learner_client import Evaluator, Learner, load_published
 from learner_client.config.settings import EvaluatorSettings
 from learner_client.published import following
-from learner_client.train.evaluate_command import run_beside
+from learner_client.train.evaluator import run_beside
 from synchronizer_server.node.restore import restore_snapshot
 from synchronizer_server.store import DiskStore
 from tests.support.learner import island_cases

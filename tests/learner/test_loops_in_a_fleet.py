@@ -13,7 +13,7 @@ from torch.optim import SGD, AdamW
 
 from learner_client import DilocoError, Learner, OptimizerState, Reason, UsageError
 from learner_client.model import frozen
-from learner_client.step.divergence import MAX_RESTORES
+from learner_client.step.boundary import MAX_RESTORES
 from tests.support.learner.fleet_loops import learner_of, train_until
 from tests.support.learner.learner_kit import descend, flat, loss_of, make_model, make_settings
 from tests.support.messages import raises

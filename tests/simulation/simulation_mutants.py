@@ -263,8 +263,8 @@ UNSHARDED_MUTANTS = (
            "return self.replica.is_intact and ", "return "),
     Mutant("entries_are_sent_whatever_the_standby_holds", LOGS,
            "self.base_of(entries[-1])) == start:", "self.base_of(entries[-1])):",
-           also=((f"{SERVER}.replication.warm_states", "self.unusable.add(fragment)", "pass"),)),
-    Mutant("warm_states_are_not_checked_against_the_record", f"{SERVER}.replication.warm_states",
+           also=((f"{SERVER}.replication.staging", "self.unusable.add(fragment)", "pass"),)),
+    Mutant("warm_states_are_not_checked_against_the_record", f"{SERVER}.replication.staging",
            "if held is None or version != held[0]:", "if held is None:"),
     Mutant("acceptance_is_undone_by_fencing", f"{CORE}.pushes",
            "        for round_ in self.state.rounds:\n"
@@ -347,7 +347,7 @@ SHARD_MUTANTS = (
            "        asyncio.get_running_loop().call_later(0.1, self._workers.store.submit, write)\n"
            "        self.prepared[",
            also=((RANGES, "import logging\n", "import asyncio\nimport logging\n"),)),
-    Mutant("a_shard_does_not_sync_its_files", f"{SERVER}.store.log_writer",
+    Mutant("a_shard_does_not_sync_its_files", f"{SERVER}.store.range_log",
            "        elif sync:\n            write_durably(path, *parts)",
            "        elif sync:\n            write_atomic(path, *parts, sync=True)"),
     Mutant("a_failed_log_entry_counts_as_logged", f"{SHARDS}.store",
@@ -386,7 +386,7 @@ SHARD_MUTANTS = (
     Mutant("a_shard_prunes_a_logged_round", LOGS,
            "unneeded if file.position < committed.position)", "unneeded)"),
     Mutant("a_standby_stores_a_record_before_its_shards",
-           f"{SERVER}.replication.sharded_fragments",
+           f"{SERVER}.replication.fragments",
            "await self._group.load(record.versions, self._sources)",
            "asyncio.ensure_future(self._group.load(record.versions, self._sources))"),
     Mutant("a_standby_shard_keeps_a_copy_only_in_memory", RANGES,
@@ -437,7 +437,7 @@ SHARD_MUTANTS = (
 """The mutants that only a fleet with shards can catch."""
 
 RELAYED = f"{SERVER}.leader.sites.relayed_pushes"
-COPIES = "diloco_fleet.relay.copies"
+COPIES = "diloco_fleet.relay.relay"
 
 RELAY_MUTANTS = (
     Mutant("a_relay_ignores_the_weights", RELAYED,
@@ -464,7 +464,7 @@ RELAY_MUTANTS = (
            "    _hold(engine, push, ev.WAIT_FOR_RELAY)\n", '    _hold(engine, push, "")\n'),
     Mutant("a_hung_relay_gets_every_push", RELAYED, "and num_arrived == size:", "and False:"),
     Mutant("an_update_waits_for_the_copy", COPIES, " and result in self._ahead()", ""),
-    Mutant("a_silent_relay_is_doubted_for_ever", f"{SERVER}.leader.sites.relay_links",
+    Mutant("a_silent_relay_is_doubted_for_ever", f"{SERVER}.leader.sites.routing",
            "        self.is_doubted = False\n", ""),
     Mutant("a_relay_keeps_its_pushes", f"{SERVER}.leader.sites.routing",
            "            push.ranges.forget()\n", ""),

@@ -12,8 +12,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.fragment_files import read_entry
 from decoupled_diloco.v1.replication_pb2 import ReplicateResponse
 from synchronizer_server.replication.messages import encode_entry, record_message
-from synchronizer_server.replication.staging import RecordStager
-from synchronizer_server.replication.warm_states import WarmStates
+from synchronizer_server.replication.staging import RecordStager, WarmStates
 from tests.simulation.harness.lineages import bits_of
 from tests.simulation.simulation_scenarios import directed_fleet
 from tests.support.fuzz.mutate import Mutator, decoded

@@ -10,12 +10,12 @@ import pytest
 
 from decoupled_diloco.recipes import RECIPES
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.planning.decisions import CONTRIBUTION_COLUMNS
 from diloco_fleet.planning.exact import Hub, SimulatedLearner
 from diloco_fleet.planning.kernel import Kernel
 from diloco_fleet.planning.model import FleetModel
 from diloco_fleet.planning.ranks import Hosts, size_rank
 from diloco_fleet.planning.simulate import make_timelines
+from diloco_fleet.planning.skipping import CONTRIBUTION_COLUMNS
 from diloco_fleet.planning.timeline import on_grid
 from synchronizer_server.core.health.shares import Cause, ShareJudge
 from synchronizer_server.core.spans import SpanPlanner

@@ -19,8 +19,8 @@ from optax import contrib
 
 from learner_client import UsageError
 from learner_client.integrations.jax import JaxLearner, load_published
-from learner_client.integrations.jax.activity import NewArrays
 from learner_client.integrations.jax.axes import describe_leaves
+from learner_client.integrations.jax.learner import NewArrays
 from learner_client.integrations.jax.parameters import TreeParameters
 from learner_client.integrations.jax.state import PrivateState, TreeState
 from learner_client.integrations.jax.trees import Tree, convert_like, to_torch

@@ -16,7 +16,7 @@ from benchmarks.harness.standin.native import TORCH
 
 HAZARD_LOG: Final = "STANDIN_HAZARDS"
 """Names a file to which hazards are appended at once, so that those of a killed process count."""
-_INTERNAL: Final = (f"{TORCH}/", f"{Path(__file__).parent}/", "/learner_client/model/events.py")
+_INTERNAL: Final = (f"{TORCH}/", f"{Path(__file__).parent}/", "/learner_client/model/devices.py")
 
 
 class Numbers(ctypes.Structure):

@@ -16,10 +16,9 @@ from typing import TYPE_CHECKING, ClassVar, Final
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from diloco_fleet.chaos.conductor import Begin
-from diloco_fleet.chaos.docker.filters import Filters
 from diloco_fleet.chaos.docker.fleet import ComposedFleet, call_engine, exists, setting
 from diloco_fleet.chaos.docker.links import LinkedContainer, Links
-from diloco_fleet.chaos.docker.partition import Partitions, networks_of
+from diloco_fleet.chaos.docker.partition import Filters, Partitions, networks_of
 from diloco_fleet.chaos.host import Host
 from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.naming import with_names

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -14,12 +15,15 @@ from typing import Final, Protocol
 from redis import Redis, RedisError
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.files import storage_errors, write_atomically
 from decoupled_diloco.processes import descendants, parent_of
+from decoupled_diloco.storage.snapshots import MANIFEST
+from decoupled_diloco.storage.store_format import RUN_FILE
 from diloco_fleet.chaos import pidfd
 from diloco_fleet.chaos.conductor import Arm, Begin
-from diloco_fleet.chaos.frozen import Frozen
 from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink, Way
-from diloco_fleet.chaos.process import disks, storage
+from diloco_fleet.chaos.pidfd import Frozen
+from diloco_fleet.chaos.process import disks
 from diloco_fleet.chaos.process.point_faults import PointFaults
 from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.chaos.scenario import OF_NODES, SCRIPTED, Fault, FaultKind
@@ -146,11 +150,11 @@ class ProcessFaults:
                 disks.fill(folder)
         elif fault.fault is FaultKind.DAMAGE:
             for name in names:
-                storage.damage(self._store_of(name))
+                damage(self._store_of(name))
         elif fault.fault is FaultKind.SNAPSHOTS_HANG:
             folder = self._snapshots()
-            self._undo.add(number, partial(storage.end_hang, folder))
-            storage.hang(folder)
+            self._undo.add(number, partial(end_hang, folder))
+            hang(folder)
         elif fault.fault in SCRIPTED:
             for name in names:
                 self._script(number, fault, name)
@@ -279,3 +283,57 @@ def _apply(fault: Fault, link: ProxiedLink) -> None:
         link.delay(fault.delay_s)
     elif fault.mbit_per_s is not None:
         link.limit(fault.mbit_per_s * _BYTES_PER_MBIT)
+
+
+# Damages a file of a store, and makes a folder of snapshots hang. Neither needs privileges.
+
+
+def damage(store: Path) -> None:
+    """Flips a bit in the newest checkpoint, or in the run's description if shards hold those.
+
+    Raises:
+        DilocoError: STORAGE_FAILED, DISK_FULL.
+    """
+    written_at = {store / RUN_FILE: 0.0}
+    for path in (*store.glob("group-*/*/*.safetensors"), *store.glob("*.checkpoint")):
+        with suppress(FileNotFoundError):  # The store removes old ones.
+            written_at[path] = path.stat().st_mtime
+    victim = max(written_at, key=written_at.__getitem__)
+
+    def write(copy: Path) -> None:
+        shutil.copyfile(victim, copy)
+        with copy.open("r+b") as file:
+            middle = copy.stat().st_size // 2
+            (byte,) = os.pread(file.fileno(), 1, middle)
+            os.pwrite(file.fileno(), bytes([byte ^ 1]), middle)
+
+    # A copy takes its place, so that the snapshots which link to the file stay intact.
+    write_atomically(victim, write)
+
+
+def hang(snapshots: Path) -> None:
+    """Makes every listing of the snapshots wait in the kernel, on a pipe in place of a manifest.
+
+    Raises:
+        DilocoError: STORAGE_FAILED.
+    """
+    pipe = _pipe_in(snapshots)
+    with storage_errors(pipe, "creating"), suppress(FileExistsError):
+        pipe.parent.mkdir(parents=True, exist_ok=True)
+        os.mkfifo(pipe)
+
+
+def end_hang(snapshots: Path) -> None:
+    """Ends `hang`. The waiting readers see an empty manifest, which they skip."""
+    pipe = _pipe_in(snapshots)
+    with storage_errors(pipe, "removing"), suppress(FileNotFoundError):
+        # While a writer holds the pipe, no reader can begin to wait for the next one.
+        descriptor = os.open(pipe, os.O_RDWR)
+        try:
+            shutil.rmtree(pipe.parent)
+        finally:
+            os.close(descriptor)
+
+
+def _pipe_in(snapshots: Path) -> Path:
+    return snapshots / "0.0" / MANIFEST  # No run has a term 0.

@@ -10,8 +10,9 @@ import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import ClassVar, Final
+from typing import ClassVar, Final, TypeVar
 
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.chaos import pidfd
@@ -24,8 +25,7 @@ from diloco_fleet.chaos.process.faults import (
     open_child,
 )
 from diloco_fleet.chaos.process.own_fleet import OwnFleet, resolve_shape
-from diloco_fleet.chaos.process.point_faults import PointFaults
-from diloco_fleet.chaos.process.skew import with_true_times
+from diloco_fleet.chaos.process.point_faults import PointFaults, Skew
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import SCRIPTED, Fault, FaultKind, Scenario
 from diloco_fleet.chaos.schedule import Injection
@@ -37,7 +37,7 @@ from diloco_fleet.local.settings import Resolved, begun_in, resolve_resumed
 from diloco_fleet.local.standby import REDIS, find_redis_server
 from diloco_fleet.local.supervisor import Phase
 from diloco_fleet.local.user_command import describe_command
-from diloco_fleet.report.records import RunMetrics, read_metrics
+from diloco_fleet.report.records import Evaluation, Mark, Round, RunMetrics, Step, read_metrics
 from diloco_fleet.run_files import (
     EVALUATOR,
     SYNCHRONIZER,
@@ -51,6 +51,10 @@ from diloco_fleet.run_files import (
 )
 
 _OF_PAYLOAD_LINKS: Final = frozenset({FaultKind.PARTITION, FaultKind.LATENCY, FaultKind.BANDWIDTH})
+
+_SLACK_S: Final = 1.0
+
+T = TypeVar("T", Step, Round, Mark, Evaluation)
 
 
 class _Processes(Injector):
@@ -361,3 +365,34 @@ class AttachedInjector(_Processes):
             return ""
         values = dict(line.partition(" ")[::2] for line in lines)
         return f"redis://:{values['requirepass']}@{values['bind']}:{values['port']}"
+
+
+def with_true_times(metrics: RunMetrics, skews: Sequence[Skew]) -> RunMetrics:
+    """Returns the metrics with the injected clock offsets removed.
+
+    A record is corrected if its timestamp lies in the skewed interval as the skewed clock showed
+    it. If the offset is shorter than the interval, records near the edges are ambiguous.
+    """
+    if not skews:
+        return metrics
+
+    def right(process: str, record: T) -> T:
+        for skew in skews:
+            true = record.time - skew.offset_s
+            if skew.process == process and skew.begin - _SLACK_S <= true <= skew.end + _SLACK_S:
+                return replace(record, time=true)
+        return record
+
+    return replace(
+        metrics,
+        steps={
+            name: tuple(right(name, step) for step in steps)
+            for name, steps in metrics.steps.items()
+        },
+        rounds=tuple(right(entry.synchronizer, entry) for entry in metrics.rounds),
+        marks={
+            name: tuple(right(name, mark) for mark in marks)
+            for name, marks in metrics.marks.items()
+        },
+        evaluations=tuple(right(EVALUATOR, entry) for entry in metrics.evaluations),
+    )

@@ -29,8 +29,8 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from learner_client.data.cursor import empty_loader_error, epoch_of, loader_parts, set_epoch
 from learner_client.data.loaders import inspection, samples
-from learner_client.data.loaders.attributes import SavedAttributes
 from learner_client.data.loaders.draws import GLOBAL, Draws, Generators
+from learner_client.data.loaders.inspection import SavedAttributes
 from learner_client.data.record import EpochStart, Place, SampleChecksums
 from learner_client.private_names import Warn
 

@@ -7,6 +7,8 @@ are the merged ones.
 from __future__ import annotations
 
 import logging
+import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
@@ -16,7 +18,6 @@ import numpy as np
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.checkpoint.registry import Registry
 from learner_client.errors import some_of
-from learner_client.integrations.jax.activity import NewArrays
 from learner_client.integrations.jax.axes import LeafForm, describe_leaves
 from learner_client.integrations.jax.buffers import TreeBuffers, name_buffers
 from learner_client.integrations.jax.parameters import TreeParameters
@@ -40,6 +41,26 @@ _TORCH_ONLY: Final = {
     "weight_copies": "pass the master weights as params",
     "check_updates": "leave it out",
 }
+
+_LOOK_EVERY_S: Final = 0.05
+"""A look lists all arrays of the process, and holds the GIL meanwhile."""
+
+
+class NewArrays:
+    """Notices the results of computations. A compiled function leaves no frame on the stack."""
+
+    def __init__(self) -> None:
+        self._seen = weakref.WeakValueDictionary[int, jax.Array]()
+        self._next_look_at = 0.0
+
+    def have_appeared(self) -> bool:
+        """Whether an array exists that did not at the last look."""
+        if time.monotonic() < self._next_look_at:
+            return False
+        new = {id(x): x for x in jax.live_arrays() if id(x) not in self._seen}
+        self._seen.update(new)
+        self._next_look_at = time.monotonic() + _LOOK_EVERY_S
+        return bool(new)
 
 
 class JaxLearner(Learner):

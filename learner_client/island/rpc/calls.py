@@ -22,7 +22,9 @@ import logging
 import os
 import queue
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+import weakref
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
@@ -33,11 +35,14 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.threads import Thread, thread_pool
 from learner_client.island.rpc.commands import Command, Commands, Request, from_json, to_json
-from learner_client.island.rpc.frames import decode_error, encode_error, reaching_ranks
-from learner_client.island.rpc.handle_table import HandleTable
-from learner_client.island.rpc.messages import Addressed, Messenger
+from learner_client.island.rpc.frames import (
+    Addressed,
+    Messenger,
+    decode_error,
+    encode_error,
+    reaching_ranks,
+)
 from learner_client.island.rpc.ranks import Ranks
-from learner_client.island.rpc.replies import Replies
 from learner_client.island.rpc.star import ROOT_RANK
 from learner_client.transport.tasks import cancel
 
@@ -51,6 +56,110 @@ _NUM_THREADS: Final = 2
 
 _NUM_CALL_NUMBERS: Final = 1 << 29
 """Call numbers wrap around here, so that their tags fit 31 bits."""
+
+T = TypeVar("T")
+
+
+class _Pending(NamedTuple):
+    future: Future[list[Any]]
+    by_rank: dict[int, Any]
+    keep: object
+
+
+class Replies:
+    """The calls in flight, each of which waits for ``count`` replies. Thread-safe."""
+
+    def __init__(self, count: int) -> None:
+        self._num_other_ranks = count
+        self._lock = threading.Lock()
+        self._pending: dict[int, _Pending] = {}
+        self._failure: OSError | None = None
+
+    def expect(self, number: int, keep: object) -> Future[list[Any]]:
+        """Returns a future of a call's replies by rank, and keeps ``keep`` alive until they come.
+
+        Raises:
+            OSError: a rank is lost. If that happens later, the future has the error.
+        """
+        future: Future[list[Any]] = Future()
+        # A running future cannot be cancelled. The ranks answer even a cancelled call.
+        future.set_running_or_notify_cancel()
+        with self._lock:
+            if self._failure is not None:
+                raise self._failure
+            if self._num_other_ranks:
+                self._pending[number] = _Pending(future, by_rank={}, keep=keep)
+            else:
+                future.set_result([])
+        return future
+
+    def collect(self, arrivals: Iterable[tuple[int, Any]]) -> None:
+        """Files each arriving reply under its call's number, until a connection ends."""
+        try:
+            for rank, (number, reply) in arrivals:
+                by_rank = self._pending[number].by_rank
+                by_rank[rank] = reply
+                if len(by_rank) == self._num_other_ranks:
+                    replies = [by_rank[x] for x in sorted(by_rank)]
+                    self._pending.pop(number).future.set_result(replies)
+        except OSError as error:
+            with self._lock:
+                self._failure = error
+            while self._pending:
+                _, pending = self._pending.popitem()
+                pending.future.set_exception(error)
+
+
+class HandleTable:
+    """This rank's share of each value, by number.
+
+    On rank 0, a `Handle`, or an object that describes the value, stands for the value. The ranks
+    keep their shares for as long as that handle exists, so the learner's own references decide what
+    is kept, as in one process.
+
+    Attributes:
+        shares: this rank's shares.
+    """
+
+    def __init__(self) -> None:
+        self.shares: dict[int, Any] = {}
+        self._numbers: dict[int, int] = {}
+        self._counter = itertools.count()
+        # Finalizers run in any thread at any time, so they take no lock.
+        self._released: deque[int] = deque()
+
+    def add(self, handle: T) -> T:
+        """Makes an object the handle of a new value, and returns it."""
+        self._numbers[id(handle)] = next(self._counter)
+        # The callback gets only the id, because a reference would keep the handle alive.
+        weakref.finalize(handle, self._release, id(handle)).atexit = False
+        return handle
+
+    def number(self, handle: object) -> int:
+        """Returns the number by which the ranks know a handle's value."""
+        return self._numbers[id(handle)]
+
+    def number_or_none(self, handle: object | None) -> int | None:
+        """Like `number`, for an optional value."""
+        return None if handle is None else self.number(handle)
+
+    def take_released(self) -> list[int]:
+        """Returns the values whose handles are gone. The caller must have all ranks `drop` them."""
+        # Several threads may pop at once, so a test for emptiness could be outdated.
+        numbers = []
+        try:
+            while True:
+                numbers.append(self._released.popleft())
+        except IndexError:
+            return numbers
+
+    def drop(self, numbers: Iterable[int]) -> None:
+        """Frees this rank's shares."""
+        for number in numbers:
+            self.shares.pop(number, None)
+
+    def _release(self, handle_id: int) -> None:
+        self._released.append(self._numbers.pop(handle_id))
 
 
 class Call(NamedTuple):

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 
 from learner_client.model import slots
-from learner_client.model.dispatch import intercepting
+from learner_client.model.recipes import intercepting
 from learner_client.model.slots import Forms, Stepped
 from learner_client.model.tensors import local_tensor
 

@@ -13,7 +13,7 @@ from typing import IO, Any, Final
 import msgspec
 import numpy as np
 
-from decoupled_diloco.storage.files import fsync_path, storage_errors, write_file
+from decoupled_diloco.files import fsync_path, storage_errors, write_file
 from learner_client.train.sources.listing import ListedFile
 from learner_client.train.sources.reading import Reading, TokenReader
 from learner_client.train.sources.streams import OnBytes

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.storage.files import storage_errors
+from decoupled_diloco.files import storage_errors
 from learner_client.train.sources.reading import Reading
 from learner_client.train.sources.streams import OnBytes
 from learner_client.train.tokenizer import ByteTokenizer, HFTokenizer

@@ -11,10 +11,9 @@ from decoupled_diloco.values.endings import (
     LOOP_ADVICE,
     SCRIPT_ENDED,
 )
-from decoupled_diloco.values.openings import Opening
+from decoupled_diloco.values.fingerprints import Opening
 from synchronizer_server.core import effects as fx
-from synchronizer_server.core.health.batches import BatchJudge
-from synchronizer_server.core.health.epochs import EpochJudge, ShardUse
+from synchronizer_server.core.health.batches import BatchJudge, EpochJudge, ShardUse
 from synchronizer_server.core.health.rates import RateJudge
 from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.core.state import CoreState

@@ -23,8 +23,7 @@ from decoupled_diloco.layout import Layout, Role
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.health.peers import Bearing, PeerJudge, Push, Verdict
-from synchronizer_server.core.health.scales import LossScales
+from synchronizer_server.core.health.peers import Bearing, LossScales, PeerJudge, Push, Verdict
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.merge.samples import compare

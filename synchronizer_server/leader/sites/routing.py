@@ -10,14 +10,17 @@ import asyncio
 import itertools
 import math
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
+from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.identity import relay_id
 from decoupled_diloco.v1 import shard_pb2
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import RunOrigin
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.roster import Learner
@@ -25,10 +28,10 @@ from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments
-from synchronizer_server.leader.sites.relay_links import RelayLink
 from synchronizer_server.rpc.limits import counted
 from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.description import describe_run
+from synchronizer_server.shards.links import Commands, SilenceTimer
 
 _SETTINGS_OF_RELAYS: Final = (
     "run_id", "num_learners", "num_fragments", "overlap", "strategy", "merge", "granularity",
@@ -36,6 +39,74 @@ _SETTINGS_OF_RELAYS: Final = (
     "push_timeout_s",
 )  # fmt: skip
 """The settings that a relay gets. They omit the outer optimizer, which it need not have."""
+
+# The leader's end of the control stream to one relay.
+#
+# A link is made when the relay's hello arrives, and `read` then takes its results and heartbeats.
+# `assign` gives it ranges. It is ready once it has acknowledged the newest assignment, and is
+# discarded when the stream ends or falls silent.
+
+
+class RelayLink(Commands):
+    """One relay, for as long as its stream lasts.
+
+    Attributes:
+        address: where the site's learners reach it.
+        info: its latest report.
+        run: the fingerprint of the layout that it was given; empty before that.
+        assignment: the ranges that it was last assigned.
+        is_ready: whether it has acknowledged them.
+        heard_at: when its last message came, in the loop's time.
+        is_doubted: whether a push has waited for it in vain since then.
+        num_fetched: the bytes that it has fetched during this stream.
+    """
+
+    def __init__(self, address: str) -> None:
+        super().__init__()
+        self.address = address
+        self.run = ""
+        self.info = shard_pb2.ShardInfo()
+        self.assignment: shard_pb2.RelayPlace | None = None
+        self.is_ready = self.is_doubted = False
+        self.heard_at = asyncio.get_running_loop().time()
+        self.num_fetched = 0
+
+    def assign(self, assignment: shard_pb2.RelayPlace) -> None:
+        """Tells the relay its ranges, unless it knows them."""
+
+        def acknowledged(result: asyncio.Future[shard_pb2.ControlResponse]) -> None:
+            # The answer to an assignment that has been replaced meanwhile proves nothing.
+            self.is_ready = self.assignment is assignment and not result.result().reason
+
+        if assignment != self.assignment:
+            self.assignment = assignment
+            self.is_ready = False
+            self.ask(shard_pb2.ControlRequest(place=assignment)).add_done_callback(acknowledged)
+
+    async def read(self, requests: AsyncIterator[pb.RelayRequest], limit_s: float) -> DilocoError:
+        """Handles the relay's messages, and returns why the stream ended.
+
+        Raises:
+            DilocoError: a message is invalid.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as deadline:
+                with closing(SilenceTimer(limit_s, deadline)) as silence:
+                    async for request in requests:
+                        self._take(request)
+                        silence.restart()
+            return DilocoError(Reason.UNAVAILABLE, "it ended its stream")
+        return DilocoError(Reason.UNAVAILABLE, f"it was silent for {limit_s:g} s")
+
+    def _take(self, request: pb.RelayRequest) -> None:
+        if not request.HasField("result"):
+            raise malformed("a relay sent a second hello")
+        self.heard_at = asyncio.get_running_loop().time()
+        self.is_doubted = False
+        if request.result.HasField("info"):
+            self.info = request.result.info
+            self.num_fetched = self.info.bytes_copied
+        self.take(request.result)
 
 
 @dataclass(slots=True, eq=False)

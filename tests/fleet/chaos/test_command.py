@@ -16,8 +16,7 @@ from matplotlib.figure import Figure
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from diloco_fleet.chaos import timeline
-from diloco_fleet.chaos.exclusive import lock_fleet
-from diloco_fleet.chaos.runner import Interruption, Runtime
+from diloco_fleet.chaos.runner import Interruption, Runtime, lock_fleet
 from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED
 from diloco_fleet.cli import main
 from diloco_fleet.commands import chaos

@@ -14,8 +14,7 @@ from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.prepare import with_corpus, write_run
 from diloco_fleet.local.settings import resolve
-from diloco_fleet.report.sample import sample_text
-from diloco_fleet.report.writing import make_report
+from diloco_fleet.report.writing import make_report, sample_text
 from diloco_fleet.run_files import RunFiles
 from learner_client.config.settings import EvaluatorSettings
 from learner_client.train.corpus import open_corpus

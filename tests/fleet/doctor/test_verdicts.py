@@ -20,8 +20,8 @@ from decoupled_diloco.v1.probe_pb2 import ProbeResponse
 from decoupled_diloco.v1.trace_pb2 import Platform
 from diloco_fleet.commands.doctor import command
 from diloco_fleet.doctor import contact, machine
+from diloco_fleet.doctor.examination import check_bandwidth
 from diloco_fleet.doctor.findings import Check
-from diloco_fleet.doctor.link import check_bandwidth
 from tests.support.tls_files import Authority
 
 

@@ -12,7 +12,7 @@ from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.security.identity import Role, relay_id
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc
-from diloco_fleet.relay import copies
+from diloco_fleet.relay import relay
 from diloco_fleet.relay.process import run_relay
 from diloco_fleet.relay.session import Session
 from learner_client.sync.routes import Routes
@@ -214,12 +214,12 @@ async def test_an_optimizer_that_corrects_each_push_gets_each_push(tmp_path):
 
 
 async def test_a_damaged_copy_never_reaches_a_learner(tmp_path, monkeypatch, caplog):
-    applied = copies._applied
+    applied = relay._applied
 
     def damaging(whole, delta):
         values = np.frombuffer(whole.payload, np.float32).copy()
         values[7] += 1
-        return applied(copies.Update.full(whole.fragment, whole.result, values), delta)
+        return applied(relay.Update.full(whole.fragment, whole.result, values), delta)
 
     run = site_settings(num_learners=4, startup_wait_s=0.0)
     async with site_fleet(tmp_path, run, names=("hub", "east-0")) as fleet:
@@ -227,7 +227,7 @@ async def test_a_damaged_copy_never_reaches_a_learner(tmp_path, monkeypatch, cap
         for model in first, second:
             model.train_a_step(0)  # With the run's first weights, it would fetch no whole copy.
         await fleet.join("east-1", first)
-        monkeypatch.setattr(copies, "_applied", damaging)
+        monkeypatch.setattr(relay, "_applied", damaging)
         await fleet.rounds(1)
         await fleet.join("east-2", second)
         assert len(fleet.digests()) == NUM_FRAGMENTS

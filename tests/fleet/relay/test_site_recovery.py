@@ -8,7 +8,7 @@ import torch
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from learner_client import OptimizerState
-from learner_client.sync import single_lane
+from learner_client.sync import lane
 from learner_client.sync.lane import Lane
 from synchronizer_server.core.events import QuorumSet
 from tests.support.synchronizer.relay_kit import site_fleet, site_settings
@@ -56,7 +56,7 @@ async def recovery(path):
 
 
 async def test_the_state_comes_from_the_site_and_stays_there(tmp_path, monkeypatch):
-    monkeypatch.setattr(single_lane, "WINDOW_BYTES", 3_000_001)
+    monkeypatch.setattr(lane, "WINDOW_BYTES", 3_000_001)
     donors, share_sent = await recovery(tmp_path)
     assert donors == ["east-0"]
     assert share_sent <= 0

@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 
 from decoupled_diloco.telemetry.stepping import stepping_intervals
-from diloco_fleet.report.figures import compute_report, percentile
-from diloco_fleet.report.goodput import measure_stepping
+from diloco_fleet.report.figures import compute_report, measure_stepping, percentile
 from diloco_fleet.report.plots import draw_losses, save_figure
 from diloco_fleet.report.records import (
     last_round,

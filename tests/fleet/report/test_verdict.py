@@ -8,8 +8,7 @@ import pytest
 
 from decoupled_diloco.values.curves import Curves, Point
 from diloco_fleet.report import curves
-from diloco_fleet.report.text import markdown, summary_lines
-from diloco_fleet.report.verdict import judge_run
+from diloco_fleet.report.text import judge_run, markdown, summary_lines
 from tests.support.fleet.journals import account, report_from
 
 HEALTHY = replace(

@@ -10,8 +10,7 @@ from rich.console import Console
 from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.admin.formatting import duration
-from diloco_fleet.admin.status import Layout
+from diloco_fleet.admin.status import Layout, duration
 from diloco_fleet.view.director import describe_layout
 from diloco_fleet.view.learner_table import LearnerTable, size
 from diloco_fleet.view.live import Eta, render

@@ -10,8 +10,13 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.counts import MAX_COUNT, MOST_STEPS
 from decoupled_diloco.values.versions import Version
 from learner_client.core.counters import Counters, Totals
-from learner_client.core.due import DueFragments
-from learner_client.core.learner_core import AnswerDecline, AnswerPush, LearnerCore, PullRequest
+from learner_client.core.learner_core import (
+    AnswerDecline,
+    AnswerPush,
+    DueFragments,
+    LearnerCore,
+    PullRequest,
+)
 
 P = 4
 

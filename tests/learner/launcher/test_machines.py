@@ -22,7 +22,7 @@ from decoupled_diloco.errors import (
     EXIT_TOLD_TO_LEAVE,
     EXIT_USAGE,
 )
-from learner_client.config.launcher_link import FROM_ROOT, HELLO, LAUNCHER_VARIABLE, TO_ROOT
+from learner_client.config.environment import FROM_ROOT, HELLO, LAUNCHER_VARIABLE, TO_ROOT
 from learner_client.launcher import machines
 from learner_client.launcher.attempt import AttemptProgress
 from learner_client.launcher.machines import Machines

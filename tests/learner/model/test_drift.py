@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from learner_client.model.drift import DriftCheck
+from learner_client.model.module_buffers import DriftCheck
 
 
 def drifted(models, step, speeds=(8, 8), lag=0) -> set[str]:

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from benchmarks.harness.polling import wait_for
 from learner_client import Learner, ModuleParameters, UsageError
-from learner_client.model import forked_workers
+from learner_client.model import buffer_pool
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.inner_state import copied
 from learner_client.model.subclasses import private_copy
@@ -30,7 +30,7 @@ pytestmark = [
 
 @pytest.fixture(autouse=True)
 def without_earlier_learners(monkeypatch):
-    monkeypatch.setattr(forked_workers._PROCESS, "may_discard", True)
+    monkeypatch.setattr(buffer_pool._PROCESS, "may_discard", True)
 
 
 @pytest.fixture
@@ -135,7 +135,7 @@ def test_a_worker_keeps_the_vectors_that_a_scripts_own_parameters_were_given(mod
 
 
 def test_recycled_memory_is_kept_if_its_new_array_is_not_private(monkeypatch):
-    memory = forked_workers.memory
+    memory = buffer_pool.memory
     monkeypatch.setattr(memory, "_POOL", memory.Pool())
     address = host_vector(1 << 20).data_ptr()
     array = memory.empty(1 << 20, "float32")

@@ -7,7 +7,7 @@ import torch
 
 from benchmarks.harness.polling import until
 from learner_client import ModuleParameters
-from learner_client.model.wrapped_parameters import module_parameters_in
+from learner_client.model.parameters import module_parameters_in
 from tests.support.learner.learner_kit import (
     NAME,
     local_vector,

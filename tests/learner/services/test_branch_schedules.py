@@ -7,7 +7,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LinearLR, Poly
 from benchmarks.harness.polling import until
 from decoupled_diloco.values.endings import RunProgress
 from learner_client.services.schedule import GlobalSchedule
-from learner_client.train.schedule import RunSchedule
+from learner_client.train.optimizer import RunSchedule
 from learner_client.train.settings import TrainSettings
 from synchronizer_server.node.branch import branch_stores
 from synchronizer_server.node.restore import restore_store

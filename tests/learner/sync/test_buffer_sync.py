@@ -15,7 +15,7 @@ from torch import nn
 
 from learner_client import Learner, load_published
 from learner_client.model import module_buffers
-from learner_client.model.buffer_payloads import decode_buffers
+from learner_client.model.module_buffers import decode_buffers
 from learner_client.published.export import write_export
 from learner_client.published.sources import open_published
 from learner_client.transport.grpc import GrpcTransport

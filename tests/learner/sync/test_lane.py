@@ -13,7 +13,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.checkpoint.transfer import IncomingTensors, OutgoingTensors
 from learner_client.core.progress import ProgressMeter
-from learner_client.sync import single_lane
+from learner_client.sync import lane
 from learner_client.sync.lane import DIGEST_BYTES, Lane
 from learner_client.transport.runtime import Runtime
 
@@ -25,7 +25,7 @@ LINK = SimpleNamespace(runtime=RUNTIME, routes=None, identity=SimpleNamespace(le
 GRANT = SimpleNamespace(incarnation=Incarnation(1, 1))
 
 
-async def donate(monkeypatch) -> tuple[bytes, list[bytes], single_lane.IncomingInLane]:
+async def donate(monkeypatch) -> tuple[bytes, list[bytes], lane.IncomingInLane]:
     """Returns the main stream, the windows, and a receiver whose lane delivers those windows."""
     windows = []
 
@@ -37,14 +37,14 @@ async def donate(monkeypatch) -> tuple[bytes, list[bytes], single_lane.IncomingI
 
     monkeypatch.setattr(Lane, "send", send)
     monkeypatch.setattr(Lane, "receive", receive)
-    monkeypatch.setattr(single_lane, "WINDOW_BYTES", 100)
-    sender = single_lane.OutgoingInLane(OutgoingTensors(STATE), LINK, GRANT, pb.Donate(max_lanes=4))
+    monkeypatch.setattr(lane, "WINDOW_BYTES", 100)
+    sender = lane.OutgoingInLane(OutgoingTensors(STATE), LINK, GRANT, pb.Donate(max_lanes=4))
     encoding = await sender.describe(RUNTIME, ProgressMeter())
     stream = b"".join([chunk async for chunk in sender.chunks(RUNTIME)])
     assert len(stream) == encoding.payload_bytes
-    header = single_lane.without_lanes(pb.RecoverHeader(encoding=encoding, lanes=sender.lanes))
+    header = lane.without_lanes(pb.RecoverHeader(encoding=encoding, lanes=sender.lanes))
     state = IncomingTensors(header.encoding, 1 << 20)
-    return stream, windows, single_lane.IncomingInLane(state, LINK, GRANT, sender.lanes)
+    return stream, windows, lane.IncomingInLane(state, LINK, GRANT, sender.lanes)
 
 
 @pytest.mark.parametrize("chunk_bytes", [1, 23, 1000])

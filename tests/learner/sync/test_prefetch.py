@@ -9,7 +9,7 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from learner_client.sync.prefetch import Prefetcher, skip_outdated
+from learner_client.sync.watcher import Prefetcher, skip_outdated
 
 pytestmark = pytest.mark.asyncio
 

@@ -13,7 +13,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc import channel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
-from diloco_fleet.chaos.network import pipe
+from diloco_fleet.chaos.network import proxy
 from diloco_fleet.chaos.network.proxy import CutKind, Proxies
 from learner_client.transport import GrpcTransport
 from tests.support.messages import raises
@@ -97,7 +97,7 @@ async def test_a_dead_control_connection_is_noticed_and_replaces_the_bulk_one(mo
 async def test_payloads_survive_a_link_that_takes_no_bytes_for_a_while(monkeypatch):
     """TCP's limit for acknowledgements also ends a connection whose window stays full."""
     monkeypatch.setattr(channel, "TCP_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(pipe, "BUFFER_BYTES", 1)
+    monkeypatch.setattr(proxy, "BUFFER_BYTES", 1)
     num_chunks = 8
 
     async def push():

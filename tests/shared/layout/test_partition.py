@@ -7,7 +7,7 @@ from fractions import Fraction
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decoupled_diloco.layout.partition import Segment, cut_evenly, fill_smallest, share_bins
+from decoupled_diloco.layout.strategies import Segment, cut_evenly, fill_smallest, share_bins
 
 items = st.lists(st.tuples(st.integers(1, 6), st.integers(1, 50)), min_size=1, max_size=8)
 

@@ -7,11 +7,10 @@ import random
 import pytest
 import zstandard
 
-from decoupled_diloco.compat.wire import MAX_PLAIN_TENSORS
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout.parts import MAX_TENSORS
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
-from decoupled_diloco.rpc.tensor_lists import packed, unpacked
+from decoupled_diloco.rpc.tensor_lists import MAX_PLAIN_TENSORS, packed, unpacked
 from decoupled_diloco.v1.admin_pb2 import GetRunResponse
 from decoupled_diloco.v1.synchronizer_pb2 import JoinRequest, JoinResponse
 

@@ -7,9 +7,9 @@ import math
 import pytest
 import torch
 
-from decoupled_diloco.storage.buffer_means import BufferMean
+from decoupled_diloco.storage.buffer_sets import BufferMean
 from decoupled_diloco.values.versions import digest_of
-from learner_client.model.buffer_payloads import decode_buffers, encode_buffers
+from learner_client.model.module_buffers import decode_buffers, encode_buffers
 
 
 def mean_of(sets: list[dict], weights: list[int], merged: list[str]) -> dict:

@@ -13,8 +13,8 @@ import fsspec
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.storage import objects, s3_upload
-from decoupled_diloco.storage.s3_upload import PARALLEL_PARTS
+from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.objects import PARALLEL_PARTS
 from decoupled_diloco.values.urls import Url
 
 s3fs = pytest.importorskip("s3fs")
@@ -98,7 +98,7 @@ def test_an_upload_fails_after_eight_attempts(s3):
 def small_parts(s3, monkeypatch):
     """Makes parts of 6 MiB."""
     monkeypatch.setattr(objects, "BLOCK_BYTES", 2 << 20)
-    monkeypatch.setattr(s3_upload, "PART_BYTES", 5 << 20)
+    monkeypatch.setattr(objects, "PART_BYTES", 5 << 20)
 
 
 def test_all_parts_but_the_last_have_one_size(s3, small_parts):
@@ -110,7 +110,7 @@ def test_all_parts_but_the_last_have_one_size(s3, small_parts):
 
 
 def test_a_huge_object_goes_on_in_larger_parts(s3, small_parts, monkeypatch):
-    monkeypatch.setattr(s3_upload, "_NUM_SMALL_PARTS", 2)
+    monkeypatch.setattr(objects, "_NUM_SMALL_PARTS", 2)
     objects.write(OBJECT, [bytes(20 << 20)])
     assert {number: len(x) >> 20 for number, x in s3.parts.items()} == {1: 6, 2: 6, 3: 8}
 

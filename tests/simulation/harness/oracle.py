@@ -37,8 +37,7 @@ from synchronizer_server.fragments.merger import log_codec, merges_between
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
-from synchronizer_server.merge.units import Granularity, units_of
+from synchronizer_server.merge.accumulate import Accumulator, Granularity, MergeMethod, units_of
 from synchronizer_server.store import Durability
 from synchronizer_server.store.cut import Cut
 from tests.simulation.harness.lease_store import LeaseStore

@@ -25,11 +25,14 @@ from synchronizer_server.node.election_setup import Election, new_election
 from synchronizer_server.node.node import Node
 from synchronizer_server.node.restore import LATEST, RestoreResult, restore_snapshot
 from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.service.replicate import ReplicationService
-from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, SwitchedSynchronizer
+from synchronizer_server.service.switchboard import (
+    ReplicationService,
+    Switchboard,
+    SwitchedAdmin,
+    SwitchedSynchronizer,
+)
 from synchronizer_server.settings import ServerSettings
-from synchronizer_server.shards.group import Group, Shards
-from synchronizer_server.shards.syncing import DeferredSync
+from synchronizer_server.shards.group import DeferredSync, Group, Shards
 from tests.simulation.harness.environment import Environment, observe
 from tests.simulation.harness.lease_store import LeaseStoreClient
 from tests.simulation.harness.machine import Machine, SimulatedRunner

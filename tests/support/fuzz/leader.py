@@ -40,10 +40,13 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.rpc.guard import Guard, identify_by
 from synchronizer_server.rpc.limits import PeerLimits
 from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.service.misdirected import add_misdirected
 from synchronizer_server.service.probe import ProbeService
-from synchronizer_server.service.replicate import ReplicationService
-from synchronizer_server.service.switchboard import SwitchedAdmin, SwitchedSynchronizer
+from synchronizer_server.service.switchboard import (
+    ReplicationService,
+    SwitchedAdmin,
+    SwitchedSynchronizer,
+    add_misdirected,
+)
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.tape.recording import TapeOptions
 from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer

@@ -24,7 +24,7 @@ from decoupled_diloco.v1 import (
 )
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.trace_pb2 import Apply, Trace
-from learner_client.model.buffer_payloads import encode_buffers
+from learner_client.model.module_buffers import encode_buffers
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from tests.support.fuzz.fleet import STRANGERS, World
 from tests.support.fuzz.mutate import decoded

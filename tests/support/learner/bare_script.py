@@ -6,8 +6,7 @@ from unittest import mock
 
 from learner_client.data.position import DataPosition
 from learner_client.options import LearnerOptions
-from learner_client.services.probe import LoopProbe
-from learner_client.services.script import Script
+from learner_client.services.script import LoopProbe, Script
 from learner_client.services.watchdog import Watchdog
 
 

@@ -34,8 +34,8 @@ from synchronizer_server.rpc.limits import PeerBounds, PeerLimits
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner, ThreadRunner
 from synchronizer_server.service.admin import AdminService
-from synchronizer_server.service.misdirected import add_misdirected
 from synchronizer_server.service.probe import ProbeService
+from synchronizer_server.service.switchboard import add_misdirected
 from synchronizer_server.service.synchronizer import SynchronizerService
 from tests.support.run_settings import run_settings
 from tests.support.synchronizer.store_in_memory import StoreInMemory

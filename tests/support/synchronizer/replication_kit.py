@@ -46,7 +46,7 @@ from synchronizer_server.replication.messages import (
 from synchronizer_server.replication.staging import Transfer
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
-from synchronizer_server.service.replicate import ReplicationService
+from synchronizer_server.service.switchboard import ReplicationService
 from synchronizer_server.store import DiskStore
 from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.store_in_memory import StoreInMemory

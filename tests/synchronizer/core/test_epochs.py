@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from synchronizer_server.core.health.epochs import EpochJudge, ShardUse
+from synchronizer_server.core.health.batches import EpochJudge, ShardUse
 
 H = 24
 

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from decoupled_diloco.values.openings import Opening
+from decoupled_diloco.values.fingerprints import Opening
 from synchronizer_server.core.health.batches import BatchJudge
 from synchronizer_server.core.health.rates import RateJudge
 

@@ -7,8 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from synchronizer_server.core.health.peers import Bearing, PeerJudge, Push
-from synchronizer_server.core.health.scales import LossScales
+from synchronizer_server.core.health.peers import Bearing, LossScales, PeerJudge, Push
 from synchronizer_server.merge.samples import compare
 
 P, VOCABULARY, SIZE = 12, 256, 256

@@ -18,8 +18,8 @@ from synchronizer_server.http.history import (
     MAX_LEFT_OUT,
     SHARE_ROUNDS,
     History,
+    sentence,
 )
-from synchronizer_server.http.sentences import sentence
 from tests.support.messages import lines_mention, log_lines, mentions
 
 ROUND = {

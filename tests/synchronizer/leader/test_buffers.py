@@ -16,7 +16,7 @@ from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferReceiv
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import buffers_pb2 as pb
 from decoupled_diloco.values.versions import digest_of
-from learner_client.model.buffer_payloads import decode_buffers, encode_buffers
+from learner_client.model.module_buffers import decode_buffers, encode_buffers
 from synchronizer_server.node.restore import restore_snapshot
 from synchronizer_server.store import DiskStore, Manifest
 from tests.simulation.harness.memory_volume import MemoryVolume

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from synchronizer_server.leader.clock import AwakeClock
+from synchronizer_server.leader.dependencies import AwakeClock
 from tests.simulation.harness.loop import Process, Scheduler
 
 

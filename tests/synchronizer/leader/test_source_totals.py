@@ -3,8 +3,8 @@
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.data_sources import DataSource
-from learner_client.data.named_counts import NamedCounts
 from learner_client.data.record import Record, RecordEncoder, SourceCount, combine_ranks
+from learner_client.data.sources import NamedCounts
 from learner_client.sync.loader_notes import NoteSender
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.leader.source_totals import count_by_source

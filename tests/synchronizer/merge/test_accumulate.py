@@ -15,8 +15,7 @@ from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.kernels import Units
 from decoupled_diloco.layout import Piece
 from synchronizer_server.merge import accumulate
-from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
-from synchronizer_server.merge.units import Granularity, units_of
+from synchronizer_server.merge.accumulate import Accumulator, Granularity, MergeMethod, units_of
 from tests.support.properties import examples
 
 SHAPES = [(4, 5), (7,), (), (3, 2, 2), (1, 6)]

@@ -11,8 +11,7 @@ from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.settings import RunSettings
-from synchronizer_server.fragments.merger import Merger
-from synchronizer_server.merge.validate import MAX_NORM, check_norm
+from synchronizer_server.fragments.merger import MAX_NORM, Merger, check_norm
 
 
 def norm_of(values, num_elements: int, norm_bound: float = MAX_NORM) -> float:

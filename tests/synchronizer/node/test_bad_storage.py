@@ -13,11 +13,11 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import digest_of
-from diloco_fleet.chaos.process.storage import end_hang, hang
+from diloco_fleet.chaos.process.faults import end_hang, hang
 from synchronizer_server.node.restore import complete_snapshots, restore_store
 from synchronizer_server.store import scrubbing
 from synchronizer_server.tape.reader import Tape
-from synchronizer_server.tape.writer import TapeWriter
+from synchronizer_server.tape.recording import TapeWriter
 from tests.support.synchronizer.redis_server import running_redis
 from tests.support.synchronizer.shard_kit import Replica, resumed, scripted, settings_for
 

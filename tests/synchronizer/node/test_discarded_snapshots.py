@@ -20,7 +20,7 @@ from synchronizer_server.cli import cli
 from synchronizer_server.node import restore
 from synchronizer_server.node.branch import branch_stores, parent_snapshot
 from synchronizer_server.store import DiskStore
-from synchronizer_server.store.manifest import Manifest
+from synchronizer_server.store.base import Manifest
 from synchronizer_server.store.remote_snapshots import RemoteSnapshots
 from synchronizer_server.store.snapshots import STAGING, DiskSnapshots
 from tests.support.learner.published_kit import StoredRun, tied_model

@@ -19,7 +19,7 @@ from decoupled_diloco.rpc.channel import open_channel
 from diloco_fleet.local.plan import free_ports
 from synchronizer_server.core.health.writes import write_limit_s
 from synchronizer_server.runner import ThreadRunner
-from synchronizer_server.stats.store_watch import StoreWatch
+from synchronizer_server.stats.timings import StoreWatch
 from tests.support.synchronizer import shard_kit
 from tests.support.synchronizer.fake_learner import PATIENCE_S
 
@@ -69,7 +69,7 @@ async def test_a_hang_shows_in_probes_page_and_metrics_until_the_write_returns(
     fsync = os.fsync
     monkeypatch.setattr(os, "fsync", lambda file: works.wait(PATIENCE_S) and fsync(file))
     monkeypatch.setattr("synchronizer_server.server.INTERVAL_S", 0.02)
-    monkeypatch.setattr("synchronizer_server.stats.store_watch.INTERVAL_S", 0.02)
+    monkeypatch.setattr("synchronizer_server.stats.timings.INTERVAL_S", 0.02)
     address = f"127.0.0.1:{free_ports(0)[0]}"
     patience = aiohttp.ClientTimeout(PATIENCE_S)
     async with (

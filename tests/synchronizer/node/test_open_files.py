@@ -13,9 +13,9 @@ from click.testing import CliRunner
 
 from decoupled_diloco import open_files
 from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.files import storage_errors
 from diloco_fleet.commands.plan import command as plan
 from diloco_fleet.doctor.machine import check_open_files
 from synchronizer_server import server

@@ -30,8 +30,7 @@ from synchronizer_server.leader.status import status_message
 from synchronizer_server.node.run_settings import SettingsAdopted
 from synchronizer_server.replication import messages
 from synchronizer_server.store.paths import StorePaths
-from synchronizer_server.store.run_file import read_run
-from synchronizer_server.store.run_layout import layout_from, with_settled_interval
+from synchronizer_server.store.run_layout import layout_from, read_run, with_settled_interval
 from synchronizer_server.store.stored_settings import check_settings
 from synchronizer_server.tape.reader import Tape
 from tests.support.synchronizer.recipe_choices import choose, listing, of_recipe

@@ -15,7 +15,7 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import chunk_messages
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.v1 import buffers_pb2, synchronizer_pb2_grpc
-from learner_client.model.buffer_payloads import encode_buffers
+from learner_client.model.module_buffers import encode_buffers
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
     PATIENCE_S,

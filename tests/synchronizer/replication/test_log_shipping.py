@@ -14,10 +14,9 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import GatedAdam, OuterStep
 from synchronizer_server.core.replication import ReplicationCore
-from synchronizer_server.replication.messages import GRADIENT, TENSOR_NAMES
+from synchronizer_server.replication.leader import Shipper
+from synchronizer_server.replication.messages import GRADIENT, TENSOR_NAMES, ProgressReporter
 from synchronizer_server.replication.outbox import Outbox
-from synchronizer_server.replication.progress import ProgressReporter
-from synchronizer_server.replication.shipping import Shipper
 from synchronizer_server.replication.staging import RecordStager
 from tests.simulation.harness.machine import kind_of
 from tests.simulation.harness.memory_volume import MemoryVolume

@@ -22,8 +22,7 @@ from synchronizer_server.replication.messages import (
     description_from,
     run_message,
 )
-from synchronizer_server.replication.staging import RecordStager, Transfer
-from synchronizer_server.replication.warm_states import WarmStates
+from synchronizer_server.replication.staging import RecordStager, Transfer, WarmStates
 from tests.support.messages import raises
 from tests.support.properties import examples
 from tests.support.synchronizer.fake_learner import make_settings

@@ -141,7 +141,7 @@ async def test_push_with_nan_in_one_range_is_refused_and_leaves_no_trace(tmp_pat
 
 
 async def test_step_that_overflows_in_one_range_is_skipped_in_all(tmp_path, monkeypatch):
-    monkeypatch.setattr("synchronizer_server.merge.validate.MAX_NORM", math.inf)
+    monkeypatch.setattr("synchronizer_server.fragments.merger.MAX_NORM", math.inf)
 
     async def play(fleet):
         seed = fleet.digests()

@@ -9,7 +9,7 @@ import pytest
 
 from decoupled_diloco.storage.range_files import WHOLE, Position, RangeFile
 from synchronizer_server.store import volume
-from synchronizer_server.store.log_writer import LogWriter
+from synchronizer_server.store.range_log import LogWriter
 
 
 def test_a_checkpoint_pauses_until_the_commit_has_ended(tmp_path):

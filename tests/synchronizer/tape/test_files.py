@@ -11,10 +11,10 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeRecord, TapeRound, TapeTerm
-from synchronizer_server.tape import writer as writer_module
+from synchronizer_server.tape import recording as writer_module
 from synchronizer_server.tape.frames import PREAMBLE, read_file
 from synchronizer_server.tape.reader import Tape
-from synchronizer_server.tape.writer import TapeWriter
+from synchronizer_server.tape.recording import TapeWriter
 
 
 def writer_of(folder, term=1, max_bytes=1 << 20, settings="{}"):

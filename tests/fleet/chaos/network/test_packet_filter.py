@@ -14,7 +14,7 @@ import pytest
 
 from benchmarks.harness.polling import wait_for
 from diloco_fleet.chaos.conductor import Begin
-from diloco_fleet.chaos.docker.filters import Filters
+from diloco_fleet.chaos.docker.partition import Filters
 from diloco_fleet.chaos.host import Host
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from tests.support.chaos.bench import CUT, inject_into_pods

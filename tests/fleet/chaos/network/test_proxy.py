@@ -17,8 +17,7 @@ import pytest
 
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import UsageError
-from diloco_fleet.chaos.network.pipe import BUFFER_BYTES
-from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink, Proxies, Way
+from diloco_fleet.chaos.network.proxy import BUFFER_BYTES, CutKind, ProxiedLink, Proxies, Way
 from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.local.process import ProcessSpec
 

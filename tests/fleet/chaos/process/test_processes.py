@@ -17,7 +17,7 @@ from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError
 from diloco_fleet.chaos import pidfd
 from diloco_fleet.chaos.conductor import Arm, Begin
-from diloco_fleet.chaos.frozen import Frozen
+from diloco_fleet.chaos.pidfd import Frozen
 from diloco_fleet.chaos.process import own_fleet
 from diloco_fleet.chaos.process.disks import Disks
 from diloco_fleet.chaos.process.faults import ProcessFaults, no_such_fault_because
@@ -79,7 +79,7 @@ def test_frozen_process_resumes_if_the_injector_is_killed(tmp_path: Path) -> Non
     victim = bench.popens["learner-1"].pid
     script = (
         "import os, sys, time\n"
-        "from diloco_fleet.chaos.frozen import Frozen\n"
+        "from diloco_fleet.chaos.pidfd import Frozen\n"
         "from diloco_fleet.chaos import pidfd\n"
         "frozen = Frozen(pidfd.open_process(int(sys.argv[1])))\n"
         "time.sleep(600)\n"

@@ -12,7 +12,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.replay.decisions import replay_decisions
 from diloco_fleet.report.data_ledger import compute_ledger
 from diloco_fleet.report.records import parse_metrics
-from learner_client.core.failures import is_own_failure
+from learner_client.core.retry import is_own_failure
 from synchronizer_server.tape.reader import Tape
 from tests.support.learner.learner_kit import make_model, make_settings, train
 from tests.support.messages import mentions

@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.blocks.fleet import Fleet
 from learner_client.data.mixture import Mixture, Source
-from learner_client.island.dealing import BlockDealer
+from learner_client.island.data import BlockDealer
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRange
 from tests.support.core.leases_kit import ONE, reloaded

@@ -7,7 +7,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from learner_client.island.rpc.replies import Replies
+from learner_client.island.rpc.calls import Replies
 from learner_client.island.rpc.star import Star
 
 
