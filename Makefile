@@ -101,7 +101,7 @@ help:
 	@echo 'make kernels      compile the C kernels again, for example after installing a compiler'
 	@echo 'make protos       regenerate decoupled_diloco/v1/ after a change of a .proto'
 	@echo 'make released-protos   record the protobuf messages of a release; make lint compares with them'
-	@echo 'make manifests    copy the alert rules, the dashboard and the version to k8s/ after a change'
+	@echo 'make manifests    copy the settings and the version into the chart and the Dockerfile'
 	@echo 'make lock         resolve pyproject.toml anew and write all locks; lock-integrations: only theirs'
 	@echo
 	@echo 'ARGS="..."        more arguments for run, test, chaos, storm, load, fuzz, audit, test-containers, test-k8s, test-slurm, proof-NAME'

@@ -51,9 +51,9 @@ def vector_digests(states) -> dict[str, str]:
     )
 
 
-def _record_store() -> dict[str, object]:
+def record_store(folder: Path) -> dict[str, object]:
     """The snapshot starts from the seed; the store also has a checkpoint with all three vectors."""
-    run = StoredRun(LOGGED / "store", tied_model(), num_fragments=2, checkpoint_every=6)
+    run = StoredRun(folder / "store", tied_model(), num_fragments=2, checkpoint_every=6)
     readings = {}
     with contextlib.closing(run.store):
         for name, num_rounds in (("snapshot", 5), ("store", 7)):
@@ -100,7 +100,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         readings = {
             "platform": [platform.machine(), torch.__version__],
-            **_record_store(),
+            **record_store(LOGGED),
             "learner": _record_learner(),
             "replay": _record_tape(Path(folder)),
         }

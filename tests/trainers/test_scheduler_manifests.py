@@ -12,6 +12,7 @@ import yaml
 from kubeflow_trainer_api import models
 from pydantic.alias_generators import to_camel
 
+from decoupled_diloco import errors
 from decoupled_diloco.config.loading import load_settings
 from learner_client.config.settings import LearnerSettings
 from tests.trainers.launched import EXAMPLES
@@ -112,10 +113,15 @@ def test_the_kubeflow_runtime_has_the_failure_policy_of_our_own_jobs():
     assert island["runtimeRef"] == {"name": runtime["metadata"]["name"], "kind": runtime["kind"]}
     [node] = runtime["spec"]["template"]["spec"]["replicatedJobs"]
     assert_valid("batch/v1", "Job", node["template"])
-    [ours] = manifest("../k8s/components/jobset/learner/jobset.yaml")["spec"]["replicatedJobs"]
     job = node["template"]["spec"]
-    for field in ("podFailurePolicy", "podReplacementPolicy", "backoffLimit"):
-        assert job[field] == ours["template"]["spec"][field]
+    disrupted, hopeless, retried = job["podFailurePolicy"]["rules"]
+    condition = {"type": "DisruptionTarget", "status": "True"}
+    assert disrupted == {"action": "Ignore", "onPodConditions": [condition]}
+    codes = [errors.EXIT_USAGE, errors.EXIT_INCOMPATIBLE, errors.EXIT_TOLD_TO_LEAVE]
+    assert hopeless == {"action": "FailJob", "onExitCodes": {"operator": "In", "values": codes}}
+    codes = [errors.EXIT_RETRY, errors.EXIT_TERMINATED]
+    assert retried == {"action": "Ignore", "onExitCodes": {"operator": "In", "values": codes}}
+    assert (job["podReplacementPolicy"], job["backoffLimit"]) == ("Failed", 50)
     pod = job["template"]["spec"]
     assert pod["restartPolicy"] == "Never"  # Kubernetes refuses the policy with any other.
     variables = variables_of(pod["containers"][0]) | variables_of(island["trainer"])
