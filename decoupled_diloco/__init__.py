@@ -1,7 +1,7 @@
 """Code shared by the synchronizer and the learners: protos, layouts, codecs, settings, errors.
 
 The docstrings use the terms of docs/concepts.md#glossary and
-docs/architecture.md#terms-in-the-code.
+CONTRIBUTING.md#terms-in-the-code.
 
 gRPC reads two environment variables when it is imported, so their defaults are set here.
 ``GRPC_VERBOSITY`` is limited to errors, because gRPC otherwise writes to stderr for every failed

@@ -4,7 +4,7 @@ Start with ``Learner``, or with ``Island`` for a multi-process job. Names are im
 so that importing this package does not import torch.
 
 The docstrings use the terms of docs/concepts.md#glossary and
-docs/architecture.md#terms-in-the-code.
+CONTRIBUTING.md#terms-in-the-code.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """The synchronizer: merges the learners' outer gradients, one fragment at a time.
 
 The docstrings use the terms of docs/concepts.md#glossary and
-docs/architecture.md#terms-in-the-code.
+CONTRIBUTING.md#terms-in-the-code.
 """
