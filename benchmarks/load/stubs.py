@@ -21,7 +21,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Learner
-from learner_client.transport import GrpcTransport
+from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.tasks import cancel
 
 T = TypeVar("T")

@@ -14,7 +14,7 @@ from benchmarks.speed.stand_in import StandIn
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.v1.synchronizer_pb2 import ReportRequest, ReportResponse
 from learner_client import Learner
-from learner_client.transport import GrpcTransport
+from learner_client.transport.grpc import GrpcTransport
 
 
 class Member:

@@ -32,7 +32,7 @@ from decoupled_diloco.v1 import types_pb2
 from learner_client.sync.push_messages import Ranges, encode, encode_for, ranges_at
 from learner_client.sync.routes import Routes
 from learner_client.sync.uplink import Upload
-from learner_client.transport import GrpcTransport
+from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.tasks import cancel
 
 T = TypeVar("T")

@@ -30,6 +30,7 @@ from learner_client.core.retry import Backoff, is_fatal
 from learner_client.errors import some_of
 from learner_client.published.frozen_base import RecordedWeight
 from learner_client.published.model import PublishedModel
+from learner_client.published.served import served_model
 from learner_client.sync.observer import Observer, Published
 from learner_client.transport.buffers import download_buffers
 from learner_client.transport.grpc import GrpcTransport
@@ -74,8 +75,6 @@ class Follower:
         self._stream = LeaderSearch(address, name=_NAME, security=security, on_move=on_move)
         # A search closes the connection that it leaves, so single calls have their own.
         self._calls = LeaderSearch(address, name=f"{_NAME}'s calls", security=security)
-        self._leader: tuple[str, GrpcTransport] | None = None
-        self._security = security
         self._stop = stop
         self._scratch = scratch
         self._has_stopped = False
@@ -123,15 +122,7 @@ class Follower:
             self._try(self._wait_for_last_buffers(), "the buffers may not be the final ones")
         if with_buffers:
             self._try(self._retried(self._fetch_buffers), "the buffers may be out of date")
-        return PublishedModel(
-            run_id=self._run.settings.run_id,
-            global_step=copy.global_step,
-            layout=self._layout,
-            vectors=copy.vectors,
-            buffers=self._buffers,
-            unshared=tuple(self._run.unshared_parameters),
-            export_names="",
-        )
+        return served_model(self._run, self._layout, copy, self._buffers)
 
     def list_frozen(self) -> list[RecordedWeight]:
         """Returns the frozen weights that the run only compares. Call it after the first copy."""
@@ -250,7 +241,9 @@ class Follower:
             try:
                 self._calls.learn_from(self._stream)
                 await self._calls.settle()
-                result = await call(await self._connected())
+                leader = self._calls.transport.current()
+                assert isinstance(leader, GrpcTransport), "the search has no custom transport"
+                result = await call(leader)
             except DilocoError as caught:
                 error = self._calls.on_error(caught)
             else:
@@ -269,20 +262,9 @@ class Follower:
                 _LOG.warning("%s: waiting for the synchronizer: %s", _NAME, error)
             await asyncio.sleep(self._calls.pause_s(backoff.failed(random.random())))
 
-    async def _connected(self) -> GrpcTransport:
-        address = self._calls.transport.address
-        if self._leader is None or self._leader[0] != address:
-            left = self._leader
-            self._leader = (address, GrpcTransport(address, self._security))
-            if left is not None:
-                await left[1].aclose()
-        return self._leader[1]
-
     async def _close(self) -> None:
         await cancel(*self._tasks)
         for transport in (self._stream.transport, self._calls.transport):
             await transport.aclose()
-        if self._leader is not None:
-            await self._leader[1].aclose()
         await self._loop.shutdown_asyncgens()
         await self._loop.shutdown_default_executor()

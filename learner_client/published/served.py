@@ -7,17 +7,19 @@ import random
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import layout_in
+from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.wire import tensors_from
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.v1 import admin_pb2
 from learner_client.core.retry import Backoff
 from learner_client.published.model import PublishedModel
-from learner_client.sync.observer import Observer
+from learner_client.sync.observer import Observer, Published
 from learner_client.transport.buffers import download_buffers
 from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.run_info import describe_run
@@ -52,56 +54,44 @@ def download(
 
 async def _download(search: LeaderSearch, timeout_s: float, scratch: Path | None) -> PublishedModel:
     backoff = Backoff()
-    download = _Download(search, scratch)
+    observer: Observer | None = None  # It keeps the fragments from one attempt to the next.
     deadlines: dict[int, float] = {}  # by the number of fragments that had arrived
-    try:
+    async with aclosing(search.transport) as transport:
         while True:
             try:
-                return await download.attempt()
+                await search.find()
+                run = await describe_run(transport)
+                settings = settings_from_proto(run.settings)
+                if not run.seeded:
+                    why = "holds no model yet; wait until the first learner has joined"
+                    raise DilocoError(Reason.STARTING, f"run {settings.run_id!r} {why}")
+                layout = layout_in(settings, tensors_from(run.tensors))
+                if observer is None:
+                    # The buffers come first, since the cut is that of the download's beginning.
+                    buffers = await download_buffers(transport, settings.run_id)
+                    observer = Observer(search, layout, settings, name=_NAME, scratch=scratch)
+                cut = await observer.catch_up()
+                if cut.is_final:
+                    buffers = await download_buffers(transport, settings.run_id)
+                return served_model(run, layout, cut, buffers)
             except DilocoError as error:
-                give_up = deadlines.setdefault(download.num_held, time.monotonic() + timeout_s)
+                num_held = 0 if observer is None else observer.num_held
+                give_up = deadlines.setdefault(num_held, time.monotonic() + timeout_s)
                 if not error.entry.retry or time.monotonic() >= give_up:
                     raise
             await asyncio.sleep(min(backoff.failed(random.random()), give_up - time.monotonic()))
-    finally:
-        await search.transport.aclose()
 
 
-class _Download:
-    """Keeps the fragments that have arrived from one attempt to the next."""
-
-    def __init__(self, search: LeaderSearch, scratch: Path | None) -> None:
-        self._search = search
-        self._scratch = scratch
-        self._observer: Observer | None = None
-        self._buffers: BufferSet | None = None
-
-    @property
-    def num_held(self) -> int:
-        return 0 if self._observer is None else self._observer.num_held
-
-    async def attempt(self) -> PublishedModel:
-        search = self._search
-        await search.find()
-        run = await describe_run(search.transport)
-        settings = settings_from_proto(run.settings)
-        if not run.seeded:
-            why = "holds no model yet; wait until the first learner has joined"
-            raise DilocoError(Reason.STARTING, f"run {settings.run_id!r} {why}")
-        layout = layout_in(settings, tensors_from(run.tensors))
-        if self._observer is None:
-            # The buffers come first, since the cut is that of the download's beginning.
-            self._buffers = await download_buffers(search.transport, settings.run_id)
-            self._observer = Observer(search, layout, settings, name=_NAME, scratch=self._scratch)
-        cut = await self._observer.catch_up()
-        if cut.is_final:
-            self._buffers = await download_buffers(search.transport, settings.run_id)
-        return PublishedModel(
-            run_id=settings.run_id,
-            global_step=cut.global_step,
-            layout=layout,
-            vectors=cut.vectors,
-            buffers=self._buffers,
-            unshared=tuple(run.unshared_parameters),
-            export_names=run.export_names_json,
-        )
+def served_model(
+    run: admin_pb2.GetRunResponse, layout: Layout, cut: Published, buffers: BufferSet | None
+) -> PublishedModel:
+    """Combines an observer's copy with the description of its run."""
+    return PublishedModel(
+        run_id=run.settings.run_id,
+        global_step=cut.global_step,
+        layout=layout,
+        vectors=cut.vectors,
+        buffers=buffers,
+        unshared=tuple(run.unshared_parameters),
+        export_names=run.export_names_json,
+    )

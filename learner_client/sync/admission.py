@@ -25,6 +25,7 @@ from decoupled_diloco.rpc.wire import (
     incarnation_from,
     incarnation_to,
     malformed,
+    run_request,
     tensors_to,
 )
 from decoupled_diloco.settings import RunSettings
@@ -45,7 +46,6 @@ from learner_client.sync.link import LearnerLink
 from learner_client.sync.loader_notes import notes_from
 from learner_client.transport.base import Transport
 from learner_client.transport.leaders import LeaderSearch
-from learner_client.transport.run_info import fetch_run
 
 
 class Admission:
@@ -243,7 +243,7 @@ class Admission:
 
 
 async def fetch_facts(transport: Transport) -> RunFacts:
-    """Fetches the facts that decide which checkpoints fit the run. Raises as ``fetch_run``."""
+    """Fetches the facts that decide which checkpoints fit the run. It does not retry."""
     if (run := await _fetch_if_served(transport)) is None:
         return RunFacts()
     return RunFacts(
@@ -257,7 +257,7 @@ async def fetch_facts(transport: Transport) -> RunFacts:
 async def _fetch_if_served(transport: Transport) -> admin_pb2.GetRunResponse | None:
     """Returns the leader's description of the run, or None if that call is not available."""
     try:
-        return await fetch_run(transport)
+        return await transport.get_run(run_request())
     except DilocoError as error:
         if error.reason is not Reason.UNIMPLEMENTED:
             raise

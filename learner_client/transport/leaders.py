@@ -121,6 +121,9 @@ class LeaderSearch:
         on_move: called on every switch to another synchronizer.
         connections: see `GrpcTransport`.
 
+    Attributes:
+        claim: the highest leadership claim seen, which joins relay. None before the first.
+
     Raises:
         UsageError: ``CONFIG_INVALID`` for a malformed address. ``CONFIG_CONFLICT`` for plaintext
             beyond loopback, or unless exactly one of ``addresses`` and ``transport`` is given.
@@ -169,15 +172,10 @@ class LeaderSearch:
         self._security = security if connect is None else Security(insecure=True)
         self._may_learn = transport is None
         self._on_move = on_move
-        self._claim: types_pb2.LeadershipClaim | None = None
+        self.claim: types_pb2.LeadershipClaim | None = None
         self._joined: types_pb2.LeadershipClaim | None = None
         self._lost = True
         self._why = ""
-
-    @property
-    def claim(self) -> types_pb2.LeadershipClaim | None:
-        """The highest leadership claim seen, which joins relay. None before the first."""
-        return self._claim
 
     def dial(self, address: str) -> Transport:
         """Opens a transport to an address received from the leader.
@@ -197,9 +195,9 @@ class LeaderSearch:
         self._learn(addresses)
         if self._is_of_our_run(message.run_id):
             self.leadership.observe(message.term)
-            known = -1 if self._claim is None else self._claim.term
+            known = -1 if self.claim is None else self.claim.term
             if message.signature and message.term > known:
-                self._claim = message
+                self.claim = message
 
     def learn_from(self, other: LeaderSearch) -> None:
         """If ``other`` has found a newer leader, makes the next `settle` look for that leader.
@@ -228,7 +226,7 @@ class LeaderSearch:
         self._run_id = self._run_id or claim.run_id
         self._learn(response.addresses)
         self.leadership.joined(claim.term)
-        self._joined = self._claim = claim
+        self._joined = self.claim = claim
 
     def on_error(self, error: DilocoError) -> DilocoError:
         """Records the error that ended a connection or a join, and returns the error to act on.
@@ -239,7 +237,7 @@ class LeaderSearch:
         error_term = self._term_of(error)
         self._learn(error.details.get("addresses", "").split(","))
         leadership = self.leadership
-        if error.reason is Reason.BAD_CLAIM and self._claim is not None:
+        if error.reason is Reason.BAD_CLAIM and self.claim is not None:
             self._disown()
             return DilocoError(
                 Reason.NOT_LEADING, f"a leadership claim was rejected: {error.message}"
@@ -262,8 +260,8 @@ class LeaderSearch:
 
     def _disown(self) -> None:
         """Drops a rejected claim, and falls back to the claim of the last join or to none."""
-        is_joined = self._claim == self._joined
-        self._claim = None if is_joined else self._joined
+        is_joined = self.claim == self._joined
+        self.claim = None if is_joined else self._joined
         self.leadership.drop_forged_claim()
 
     def _learn(self, addresses: Iterable[str]) -> None:
@@ -392,7 +390,7 @@ class LeaderSearch:
 
     async def _relay(self, probes: Sequence[Probe]) -> None:
         """Forwards the signed claim of the latest term to leaders of earlier terms."""
-        claim = self._claim
+        claim = self.claim
         if self.relay is None or claim is None or claim.term < self.leadership.highest:
             return
         for item in probes:

@@ -24,13 +24,8 @@ from learner_client.transport.leaders import LeaderSearch
 _LOG = logging.getLogger(__name__)
 
 
-async def fetch_run(transport: Transport) -> admin_pb2.GetRunResponse:
-    """Returns the description of a run. It raises the synchronizer's error, and does not retry."""
-    return await transport.get_run(run_request())
-
-
 async def describe_run(transport: Transport) -> admin_pb2.GetRunResponse:
-    """Like `fetch_run`, with the lists of tensors that an observer needs."""
+    """Returns the description of a run, with the lists of tensors that an observer needs."""
     request = run_request()
     request.lists_unshared = True
     return unpacked(await transport.get_run(request))

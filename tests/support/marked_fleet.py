@@ -20,7 +20,7 @@ from decoupled_diloco.layout import Role, TensorSpec
 from decoupled_diloco.settings import RunSettings
 from learner_client import Learner
 from learner_client.data.mixture import Mixture
-from learner_client.transport import GrpcTransport
+from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.runtime import Runtime
 from tests.simulation.harness.convergence import run_until
 from tests.simulation.harness.fleet import SimulatedFleet

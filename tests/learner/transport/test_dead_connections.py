@@ -15,7 +15,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
 from diloco_fleet.chaos.network import proxy
 from diloco_fleet.chaos.network.proxy import CutKind, Proxies
-from learner_client.transport import GrpcTransport
+from learner_client.transport.grpc import GrpcTransport
 from tests.support.messages import raises
 
 pytestmark = pytest.mark.asyncio

@@ -22,7 +22,7 @@ from learner_client.config.settings import EvaluatorSettings, LearnerSettings
 from learner_client.model.parameters import ModuleParameters
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.sync.observer import Observer
-from learner_client.transport import GrpcTransport
+from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.leaders import LeaderSearch
 from tests.support.learner.served_synchronizer import Served, served
 

@@ -26,7 +26,7 @@ from learner_client.model.vector_file import FiledVector, values_of
 from learner_client.sync import striped_push, striped_watch
 from learner_client.sync.observer import Observer
 from learner_client.sync.push_messages import send
-from learner_client.transport import GrpcTransport
+from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.leaders import LeaderSearch
 from synchronizer_server.leader import watching
 from tests.support.synchronizer import fake_learner

@@ -26,7 +26,7 @@ from diloco_fleet.local.plan import free_ports
 from learner_client import Learner, load_published
 from learner_client.sync.push_messages import encode, encode_for
 from learner_client.sync.routes import Routes
-from learner_client.transport import GrpcTransport
+from learner_client.transport.grpc import GrpcTransport
 from synchronizer_server.node.shard import ShardProcess
 from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings

@@ -21,7 +21,7 @@ from decoupled_diloco.v1.synchronizer_pb2 import StripeOffer, UpdateHeader
 from decoupled_diloco.values.versions import SLAB, DigestKind, copy_digest
 from diloco_fleet.chaos.network.proxy import Proxies
 from learner_client.sync.routes import Routes
-from learner_client.transport import GrpcTransport
+from learner_client.transport.grpc import GrpcTransport
 from tests.simulation.harness.rpc import stream_of
 from tests.support.synchronizer import shard_kit
 from tests.support.synchronizer.redis_server import running_redis
