@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -35,11 +34,9 @@ def cli() -> None:
     """Run the shipped trainer or evaluator of Decoupled DiLoCo."""
 
 
-def _config_option(command: Callable[..., int]) -> Callable[..., int]:
-    kind = click.Path(path_type=Path)
-    return click.option("--config", "config_file", type=kind, help="TOML file with settings.")(
-        command
-    )
+_config_option = click.option(
+    "--config", "config_file", type=click.Path(path_type=Path), help="TOML file with settings."
+)
 
 
 @cli.command("train")
@@ -54,8 +51,7 @@ def train_command(config_file: Path | None, **flags: object) -> int:
     with stop.held_back():  # importing torch takes seconds, and aborts if it is interrupted
         from learner_client.launcher.identity import identified
 
-        environ = _own_variables(LearnerSettings, "command", flags)
-        loaded = _load(LearnerSettings, "learner", flags, config_file, environ)
+        loaded = _load(LearnerSettings, "learner", "command", flags, config_file)
         settings = identified(loaded.value)
         _begin(settings.log_format, settings.learner_id)
         if not settings.command.strip():
@@ -67,14 +63,6 @@ def train_command(config_file: Path | None, **flags: object) -> int:
     return train(settings, stop)
 
 
-def _own_variables(cls: type[Any], command: str, flags: dict[str, object]) -> Mapping[str, str]:
-    """Returns the environment. A user's command may define further ``DILOCO_*`` variables."""
-    if not (flags.get(command) or os.environ.get(ENV_PREFIX + command.upper(), "").strip()):
-        return os.environ
-    known = {ENV_PREFIX + setting.name.upper() for setting in settings_of(cls)}
-    return {name: value for name, value in os.environ.items() if name in known}
-
-
 @cli.command("evaluate")
 @_config_option
 @click_options(EvaluatorSettings)
@@ -84,8 +72,7 @@ def evaluate_command(config_file: Path | None, **flags: object) -> int:
     The model of your own script is evaluated by --evaluate-command, and otherwise only exported.
     """
     stop = stop_on_signals()
-    environ = _own_variables(EvaluatorSettings, "evaluate_command", flags)
-    settings = _load(EvaluatorSettings, "evaluator", flags, config_file, environ).value
+    settings = _load(EvaluatorSettings, "evaluator", "evaluate_command", flags, config_file).value
     _begin(settings.log_format, "evaluator")
     with stop.held_back():
         from learner_client.train.evaluator import run_evaluator
@@ -94,12 +81,14 @@ def evaluate_command(config_file: Path | None, **flags: object) -> int:
 
 
 def _load(
-    cls: type[T],
-    section: str,
-    flags: dict[str, object],
-    file: Path | None,
-    environ: Mapping[str, str],
+    cls: type[T], section: str, command: str, flags: dict[str, object], file: Path | None
 ) -> Loaded[T]:
+    """Loads a section's settings. ``command`` names the setting that runs a user's program."""
+    environ = dict(os.environ)
+    if flags.get(command) or environ.get(ENV_PREFIX + command.upper(), "").strip():
+        # That program may define further DILOCO_* variables.
+        known = {ENV_PREFIX + setting.name.upper() for setting in settings_of(cls)}
+        environ = {name: value for name, value in environ.items() if name in known}
     others = {name: other for name, other in SECTIONS.items() if name != section}
     return load_settings(
         cls, flags=flags, environ=environ, file=file, section=section, others=others

@@ -170,7 +170,8 @@ def write_corpus(
         fraction = options.held_out_fraction
         sizes = assemble(plan, parts, scratch, building, dtype=dtype, fraction=fraction)
         _check_length(*sizes, sequence_length)
-        _check_sources(plan, building, sequence_length)
+        if plan.shares:  # Refuses a weighted source that is too short, or else every learner would.
+            windows_by_source(ShardIndex.load(building), sequence_length)
         info = CorpusInfo(
             hash="",
             num_tokens=sizes[0],
@@ -183,7 +184,9 @@ def write_corpus(
             format_version=INDEXED if plan.is_indexed else PACKED,
         )
         info = describe(building, info)
-        _save_origin(building, plan, used)
+        plan.summary.save(building)
+        if used:
+            used.save(building)
         if add_files:
             add_files(building, info, used)
     return info
@@ -264,18 +267,6 @@ def _check_length(num_tokens: int, num_held_out: int, sequence_length: int) -> N
             "give more text or lower sequence_length",
             num_tokens=num_all,
         )
-
-
-def _check_sources(plan: Plan, building: Path, sequence_length: int) -> None:
-    """Refuses a weighted source that is too short now, or else every learner would."""
-    if plan.shares:
-        windows_by_source(ShardIndex.load(building), sequence_length)
-
-
-def _save_origin(building: Path, plan: Plan, tokenizer: Tokenizer | None) -> None:
-    plan.summary.save(building)
-    if tokenizer:
-        tokenizer.save(building)
 
 
 def describe(building: Path, info: CorpusInfo) -> CorpusInfo:

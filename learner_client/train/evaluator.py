@@ -9,6 +9,7 @@ import subprocess
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from typing import Final
 
 from decoupled_diloco.config.fields import settings_of
@@ -19,13 +20,12 @@ from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.values.urls import Url
 from learner_client.config.command_line import split_command
 from learner_client.config.settings import EvaluatorSettings
-from learner_client.core.leadership import Move
 from learner_client.evaluator import Evaluator, PublishedCopy
 from learner_client.launcher.environment import setting_variables
 from learner_client.published.export import upload_model
 from learner_client.train.device import claim_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
-from learner_client.train.export import export_trained
+from learner_client.train.export import export_model
 from learner_client.train.exporter import run_exporter
 from learner_client.train.setup import Setup, setup_of
 from learner_client.train.stopping import StopRequest
@@ -115,133 +115,92 @@ class _Command:
         return process.wait()
 
 
-class Measurements:
-    """Measures the shipped trainer's model on held-out data, and exports it.
+def _evaluate_and_export(
+    setup: Setup,
+    settings: EvaluatorSettings,
+    stop: StopRequest,
+    metrics: Journal,
+    *,
+    seed_known: bool,
+) -> int:
+    """Measures the shipped trainer's model on held-out data, and exports the last copy.
 
     Args:
         setup: the run.
         settings: settings of this process.
+        stop: set when the process is asked to stop.
         metrics: receives one line per evaluation.
-
-    Attributes:
-        model: as it was built, until an `Evaluator` loads a published copy into it.
+        seed_known: True if an earlier evaluator process has recorded the initial model's result.
     """
+    device = claim_device(settings.device)
+    model = setup.build_model().to(device)
+    max_tokens = settings.max_tokens
+    is_default = max_tokens == EvaluatorSettings().max_tokens
+    if setup.trainer.architecture and device.type == "cpu" and is_default:
+        num_parameters = sum(parameter.numel() for parameter in model.parameters())
+        max_tokens = min(max_tokens, _CPU_BUDGET // num_parameters)
+    losses: list[float] = []
 
-    def __init__(self, setup: Setup, settings: EvaluatorSettings, metrics: Journal) -> None:
-        self._setup = setup
-        self._settings = settings
-        self._metrics = metrics
-        device = claim_device(settings.device)
-        self.model = setup.build_model().to(device)
-        self._max_tokens = settings.max_tokens
-        on_cpu = device.type == "cpu"
-        if (
-            setup.trainer.architecture
-            and on_cpu
-            and self._max_tokens == EvaluatorSettings().max_tokens
-        ):
-            num_parameters = sum(x.numel() for x in self.model.parameters())
-            self._max_tokens = min(self._max_tokens, _CPU_BUDGET // num_parameters)
-        self._first: EvaluationResult | None = None
-        self._last: EvaluationResult | None = None
-
-    def measure(self, copy: PublishedCopy) -> None:
-        """Evaluates the model, which holds this copy."""
-        self._last = self._evaluate()
-        self._first = self._first or self._last
-        self._record(copy, self._last)
-
-    def measure_seed(self, later: PublishedCopy, *, known: bool) -> None:
-        """Evaluates the initial model, for an evaluator that connected after global step 0.
-
-        The model is still as built, and every process of a run builds the same one.
-
-        Args:
-            later: the first copy, which is not loaded yet.
-            known: True if an earlier evaluator process has already recorded the result.
-        """
-        assert self._last is None, "the model is as it was built"
-        self._first = self._evaluate()
-        if not known:
-            self._record(dataclasses.replace(later, global_step=0, num_tokens=0), self._first)
-
-    def _evaluate(self) -> EvaluationResult:
-        return evaluate(
-            self.model,
-            self._setup.corpus.held_out,
-            sequence_length=self._setup.trainer.sequence_length,
-            max_tokens=self._max_tokens,
+    def measure() -> EvaluationResult:
+        length = setup.trainer.sequence_length
+        found = evaluate(
+            model, setup.corpus.held_out, sequence_length=length, max_tokens=max_tokens
         )
+        losses.append(found.loss)
+        return found
 
-    def _record(self, copy: PublishedCopy, result: EvaluationResult) -> None:
-        global_step = copy.global_step
-        values = {"loss": result.loss}
-        if result.accuracy is not None:
-            values["accuracy"] = result.accuracy
-        self._metrics.write(
-            "evaluation", global_step=global_step, num_tokens=result.num_tokens, **values
-        )
-        try:
-            copy.record(values)
-        except DilocoError as error:  # The export matters more than the curve.
-            logger.warning("the run's curves lack global step %d: %s", global_step, error)
-        what = "text" if result.accuracy is None else f"images, accuracy {result.accuracy:.1%}"
-        logger.info(
-            "global step %d: %.4f nats per token on held-out %s", global_step, result.loss, what
-        )
-
-    def moved(self, move: Move) -> None:
-        """Records a switch to another synchronizer."""
-        self._metrics.write("moved", **dataclasses.asdict(move))
-
-    def export(self, global_step: int) -> None:
-        """Writes the model that was measured last."""
-        assert self._first is not None, "measured"
-        assert self._last is not None, "measured"
-        folder = self._settings.run_dir / "model"
-        export_trained(
-            self.model,
-            folder,
-            tokenizer=self._setup.corpus.tokenizer(),
-            metadata={
-                "run_id": self._setup.run.run_id,
-                "global_step": global_step,
-                "evaluation_loss_before": self._first.loss,
-                "evaluation_loss_after": self._last.loss,
-                "corpus_hash": self._setup.corpus.info.hash,
-            },
-        )
-        self._metrics.write("export", global_step=global_step, folder=str(folder))
-        logger.info("the model is in %s", folder)
-        if isinstance(url := self._settings.upload_to, Url):
-            upload_model(folder, url)
-            logger.info("the model is also in %s", url)
-
-
-def _run(
-    measurements: Measurements, settings: EvaluatorSettings, stop: StopRequest, *, seed_known: bool
-) -> int:
     stop.defer_exit()
     last: PublishedCopy | None = None
     with Evaluator(
-        measurements.model,
+        model,
         address=settings.address,
         security=settings.security(),
         every=settings.every,
         scratch=settings.run_dir,
         stop=stop,
-        on_move=measurements.moved,
+        on_move=lambda move: metrics.write("moved", **dataclasses.asdict(move)),
     ) as evaluator:
         if (first := evaluator.peek()) is not None and first.global_step > 0:
-            measurements.measure_seed(first, known=seed_known)
+            # No copy is loaded yet, and every process of a run builds the same initial model.
+            initial = measure()
+            if not seed_known:
+                _record(dataclasses.replace(first, global_step=0, num_tokens=0), initial, metrics)
         for last in evaluator:
-            measurements.measure(last)
+            _record(last, measure(), metrics)
             if settings.once:
                 break
     if last is None:
         return EXIT_TERMINATED
-    measurements.export(last.global_step)
+    folder = settings.run_dir / "model"
+    metadata = {
+        "run_id": setup.run.run_id,
+        "global_step": last.global_step,
+        "evaluation_loss_before": losses[0],
+        "evaluation_loss_after": losses[-1],
+        "corpus_hash": setup.corpus.info.hash,
+    }
+    export_model(model, folder, tokenizer=setup.corpus.tokenizer(), metadata=metadata)
+    metrics.write("export", global_step=last.global_step, folder=str(folder))
+    logger.info("the model is in %s", folder)
+    if isinstance(url := settings.upload_to, Url):
+        upload_model(folder, url)
+        logger.info("the model is also in %s", url)
     return EXIT_OK if settings.once or last.is_final else EXIT_TERMINATED
+
+
+def _record(copy: PublishedCopy, result: EvaluationResult, metrics: Journal) -> None:
+    """Adds a result to the journal, the run's curves and the log."""
+    step = copy.global_step
+    values = {"loss": result.loss}
+    if result.accuracy is not None:
+        values["accuracy"] = result.accuracy
+    metrics.write("evaluation", global_step=step, num_tokens=result.num_tokens, **values)
+    try:
+        copy.record(values)
+    except DilocoError as error:  # The export matters more than the curve.
+        logger.warning("the run's curves lack global step %d: %s", step, error)
+    what = "text" if result.accuracy is None else f"images, accuracy {result.accuracy:.1%}"
+    logger.info("global step %d: %.4f nats per token on held-out %s", step, result.loss, what)
 
 
 def run_evaluator(settings: EvaluatorSettings, stop: StopRequest) -> int:
@@ -260,8 +219,7 @@ def run_evaluator(settings: EvaluatorSettings, stop: StopRequest) -> int:
     name = "export" if settings.once else "evaluator"
     path = settings.run_dir / "metrics" / f"{name}.jsonl"
     seed_known = path.exists() and '"kind": "evaluation"' in path.read_text(errors="replace")
-    metrics = Journal(path)
-    try:
+    with closing(Journal(path)) as metrics:
         metrics.write("start", pid=os.getpid())
         run = wait_for_settings(
             settings.address, timeout_s=_JOIN_TIMEOUT_S, security=settings.security()
@@ -270,13 +228,11 @@ def run_evaluator(settings: EvaluatorSettings, stop: StopRequest) -> int:
             stop.defer_exit()
             return run_beside(settings, stop, lambda: run_exporter(settings, stop, metrics))
         if run.trainer_json:
-            measurements = Measurements(setup_of(run, settings.run_dir / "data"), settings, metrics)
+            setup = setup_of(run, settings.run_dir / "data")
             try:
-                return _run(measurements, settings, stop, seed_known=seed_known)
+                return _evaluate_and_export(setup, settings, stop, metrics, seed_known=seed_known)
             except DilocoError as error:
                 # A user's script may have seeded a run that was prepared for the shipped trainer.
                 if error.reason is not Reason.LAYOUT_MISMATCH:
                     raise
         return run_exporter(settings, stop, metrics)
-    finally:
-        metrics.close()

@@ -12,7 +12,6 @@ import json
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -31,12 +30,14 @@ from learner_client.published.export import MODEL_FILE, write_files
 from learner_client.train.architecture import CONFIG_FILE, GENERATION_FILE, Architecture
 from learner_client.train.hf_model import HFModel, build_hf_model
 from learner_client.train.hub import read_object
-from learner_client.train.model import Model, ModelConfig, empty_model
+from learner_client.train.model import Model, empty_model
+from learner_client.train.model_config import ModelConfig
 from learner_client.train.tokenizer import Tokenizer, load_tokenizer
 
 FORMAT_VERSION: Final = 1
 _SECTION: Final = "decoupled_diloco"
 _BUILT_BY_TRANSFORMERS: Final = {"library": "transformers"}
+_SIZES: Final = ("vocab_size", "sequence_length")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,85 +68,45 @@ class _Section(msgspec.Struct):
 
 
 def export_model(
-    state: Mapping[str, Tensor],
-    config: ModelConfig,
-    directory: Path,
-    *,
-    tokenizer: Tokenizer | None,
-    metadata: Mapping[str, Any],
+    model: Model, directory: Path, *, tokenizer: Tokenizer | None, metadata: Mapping[str, Any]
 ) -> None:
-    """Writes a model so that ``load_model`` and readers of Llama checkpoints can load it.
+    """Writes a model so that ``load_model`` and ``from_pretrained`` can load it.
 
     Each file is written atomically. ``config.json`` is written last and holds the tensors'
     checksum, so a half-written export is detected.
 
     Args:
-        state: every parameter by name, once (tied ones under the embedding's name).
-        config: the model's shape.
+        model: a preset or a Hugging Face model.
         directory: created if missing. An older export in it is replaced.
         tokenizer: saved beside the model, if it has one.
         metadata: facts of the run (run id, global step, losses, ...), as JSON values.
 
     Raises:
-        UsageError: LAYOUT_MISMATCH when names or shapes are not those of ``config``.
         DilocoError: DISK_FULL, STORAGE_FAILED.
     """
-    problem = _first_difference(state, config)
-    if problem:
-        raise UsageError(
-            Reason.LAYOUT_MISMATCH,
-            f"these parameters do not match the model to export: {problem}; "
-            "export with the configuration that the run has",
-        )
-    # One tensor at a time leaves its device, so the host needs no second copy of the model.
-    tensors = [
-        LazyTensor(name, tuple(x.shape), x.dtype, partial(_on_host, x)) for name, x in state.items()
-    ]
-    write_files(directory, {MODEL_FILE: iter_file(tensors, {"format": "pt"})})
-    dtype = str(tensors[0].dtype).removeprefix("torch.")
-    section = _section(directory, config.to_mapping(), tokenizer, metadata)
-    describe_model(directory, config, tokenizer, dtype=dtype, extra=section)
-
-
-def export_trained(
-    model: Model, directory: Path, *, tokenizer: Tokenizer | None, metadata: Mapping[str, Any]
-) -> None:
-    """Like `export_model`, for a preset or a Hugging Face model."""
-    if not isinstance(model, HFModel):
-        state = model.state_dict()
-        config = model.config
-        export_model(state, config, directory, tokenizer=tokenizer, metadata=metadata)
-        return
-    with storage_errors(directory, "creating"):
-        directory.mkdir(parents=True, exist_ok=True)
-    write_atomically(directory / MODEL_FILE, model.save_weights)
-    sizes = {"vocab_size": model.config.vocab_size, "sequence_length": model.config.sequence_length}
-    section = _section(directory, _BUILT_BY_TRANSFORMERS | sizes, tokenizer, metadata)
-    describe_model(directory, model.config, tokenizer, extra=section)
-
-
-def _on_host(tensor: Tensor) -> Tensor:
-    return tensor.detach().cpu().contiguous()
-
-
-def _section(
-    directory: Path,
-    shape: Mapping[str, Any],
-    tokenizer: Tokenizer | None,
-    metadata: Mapping[str, Any],
-) -> dict[str, Any]:
+    if isinstance(model, HFModel):
+        with storage_errors(directory, "creating"):
+            directory.mkdir(parents=True, exist_ok=True)
+        write_atomically(directory / MODEL_FILE, model.save_weights)
+        shape = _BUILT_BY_TRANSFORMERS | {name: getattr(model.config, name) for name in _SIZES}
+    else:
+        # One tensor at a time leaves its device, so the host needs no second copy of the model.
+        tensors = [
+            LazyTensor(name, tuple(tensor.shape), tensor.dtype, tensor.contiguous().cpu)
+            for name, tensor in model.state_dict().items()
+        ]
+        write_files(directory, {MODEL_FILE: iter_file(tensors, {"format": "pt"})})
+        shape = model.config.to_mapping()
     checksum = sha256_of(directory / MODEL_FILE)
     name = tokenizer.name if tokenizer else ""
-    section = _Section(FORMAT_VERSION, dict(shape), checksum, name, dict(metadata))
-    return {_SECTION: msgspec.structs.asdict(section)}
+    section = _Section(FORMAT_VERSION, shape, checksum, name, dict(metadata))
+    describe_model(directory, model.config, tokenizer, {_SECTION: msgspec.structs.asdict(section)})
 
 
 def describe_model(
     directory: Path,
     config: ModelConfig | Architecture,
     tokenizer: Tokenizer | None,
-    *,
-    dtype: str = "float32",
     extra: Mapping[str, Any] | None = None,
 ) -> None:
     """Writes the files that ``from_pretrained`` needs beside the weights, ``config.json`` last.
@@ -161,29 +122,17 @@ def describe_model(
             if (config.folder / GENERATION_FILE).is_file():
                 shutil.copyfile(config.folder / GENERATION_FILE, directory / GENERATION_FILE)
         else:
-            values = _for_transformers(config, dtype)
+            values = _for_transformers(config)
             if tokenizer:
                 values["eos_token_id"] = tokenizer.end_of_text
     content = json.dumps({**values, **(extra or {})}, indent=2) + "\n"
     write_file(directory / CONFIG_FILE, content)
 
 
-def _for_transformers(config: ModelConfig, dtype: str) -> dict[str, Any]:
+def _for_transformers(config: ModelConfig) -> dict[str, Any]:
     if config.images:
         return {}
-    if not config.num_experts:
-        return _llama(config, dtype)
-    return _llama(config, dtype) | {
-        "architectures": ["MixtralForCausalLM"],
-        "model_type": "mixtral",
-        "num_local_experts": config.num_experts,
-        "num_experts_per_tok": config.experts_per_token,
-        "sliding_window": None,
-    }
-
-
-def _llama(config: ModelConfig, dtype: str) -> dict[str, Any]:
-    return {
+    values = {
         "architectures": ["LlamaForCausalLM"],
         "model_type": "llama",
         "vocab_size": config.vocab_size,
@@ -201,8 +150,17 @@ def _llama(config: ModelConfig, dtype: str) -> dict[str, Any]:
         "tie_word_embeddings": config.tie_embeddings,
         "bos_token_id": None,
         "eos_token_id": None,
-        "torch_dtype": dtype,
+        "torch_dtype": "float32",
     }
+    if config.num_experts:
+        values |= {
+            "architectures": ["MixtralForCausalLM"],
+            "model_type": "mixtral",
+            "num_local_experts": config.num_experts,
+            "num_experts_per_tok": config.experts_per_token,
+            "sliding_window": None,
+        }
+    return values
 
 
 def _first_difference(state: Mapping[str, Tensor], config: ModelConfig) -> str:
@@ -269,7 +227,7 @@ def _load_preset(directory: Path, shape: Mapping[str, Any]) -> Model:
 
 
 def _load_hf_model(directory: Path, shape: Mapping[str, Any]) -> Model:
-    sizes: dict[str, Any] = {name: shape.get(name) for name in ("vocab_size", "sequence_length")}
+    sizes: dict[str, Any] = {name: shape.get(name) for name in _SIZES}
     if not all(type(size) is int and size > 0 for size in sizes.values()):
         raise _foreign(directory / CONFIG_FILE)
     return build_hf_model(Architecture(folder=directory, has_weights=True, **sizes), seed=0)

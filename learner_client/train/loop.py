@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 
 import torch
@@ -23,8 +24,9 @@ from learner_client.train.data import LeasedBatches
 from learner_client.train.device import claim_device, upload
 from learner_client.train.model import Model
 from learner_client.train.optimizer import RunSchedule, build_optimizer, inner_step
-from learner_client.train.setup import Setup, load_setup
+from learner_client.train.setup import Setup, setup_of
 from learner_client.train.stopping import StopRequest
+from learner_client.transport.run_info import wait_for_settings
 
 logger = logging.getLogger(__name__)
 
@@ -183,15 +185,9 @@ def train(settings: LearnerSettings, stop: StopRequest) -> int:
     if settings.threads:
         torch.set_num_threads(settings.threads)
     default_path = settings.run_dir / "metrics" / f"{settings.learner_id}.jsonl"
-    journal = LearnerJournal(settings.journal or default_path)
-    try:
-        setup = load_setup(
-            settings.address,
-            settings.run_dir,
-            timeout_s=settings.join_timeout_s,
-            cache_mb=settings.data_cache_mb,
-            security=settings.security(),
+    with closing(LearnerJournal(settings.journal or default_path)) as journal:
+        run = wait_for_settings(
+            settings.address, timeout_s=settings.join_timeout_s, security=settings.security()
         )
+        setup = setup_of(run, settings.run_dir / "data", settings.data_cache_mb)
         return Trainer(setup, settings, journal, stop).run()
-    finally:
-        journal.close()

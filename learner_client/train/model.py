@@ -22,17 +22,6 @@ from learner_client.train.hf_model import HFModel, build_hf_model
 from learner_client.train.layers import Block, Embedding, Linear
 from learner_client.train.model_config import ModelConfig
 
-__all__ = [
-    "Model",
-    "ModelConfig",
-    "Transformer",
-    "VisionTransformer",
-    "build_model",
-    "empty_model",
-    "evaluating",
-    "token_loss",
-]
-
 
 class Decoder(nn.Module):
     """Embedding, blocks and last norm; a module of its own for the names of its parameters."""

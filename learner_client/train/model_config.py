@@ -11,7 +11,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.architecture import Architecture, architecture_for
 from learner_client.train.corpus import CorpusInfo
 from learner_client.train.images import ImageShape
-from learner_client.train.presets import preset_named
+from learner_client.train.presets import Preset, preset_named
 from learner_client.train.settings import TrainSettings
 
 _MAX_COUNTS: Final = {
@@ -25,23 +25,15 @@ _MAX_COUNTS: Final = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ModelConfig:
-    """Everything that fixes the model's shape.
+class ModelConfig(Preset):
+    """Everything that fixes the model's shape: a `Preset`, and what depends on the data.
 
     Attributes:
         vocab_size: number of token ids, or of classes.
         sequence_length: maximum input length T, in tokens. Ignored for images.
-        num_layers: transformer blocks.
-        hidden_size: width of the residual stream, D.
-        num_heads: attention heads; ``hidden_size / num_heads`` is even.
-        intermediate_size: width inside the SwiGLU, or inside each expert.
         tie_embeddings: the output head is the input embedding.
         norm_epsilon: added under the root of RMSNorm.
         rope_theta: base of the rotary wavelengths.
-        num_experts: per block, E; 0 for a dense model.
-        experts_per_token: k of the top-k routing, 2 to E: the weights of the chosen experts sum to
-            1, so that with one the router would learn nothing from the task.
-        patches_per_side: patches along each side of an image, or 0 for text.
         images: the size of the inputs of a vision model.
 
     Raises:
@@ -50,16 +42,9 @@ class ModelConfig:
 
     vocab_size: int
     sequence_length: int
-    num_layers: int
-    hidden_size: int
-    num_heads: int
-    intermediate_size: int
     tie_embeddings: bool = True
     norm_epsilon: float = 1e-5
     rope_theta: float = 10_000.0
-    num_experts: int = 0
-    experts_per_token: int = 0
-    patches_per_side: int = 0
     images: ImageShape | None = None
 
     def __post_init__(self) -> None:

@@ -15,11 +15,12 @@ class Preset:
 
     Attributes:
         num_layers: transformer blocks.
-        hidden_size: width of the residual stream.
+        hidden_size: width of the residual stream, D.
         num_heads: attention heads; ``hidden_size / num_heads`` is even.
         intermediate_size: width inside the SwiGLU, or inside each expert.
-        num_experts: per block; 0 for a dense model.
-        experts_per_token: k of the top-k routing.
+        num_experts: per block, E; 0 for a dense model.
+        experts_per_token: k of the top-k routing, 2 to E: the weights of the chosen experts sum to
+            1, so that with one the router would learn nothing from the task.
         patches_per_side: patches along each side of an image, or 0 for text.
     """
 

@@ -6,16 +6,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from learner_client.train.architecture import Architecture
 from learner_client.train.corpus import Corpus, open_corpus
 from learner_client.train.data import ShardedBatches
-from learner_client.train.model import Model, ModelConfig, build_model
-from learner_client.train.model_config import model_for
+from learner_client.train.model import Model, build_model
+from learner_client.train.model_config import ModelConfig, model_for
 from learner_client.train.settings import TrainSettings
 from learner_client.train.tokens.cache import CACHE_MB
-from learner_client.transport.run_info import wait_for_settings
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,25 +50,12 @@ class Setup:
         return batches
 
 
-def load_setup(
-    address: str, run_dir: Path, *, timeout_s: float, security: Security, cache_mb: float = CACHE_MB
-) -> Setup:
-    """Fetches the run's settings from the synchronizer and opens its corpus.
-
-    Raises:
-        UsageError: CONFIG_CONFLICT if the run is not for this trainer; DATA_MISSING or
-            DATA_MISMATCH for the corpus.
-        DilocoError: UNAVAILABLE if no synchronizer responded in time.
-    """
-    run = wait_for_settings(address, timeout_s=timeout_s, security=security)
-    return setup_of(run, run_dir / "data", cache_mb)
-
-
 def setup_of(run: RunSettings, data: Path, cache_mb: float = CACHE_MB) -> Setup:
     """Builds the setup from a run's settings. ``data`` is the corpus folder.
 
     Raises:
-        UsageError: as `load_setup`.
+        UsageError: CONFIG_CONFLICT if the run is not for this trainer; DATA_MISSING or
+            DATA_MISMATCH for the corpus.
     """
     if not run.trainer_json:
         raise UsageError(

@@ -21,7 +21,7 @@ from diloco_fleet.doctor.model import _shapes_only
 from diloco_fleet.local.prepare import with_corpus, write_run
 from diloco_fleet.local.settings import resolve
 from diloco_fleet.run_files import RunFiles
-from learner_client.train.export import export_trained, load_model
+from learner_client.train.export import export_model, load_model
 from learner_client.train.optimizer import build_optimizer, inner_step
 from learner_client.train.setup import setup_of
 from tests.extras.running import python
@@ -100,7 +100,7 @@ def test_init_from_continues_the_weights_and_exports_the_same_architecture(tmp_p
     assert len(balance) == (kind == "mixtral")
     losses = train(setup, model)
     assert losses == sorted(losses, reverse=True)
-    export_trained(model, tmp_path / "out", tokenizer=setup.corpus.tokenizer(), metadata={})
+    export_model(model, tmp_path / "out", tokenizer=setup.corpus.tokenizer(), metadata={})
     assert load_file(tmp_path / "out/model.safetensors").keys() == names
     assert_transformers_agrees(tmp_path / "out", model, setup.corpus.tokenizer())
     torch.testing.assert_close(load_model(tmp_path / "out").model(inputs), model(inputs))
@@ -122,7 +122,7 @@ def test_model_alone_starts_from_the_seed_with_the_vocabulary_of_the_tokenizer(t
     assert first.transformer.wte.weight.shape == (256, 16)
     assert len(first.hidden_matrices()) == 2 * 4
     assert train(setup, first) == train(setup, second)
-    export_trained(first, tmp_path / "out", tokenizer=setup.corpus.tokenizer(), metadata={})
+    export_model(first, tmp_path / "out", tokenizer=setup.corpus.tokenizer(), metadata={})
     assert_transformers_agrees(tmp_path / "out", first, setup.corpus.tokenizer())
 
 
@@ -131,7 +131,7 @@ def test_model_alone_starts_from_the_seed_with_the_vocabulary_of_the_tokenizer(t
 def test_transformers_reads_both_exports_of_a_preset(tmp_path, prepare, preset, is_bytes):
     setup = prepare(preset=preset, tokenizer="bytes" if is_bytes else save(tmp_path / "source")[0])
     model, tokenizer = setup.build_model(), setup.corpus.tokenizer()
-    export_trained(model, tmp_path / "model", tokenizer=tokenizer, metadata={})
+    export_model(model, tmp_path / "model", tokenizer=tokenizer, metadata={})
     assert_transformers_agrees(tmp_path / "model", model, tokenizer)
     StoredRun(tmp_path / "run/store", model).advance(3).store.close()
     arguments = ["export", str(tmp_path / "run"), "--out", str(tmp_path / "out")]

@@ -17,7 +17,8 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2, synchronizer_pb2_grpc
 from learner_client import Learner
-from learner_client.train.setup import load_setup
+from learner_client.train.setup import setup_of
+from learner_client.transport.run_info import wait_for_settings
 from tests.support.fleet.harness import Fleet, micro, small
 
 pytestmark = pytest.mark.integration
@@ -52,7 +53,8 @@ def the_fleet_goes_on(fleet: Fleet) -> Iterator[None]:
 
 @pytest.mark.usefixtures("the_fleet_goes_on")
 def test_a_model_mismatch_names_the_tensor_that_differs(fleet: Fleet) -> None:
-    setup = load_setup(fleet.state().address, fleet.files.root, timeout_s=60.0, security=PLAINTEXT)
+    run = wait_for_settings(fleet.state().address, timeout_s=60.0, security=PLAINTEXT)
+    setup = setup_of(run, fleet.files.root / "data")
     model = setup.build_model()
     name = next(name for name, p in model.named_parameters() if p.dim() == 2 and "layers.1" in name)
     parent, _, last = name.rpartition(".")
@@ -99,7 +101,8 @@ def test_a_learner_gone_mad_is_refused_and_never_merged(fleet: Fleet) -> None:
         "the planned learner to be gone",
     )  # fmt: skip
     address = fleet.state().address
-    setup = load_setup(address, fleet.files.root, timeout_s=60.0, security=PLAINTEXT)
+    run = wait_for_settings(address, timeout_s=60.0, security=PLAINTEXT)
+    setup = setup_of(run, fleet.files.root / "data")
     joined = time.time()
 
     def refused() -> bool:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import os
 import queue
 import shutil
 from collections.abc import Callable, Iterator, Sequence
@@ -20,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import machine
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.files import storage_errors
 from learner_client.train.sources.reading import Reading
@@ -39,11 +39,7 @@ _MAX_PIECES_AT_ONCE: Final = 8
 
 def usable_cores() -> int:
     """Returns the cores of this process, within the CPU limit of its container."""
-    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    with suppress(OSError, ValueError):
-        quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_bytes().split())
-        return min(count or 1, math.ceil(quota / period))
-    return count or 1
+    return math.ceil(machine.cores())
 
 
 @contextmanager

@@ -11,7 +11,8 @@ from decoupled_diloco.layout import Role, Strategy, build_layout
 from learner_client.model.inner_state import OptimizerState, decode_state, encode_state
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.export import export_model, load_model
-from learner_client.train.model import ModelConfig, build_model, token_loss
+from learner_client.train.model import build_model, token_loss
+from learner_client.train.model_config import ModelConfig
 from learner_client.train.optimizer import build_optimizer, inner_step
 from learner_client.train.settings import TrainSettings
 from learner_client.train.tokenizer import ByteTokenizer
@@ -90,7 +91,7 @@ def test_experts_give_fragments_of_even_size():
 
 def test_experts_are_exported_as_mixtral(tmp_path):
     model = build_model(CONFIG, 0)
-    export_model(model.state_dict(), CONFIG, tmp_path, tokenizer=ByteTokenizer(), metadata={})
+    export_model(model, tmp_path, tokenizer=ByteTokenizer(), metadata={})
     assert torch.equal(load_model(tmp_path).model(BATCH[0]), model(BATCH[0]))
     config = json.loads((tmp_path / "config.json").read_text())
     assert (config["model_type"], config["num_local_experts"]) == ("mixtral", 4)

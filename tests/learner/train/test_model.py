@@ -16,7 +16,8 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.train.evaluate import evaluate
 from learner_client.train.export import export_model, load_model
 from learner_client.train.generate import generate
-from learner_client.train.model import ModelConfig, Transformer, build_model, token_loss
+from learner_client.train.model import Transformer, build_model, token_loss
+from learner_client.train.model_config import ModelConfig
 from learner_client.train.tokenizer import ByteTokenizer
 
 CONFIG = ModelConfig(
@@ -218,9 +219,7 @@ def test_a_bad_request_for_text_is_refused(
 
 
 def export(model: Transformer, folder: Path, **metadata: Any) -> None:
-    export_model(
-        model.state_dict(), model.config, folder, tokenizer=ByteTokenizer(), metadata=metadata
-    )
+    export_model(model, folder, tokenizer=ByteTokenizer(), metadata=metadata)
 
 
 @pytest.mark.parametrize("tied", [True, False])
@@ -260,20 +259,18 @@ def test_a_second_export_replaces_the_first(tmp_path: Path, model: Transformer) 
 
 
 @pytest.mark.parametrize("change", ["missing", "extra", "shape"])
-def test_parameters_of_another_model_are_not_exported(
-    tmp_path: Path, model: Transformer, change: str
-) -> None:
-    state = dict(model.state_dict())
+def test_parameters_of_another_model_are_not_loaded(tmp_path: Path, change: str) -> None:
+    model = build_model(CONFIG, seed=0)
     if change == "missing":
-        del state["model.norm.weight"]
+        del model.model.norm.weight
     elif change == "extra":
-        state["lm_head.weight"] = torch.zeros(2, 2)
+        model.lm_head = torch.nn.Linear(2, 2, bias=False)
     else:
-        state["model.norm.weight"] = torch.zeros(25)
+        model.model.norm.weight = torch.nn.Parameter(torch.zeros(25))
+    export(model, tmp_path)
     with pytest.raises(UsageError, match=r"model\.norm|lm_head") as caught:
-        export_model(state, CONFIG, tmp_path / "x", tokenizer=ByteTokenizer(), metadata={})
+        load_model(tmp_path)
     assert caught.value.reason == Reason.LAYOUT_MISMATCH
-    assert not (tmp_path / "x").exists()
 
 
 def test_an_unwritable_folder_is_reported(tmp_path: Path, model: Transformer) -> None:

@@ -19,7 +19,8 @@ from torch import nn
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.core.schedule import ScheduleClock
 from learner_client.train.device import compute_precision, resolve_device
-from learner_client.train.model import ModelConfig, build_model, token_loss
+from learner_client.train.model import build_model, token_loss
+from learner_client.train.model_config import ModelConfig
 from learner_client.train.optimizer import build_optimizer, learning_rate_at, set_learning_rate
 from learner_client.train.presets import PRESETS
 from learner_client.train.settings import TrainSettings

@@ -24,8 +24,9 @@ from learner_client.checkpoint.training_state import (
 from learner_client.core.connection import Change
 from learner_client.data.mixture import Mixture
 from learner_client.monitoring.journal import LearnerJournal
-from learner_client.train.model import Model, ModelConfig, build_model, token_loss
-from learner_client.transport import GrpcTransport
+from learner_client.train.model import Model, build_model, token_loss
+from learner_client.train.model_config import ModelConfig
+from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.runtime import Runtime
 from tests.simulation.harness.environment import Environment
 from tests.simulation.harness.loop import Process
