@@ -112,7 +112,7 @@ def a_learner_fetches_a_version_that_one_shard_has_left(seed):
         learner = fleet.learners[1]
 
         def delay_fetch(name):
-            if name == "WatchRequest:before":
+            if name == "FetchRangeRequest:before":
                 learner.on_point = None
                 *_, call = fleet.environment.rpc.calls
                 call.delay_requests(4.5)

@@ -20,7 +20,7 @@ SUM_POINTS: Final = (
     # Their sum.
     *("sum", "summed", "PushRequest.header:after", "PushRequest.chunk:after", "forget"),
     # The update.
-    *("WatchRequest:after", "WatchResponse.header:after", "WatchResponse.chunk:after"),
+    *("FetchRangeRequest:after", "WatchResponse.header:after", "WatchResponse.chunk:after"),
 )
 """The points that a relay passes in a round, in order."""
 
