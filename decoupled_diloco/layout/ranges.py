@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout.build import Layout
 from decoupled_diloco.values.versions import SLAB
 
@@ -65,6 +66,13 @@ class Share(NamedTuple):
             return None
         ranges = ranges_of(layout, fragment, self.num_shards)
         return next((x for x in ranges if x.shard == self.shard), None)
+
+    def require_range(self, layout: Layout, fragment: int) -> Range:
+        """Like `range_of`, but raises DilocoError UNKNOWN_FRAGMENT instead of returning None."""
+        if (part := self.range_of(layout, fragment)) is None:
+            why = f"{self} holds no range of fragment {fragment}"
+            raise DilocoError(Reason.UNKNOWN_FRAGMENT, why)
+        return part
 
     def num_parameters(self, layout: Layout) -> int:
         """Returns the number of elements in all its ranges."""

@@ -312,10 +312,7 @@ class Relay:
     async def _plan(self, session: Session, wanted: pb.RangeRequest) -> list[Update]:
         layout, share = session.share(wanted.shard)
         fragment = wanted.fragment
-        if (own := share.range_of(layout, fragment)) is None:
-            raise DilocoError(
-                Reason.UNKNOWN_FRAGMENT, f"{share} has no range of fragment {fragment}"
-            )
+        own = share.require_range(layout, fragment)
         fetches.check_elements(wanted, own)
         if (key := (share.shard, fragment)) not in self._copies:
             retained = session.settings.retained_updates

@@ -14,6 +14,7 @@ from typing import Final
 
 from decoupled_diloco.codecs import Payload, get_codec, join_payloads
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.kernels import Vector
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core.events import PushKey
@@ -37,6 +38,7 @@ class Arrival:
         transfers: its parts. Each is answered once it is whole, or is no longer wanted.
         num_received: the bytes that have arrived, over all parts.
         ended: completes with None once all parts are there, or with the error that ended it.
+        vector: its values, once a shard or a relay has validated them.
     """
 
     def __init__(
@@ -48,6 +50,7 @@ class Arrival:
         self.transfers = [PendingPush(key, x) for x in encoding.parts or [encoding]]
         self.num_received = 0
         self.ended: asyncio.Future[DilocoError | None] = asyncio.Future()
+        self.vector: Vector | None = None
         self._received = [0] * len(self.transfers)
         self._payloads: dict[int, Payload] = {}
 

@@ -12,7 +12,6 @@ from decoupled_diloco.kernels import Coded
 from decoupled_diloco.layout import Range
 from decoupled_diloco.rpc.wire import malformed, version_from, version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import SLAB
 from synchronizer_server.fragments.kept import KeptCopies
 from synchronizer_server.fragments.updates import Update, UpdateHistory
@@ -84,17 +83,11 @@ async def messages_of(
 ) -> AsyncGenerator[pb.WatchResponse, None]:
     """Yields the header and the chunks of one result of `updates_for`."""
     chunk_bytes = agreed_chunk_bytes(max_chunk_bytes)
-    encoding = types_pb2.Encoding(
-        codec=update.codec,
-        num_elements=update.num_elements,
-        payload_bytes=len(update.payload),
-        digest=update.digest(),
-    )
     header = pb.UpdateHeader(
         kind=pb.UPDATE_KIND_FULL if update.base is None else pb.UPDATE_KIND_DELTA,
         base=None if update.base is None else version_to(update.base),
         result=version_to(update.result),
-        encoding=encoding,
+        encoding=update.encoding(),
         range_digest=update.range_digest or update.result.digest,
     )
     async for message in stripes.send(header, update.payload, chunk_bytes):

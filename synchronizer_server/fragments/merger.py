@@ -133,7 +133,7 @@ class Merger:
         *,
         warms_up: bool = True,
     ) -> None:
-        self._layout = layout
+        self.layout = layout
         self._share = share
         self._settings = settings
         self._term = term
@@ -145,11 +145,6 @@ class Merger:
         self._sums: dict[int, tuple[OuterOptimizer, Accumulator]] = {}
         self._pushes: dict[int, list[tuple[float, int]]] = {}
         self._batches: dict[int, list[Measuring[None]]] = {}
-
-    @property
-    def layout(self) -> Layout:
-        """The run's layout."""
-        return self._layout
 
     def decode(
         self, codec: str, payload: Payload, fragment: int
@@ -178,7 +173,7 @@ class Merger:
 
     def sample(self, vector: Coded, fragment: int) -> bytes:
         """Returns `sample_of` a push, or of this shard's range of it."""
-        size = self._layout.fragments[fragment].num_elements
+        size = self.layout.fragments[fragment].num_elements
         return sample_of(vector, self._bounds(fragment)[0], size)
 
     def norms(self, fragment: int, squares: Doubles) -> Doubles:
@@ -214,7 +209,7 @@ class Merger:
 
     def age_of(self, global_step: int, base_step: int) -> int:
         """Returns the merges that the base of a push to this round has missed."""
-        return merges_between(base_step, global_step, self._layout.num_fragments)
+        return merges_between(base_step, global_step, self.layout.num_fragments)
 
     def add(
         self,
@@ -326,7 +321,7 @@ class Merger:
             return None
         spared = self._lookup_tables if optimizer.spares_lookup_tables else set()
         if self._is_early(global_step, optimizer):
-            spared = spared | of_vocabulary(self._layout)
+            spared = spared | of_vocabulary(self.layout)
         matrices = list(matrices_in(optimizer.pieces, spared))
         return MatrixWork(
             matrices, optimizer.matrix, optimizer.matrix_is_thread_safe, optimizer.band_side
@@ -415,13 +410,13 @@ class Merger:
         if not indices:
             return []
         start, stop = self._bounds(fragment)
-        sizes = (piece.num_elements for piece in self._layout.fragments[fragment].pieces)
+        sizes = (piece.num_elements for piece in self.layout.fragments[fragment].pieces)
         ends = (np.cumsum([0, *sizes]).clip(start, stop) - start).tolist()
         return [slice(*ends[i : i + 2]) for i in indices if i + 1 < len(ends)]
 
     def _units_and_method(self, fragment: int) -> tuple[Units, MergeMethod]:
         if fragment not in self._units:
-            whole = self._layout.fragments[fragment]
+            whole = self.layout.fragments[fragment]
             is_embedding = whole.role is Role.EMBEDDING
             method = MergeMethod.AVERAGE if is_embedding else MergeMethod(self._settings.merge)
             is_rda = method is MergeMethod.RDA
@@ -433,7 +428,7 @@ class Merger:
     def _optimizer(self, fragment: int) -> OuterOptimizer:
         if fragment not in self._optimizers:
             run = self._settings
-            pieces = self._layout.fragments[fragment].pieces
+            pieces = self.layout.fragments[fragment].pieces
             make = OuterOptimizer.named(run.outer_optimizer)
             self._optimizers[fragment] = make(run, pieces, *self._bounds(fragment))
         return self._optimizers[fragment]
@@ -442,13 +437,13 @@ class Merger:
         """Returns the optimizer whose `merged` a round calls."""
         usual = self._optimizer(fragment)
         is_early = self._is_early(global_step, usual)
-        if not is_early or self._layout.fragments[fragment].role is not Role.EMBEDDING:
+        if not is_early or self.layout.fragments[fragment].role is not Role.EMBEDDING:
             return usual
         pieces = [replace(x, shape=(x.num_elements,)) for x in usual.pieces]
         return type(usual)(self._settings, pieces, usual.start, usual.stop)
 
     def _is_early(self, global_step: int, optimizer: OuterOptimizer) -> bool:
-        num_merges = merges_between(0, global_step, self._layout.num_fragments)
+        num_merges = merges_between(0, global_step, self.layout.num_fragments)
         return self._warms_up and num_merges < optimizer.vocabulary_warm_up
 
     def _take_rule(self, global_step: int, fragment: int) -> Rule | None:
@@ -456,17 +451,15 @@ class Merger:
         pushes = self._pushes.pop(global_step, [])
         if not optimizer.has_step():
             return None
-        count = 1 + merges_between(0, global_step, self._layout.num_fragments)
+        count = 1 + merges_between(0, global_step, self.layout.num_fragments)
         # A standby reads them as Python's floats, and NumPy's own would round differently.
         numbers = {name: float(x) for name, x in optimizer.numbers(count, pushes).items()}
         return Rule(optimizer=self._settings.outer_optimizer, numbers=numbers)
 
     def _bounds(self, fragment: int) -> tuple[int, int]:
         if self._share is None:
-            return 0, self._layout.fragments[fragment].num_elements
-        if (part := self._share.range_of(self._layout, fragment)) is None:
-            why = f"{self._share} holds no range of fragment {fragment}"
-            raise DilocoError(Reason.UNKNOWN_FRAGMENT, why)
+            return 0, self.layout.fragments[fragment].num_elements
+        part = self._share.require_range(self.layout, fragment)
         return part.start, part.stop
 
 

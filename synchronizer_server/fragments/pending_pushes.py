@@ -87,7 +87,8 @@ class PendingPushes:
         self._pending_pushes: dict[PushKey, PendingPush] = {}
         self._waiting: dict[PushKey, PendingPush] = {}
         self._own_bytes: Counter[str] = Counter()
-        self._staged_bytes = 0
+        self.staged_bytes = 0
+        """Bytes reserved for pushes in flight."""
 
     def __iter__(self) -> Iterator[PendingPush]:
         return iter(list(self._pending_pushes.values()))
@@ -134,7 +135,7 @@ class PendingPushes:
             num_bytes = transfer.room_bytes
             if not _fits(self._own_bytes[key.learner_id], num_bytes, self._max_peer_bytes):
                 continue  # it waits for its learner's other pushes, which need delay no one else
-            if not _fits(self._staged_bytes, num_bytes, self._max_staged_bytes):
+            if not _fits(self.staged_bytes, num_bytes, self._max_staged_bytes):
                 break  # smaller pushes must not overtake it for ever
             self._count(key.learner_id, num_bytes)
             admitted.append(key)
@@ -154,20 +155,15 @@ class PendingPushes:
             self._admit()
 
     def _count(self, learner_id: str, num_bytes: int) -> None:
-        self._staged_bytes += num_bytes
+        self.staged_bytes += num_bytes
         self._own_bytes[learner_id] += num_bytes
         if not self._own_bytes[learner_id]:
             del self._own_bytes[learner_id]
 
-    @property
-    def staged_bytes(self) -> int:
-        """Bytes reserved for pushes in flight."""
-        return self._staged_bytes
-
     def has_room(self, learner_id: str, num_bytes: int) -> bool:
         """Whether a push of this size fits now. One that exceeds a bound is admitted alone."""
         fits_own = _fits(self._own_bytes[learner_id], num_bytes, self._max_peer_bytes)
-        return fits_own and _fits(self._staged_bytes, num_bytes, self._max_staged_bytes)
+        return fits_own and _fits(self.staged_bytes, num_bytes, self._max_staged_bytes)
 
 
 def _fits(staged_bytes: int, num_bytes: int, most_bytes: int) -> bool:

@@ -10,15 +10,15 @@ from decoupled_diloco.kernels import Floats, Vector
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.merger import difference
-from synchronizer_server.fragments.updates import Update, UpdateHistory
+from synchronizer_server.fragments.updates import UpdateHistory
 
 logger = logging.getLogger(__name__)
 
 
-def update_from(updates: UpdateHistory, fragment: int, base: Version) -> Update | None:
-    """Returns the newest update of a fragment if it builds on ``base``, an older version."""
+def is_previous(updates: UpdateHistory, fragment: int, base: Version) -> bool:
+    """Whether the newest update of a fragment builds on ``base``, an older version."""
     newest = updates.newest_update(fragment)
-    return newest if newest and newest.base and newest.base.digest == base.digest else None
+    return bool(newest and newest.base and newest.base.digest == base.digest)
 
 
 def shift_to(
@@ -31,7 +31,7 @@ def shift_to(
     Args:
         published: the published copy, fp32 [n].
         read_base: rebuilds the push's base.
-        read_update: returns the update from that base, if `update_from` found one. It must then be
+        read_update: returns the update from that base, if that `is_previous`. It must then be
             used, because subtracting the two copies would round differently.
     """
     try:

@@ -8,7 +8,7 @@ carries a payload, a range or a part, `receive` reads it.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from decoupled_diloco.codecs import MAX_PARTS, Stager, codec_in_force, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
@@ -112,25 +112,19 @@ def check_encoding(
         )
 
 
-class Announced(NamedTuple):
-    """How the payload of an outer gradient or of a seed travels.
-
-    Attributes:
-        ranges: the encoding of each range, with its parts.
-        is_inline: whether it is one whole payload that follows the header on the same stream.
-            Otherwise each range, or each of its parts, comes on a stream of its own.
-    """
-
-    ranges: Sequence[types_pb2.Encoding]
-    is_inline: bool
+def is_inline(header: pb.PushHeader) -> bool:
+    """Whether one whole payload follows a header, or each range or part has a stream of its own."""
+    return not (header.ranges or header.encoding.parts)
 
 
-def decode_payload(header: pb.PushHeader, ranges: Sequence[Range], codec_name: str) -> Announced:
-    """Checks a header's encodings against its fragment's ranges. Raises as `check_encoding`."""
+def decode_payload(
+    header: pb.PushHeader, ranges: Sequence[Range], codec_name: str
+) -> Sequence[types_pb2.Encoding]:
+    """Returns the encoding of each range, with its parts. Raises as `check_encoding`."""
     whole = header.encoding
     if not header.ranges:
         check_encoding(whole, codec_name, header.fragment, ranges[-1].stop)
-        return Announced([whole], is_inline=not whole.parts)
+        return [whole]
     if len(header.ranges) != len(ranges):
         raise malformed(f"a push with {len(header.ranges)} ranges; its fragment has {len(ranges)}")
     for part, encoding in zip(ranges, header.ranges, strict=True):
@@ -138,7 +132,7 @@ def decode_payload(header: pb.PushHeader, ranges: Sequence[Range], codec_name: s
     num_bytes = sum(encoding.payload_bytes for encoding in header.ranges)
     if num_bytes != whole.payload_bytes or any(x.codec != whole.codec for x in header.ranges):
         raise malformed("the ranges of a push do not add up to its encoding")
-    return Announced(header.ranges, is_inline=False)
+    return header.ranges
 
 
 def _check_parts(encoding: types_pb2.Encoding, fragment: int) -> None:

@@ -11,6 +11,7 @@ import numpy as np
 from decoupled_diloco.codecs import Payload, get_codec, payload_digest
 from decoupled_diloco.kernels import Coded, Floats, bytes_of
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.v1.types_pb2 import Encoding
 from decoupled_diloco.values.versions import DigestKind, Version
 
 FULL_CODEC = "fp32"
@@ -58,6 +59,15 @@ class Update:
         if not self.known_digest:
             self.known_digest = payload_digest(self.payload)
         return self.known_digest
+
+    def encoding(self) -> Encoding:
+        """Returns what a header says about the payload, including its `digest`."""
+        return Encoding(
+            codec=self.codec,
+            num_elements=self.num_elements,
+            payload_bytes=len(self.payload),
+            digest=self.digest(),
+        )
 
     def vector(self) -> Coded:
         """Returns the contents of the payload."""

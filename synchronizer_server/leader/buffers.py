@@ -18,25 +18,15 @@ from collections.abc import Callable, Coroutine
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.wire import incarnation_from
 from decoupled_diloco.storage.buffer_sets import BufferMean, BufferSet, newly_non_finite
 from decoupled_diloco.telemetry.logs import ChangeLogger
-from decoupled_diloco.values.versions import Incarnation
+from decoupled_diloco.v1.buffers_pb2 import BufferOffer
 from synchronizer_server.leader.dependencies import Dependencies
 
 logger = logging.getLogger(__name__)
 
 MAX_MERGE_WAIT_S: Final = 60.0
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Offer:
-    """A learner's offer of its buffers; see ``BufferOffer`` in the proto."""
-
-    learner_id: str
-    incarnation: Incarnation
-    global_step: int
-    is_last: bool
-    num_tokens: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +48,7 @@ class PublishedBuffers:
 
     Attributes:
         current: the set that is served; None before the first.
-        uploads: the offers whose payload is arriving, with its size in bytes.
+        uploads: the offers whose payload is arriving.
     """
 
     def __init__(self, deps: Dependencies, is_closed: Callable[[], bool]) -> None:
@@ -68,7 +58,7 @@ class PublishedBuffers:
         self._merge: _Merge | None = None
         self._log = ChangeLogger(logger)
         self.current: BufferSet | None = None
-        self.uploads: list[tuple[Offer, int]] = []
+        self.uploads: list[BufferOffer] = []
 
     async def load(self) -> None:
         """Reads the stored set. Damage does not stop the run, since learners offer a new one."""
@@ -83,39 +73,39 @@ class PublishedBuffers:
         if stored is not None:
             self._publish(stored)
 
-    def wants(self, offer: Offer) -> bool:
+    def wants(self, offer: BufferOffer) -> bool:
         """Whether an offer would replace the current set. The first offer for a step wins."""
         state = self._deps.core.state
         current = self.current
         if not state.seeded:
-            return state.seeder == (offer.learner_id, offer.incarnation)
-        if offer.global_step > state.committed:
+            return state.seeder == (offer.learner_id, incarnation_from(offer.incarnation))
+        if offer.buffers.global_step > state.committed:
             return False
         # A set from beyond the committed step belongs to rounds that were discarded.
         if current is None or current.global_step > state.committed:
             return True
         if offer.is_last:
-            return offer.global_step > current.global_step
-        return self._full_syncs(offer.global_step) > self._full_syncs(current.global_step)
+            return offer.buffers.global_step > current.global_step
+        return self._full_syncs(offer.buffers.global_step) > self._full_syncs(current.global_step)
 
-    def awaits(self, offer: Offer) -> bool:
+    def awaits(self, offer: BufferOffer) -> bool:
         """Whether a mean is waiting for this offer."""
         merge = self._merge
         state = self._deps.core.state
         if merge is None or offer.learner_id in merge.learners:
             return False
-        steps = (merge.global_step, offer.global_step)
+        steps = (merge.global_step, offer.buffers.global_step)
         total = state.last_step or 0
         # The final set is a mean of its own, even if the run ends within a full sync.
         periods = {(self._full_syncs(step), 0 < total <= step) for step in steps}
-        return len(periods) == 1 and offer.global_step <= state.committed
+        return len(periods) == 1 and offer.buffers.global_step <= state.committed
 
-    def is_arriving(self, offer: Offer) -> bool:
+    def is_arriving(self, offer: BufferOffer) -> bool:
         """Whether another learner is already sending its set of the same full sync."""
-        number = self._full_syncs(offer.global_step)
-        return any(self._full_syncs(other.global_step) == number for other, _ in self.uploads)
+        number = self._full_syncs(offer.buffers.global_step)
+        return any(self._full_syncs(other.buffers.global_step) == number for other in self.uploads)
 
-    async def accept(self, offer: Offer, offered: BufferSet | None) -> None:
+    async def accept(self, offer: BufferOffer, offered: BufferSet | None) -> None:
         """Makes a set the current one, or adds it to a mean, unless another offer came first.
 
         Args:
@@ -147,7 +137,7 @@ class PublishedBuffers:
             if merge is self._merge:  # The last offer may have closed it just after the timeout.
                 await self._close_merge()
 
-    async def _accept(self, offer: Offer, offered: BufferSet | None) -> None:
+    async def _accept(self, offer: BufferOffer, offered: BufferSet | None) -> None:
         async with self._lock:
             # Another offer may have won while this one's payload arrived, so ask again.
             is_awaited = self.awaits(offer)
@@ -161,16 +151,16 @@ class PublishedBuffers:
             if self._merge is not None:
                 await self._add(self._merge, offer, offered)
 
-    async def _replace(self, offer: Offer, offered: BufferSet | None) -> None:
+    async def _replace(self, offer: BufferOffer, offered: BufferSet | None) -> None:
         if (chosen := offered or self.current) is None:
             return
-        kept = dataclasses.replace(chosen, global_step=offer.global_step)
+        kept = dataclasses.replace(chosen, global_step=offer.buffers.global_step)
         await self._keep(kept)
         if offered is not None and offer.num_tokens:
             mean = await self._deps.tensors_runner.submit(lambda: BufferMean(kept))
-            self._merge = _Merge(global_step=offer.global_step, mean=mean)
+            self._merge = _Merge(global_step=offer.buffers.global_step, mean=mean)
 
-    async def _add(self, merge: _Merge, offer: Offer, offered: BufferSet | None) -> None:
+    async def _add(self, merge: _Merge, offer: BufferOffer, offered: BufferSet | None) -> None:
         roster = self._deps.core.state.roster
         learner = roster.find(offer.learner_id)
         if offered is not None and offer.num_tokens and learner and not learner.quarantine:

@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Final
 
@@ -27,6 +26,7 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.values.curves import MAX_NAMES, Curves, Point, averaged
 from synchronizer_server.core.data.records import WentBack
 from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.fragments import Spawn
 from synchronizer_server.store.curves import CurveWriter
 
 logger = logging.getLogger(__name__)
@@ -52,11 +52,7 @@ class RunCurves:
         current: the curves now. The object never changes, so any thread may read it.
     """
 
-    def __init__(
-        self,
-        deps: Dependencies,
-        spawn: Callable[[Coroutine[object, object, None]], asyncio.Task[object]],
-    ) -> None:
+    def __init__(self, deps: Dependencies, spawn: Spawn) -> None:
         self._deps = deps
         self._spawn = spawn
         self._writer = CurveWriter(deps.committer.store)

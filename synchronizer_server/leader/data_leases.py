@@ -21,7 +21,7 @@ from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.rpc.convert import check_id, source_claims_from, wishes_from
 
 
-def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
+async def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
     """Leases the next range of each wanted source. A repeated request gets the same ones again.
 
     A source grants no lease if the learner must first train on the data that it holds.

@@ -24,9 +24,11 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
+from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.telemetry.waits import PAUSED
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.v1.shard_pb2 import AddRange
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
@@ -34,6 +36,7 @@ from synchronizer_server.core.pushes import SUM_LOST
 from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.pending_pushes import PendingPushes
+from synchronizer_server.fragments.rebasing import is_previous
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.buffers import PublishedBuffers
 from synchronizer_server.leader.curves import RunCurves
@@ -165,7 +168,8 @@ class Engine:
         self._tasks: set[asyncio.Task[object]] = set()
         self._timer: asyncio.Event = asyncio.Event()
         self._timer_at = math.inf
-        self._failure: BaseException | None = None
+        self.failure: BaseException | None = None
+        """The error that stopped this engine, if any."""
         self.fatal = asyncio.Event()
         self.store_lost = asyncio.Event()
         self.closed = False
@@ -200,11 +204,6 @@ class Engine:
             num_tokens=self.core.state.length.num_tokens,
             is_final=self.core.state.finished,
         )
-
-    @property
-    def failure(self) -> BaseException | None:
-        """The error that stopped this engine, if any."""
-        return self._failure
 
     # -- events in, effects out ------------------------------------------------------------------
 
@@ -279,10 +278,10 @@ class Engine:
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
-        if self._failure is None:
+        if self.failure is None:
             ours = None if isinstance(error, DilocoError) else error
             logger.critical("the synchronizer cannot continue: %s", error, exc_info=ours)
-            self._failure = error
+            self.failure = error
             self.fatal.set()
 
     def _carry_out(self, effect: fx.Effect) -> None:
@@ -504,13 +503,14 @@ class Engine:
         assert transfer is not None, "only staged pushes are accepted"
         self.rounds.frozen.on_accepted(key, transfer.frozen)
         self.health.peers.on_accepted(key, transfer.sample)
-        base = None
-        age = 0
+        order = AddRange(weight=effect.weight)
         if effect.rebase:
             header = self.core.state.round(key.global_step)
             assert header is not None, "accepted into a round in flight"
             base = header.accepted[key.learner_id].base
-            age = self.merger.age_of(key.global_step, base.global_step)
+            order.age = self.merger.age_of(key.global_step, base.global_step)
+            order.base.CopyFrom(version_to(self.core.state.lineage.own(key.fragment, base)))
+            order.base_is_previous = is_previous(self.updates, key.fragment, base)
         encoding = transfer.encoding
         count = partial(
             self.totals.record_push, key.learner_id, encoding.payload_bytes, encoding.codec
@@ -526,7 +526,7 @@ class Engine:
             return
         if (site := self.sites.of(key.learner_id)) is not None:
             site.bytes_up += encoding.payload_bytes
-        self.fragments.add(transfer, answer, weight=effect.weight, base=base, age=age)
+        self.fragments.add(transfer, answer, order)
 
     # -- logging and completion--------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection,
 
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.shard_pb2 import AddRange, PrepareRange
 from decoupled_diloco.v1.types_pb2 import Encoding
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.capacity.flattening import Hub
@@ -27,7 +28,7 @@ from synchronizer_server.store.cut import Cut
 Handle = Callable[[ev.Event], object]
 """Feeds an event to the core."""
 
-Spawn = Callable[[Coroutine[object, object, object]], object]
+Spawn = Callable[[Coroutine[object, object, object]], asyncio.Task[object]]
 """Starts a task that ends with the term."""
 
 
@@ -122,19 +123,11 @@ class Fragments(ABC):
         """Frees a push that is left out."""
 
     @abstractmethod
-    def add(
-        self,
-        transfer: PendingPush,
-        answer: pb.PushResponse,
-        *,
-        weight: float,
-        base: Version | None,
-        age: int,
-    ) -> None:
+    def add(self, transfer: PendingPush, answer: pb.PushResponse, order: AddRange) -> None:
         """Adds a staged push to the sum of its round, and settles it with ``answer``.
 
-        The order of the calls is the order of the sum. ``base`` is the push's base if that is not
-        the published version. For ``age``, see `Merger.age_of`. A relay's sum is added in the same
+        The order of the calls is the order of the sum. ``order`` has the push's weight, and its
+        base and age if that base is not the published version. A relay's sum is added in the same
         way, with its ``summands``.
         """
 
@@ -145,17 +138,7 @@ class Fragments(ABC):
     # -- rounds -----------------------------------------------------------------------------------
 
     @abstractmethod
-    async def merge(
-        self,
-        global_step: int,
-        fragment: int,
-        chosen: str,
-        *,
-        compress: bool,
-        damping: float,
-        frozen: Sequence[int],
-        skips_flattening: bool,
-    ) -> Merged | None:
+    async def merge(self, order: PrepareRange) -> Merged | None:
         """Computes a round's outer step; see `Merger.merge`. Returns None if its sum is lost."""
 
     @abstractmethod

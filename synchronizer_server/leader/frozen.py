@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, TensorSpec
@@ -49,11 +49,6 @@ class FrozenPieces:
         return sorted(frozenset.intersection(*sets))
 
 
-class _Weight(NamedTuple):
-    digest: str
-    shared: bool
-
-
 def describe_frozen(frozen: Sequence[FrozenTensor]) -> dict[str, object]:
     """Returns the keys that the first learner's frozen weights add to the run's description."""
     rows = [{"name": x.name, "digest": x.digest.hex(), "shared": x.shared} for x in frozen]
@@ -94,7 +89,7 @@ class FrozenWeights:
     def __init__(self, description: RunDescription | None) -> None:
         rows: Any = (description or {}).get("frozen", [])
         try:
-            self._weights = {row["name"]: _Weight(row["digest"], row["shared"]) for row in rows}
+            self._weights = {row["name"]: (row["digest"], row["shared"]) for row in rows}
         except (KeyError, TypeError) as error:
             raise DilocoError(
                 Reason.STORE_CORRUPT,
@@ -125,28 +120,28 @@ class FrozenWeights:
         """
         digests = {tensor.name: tensor.digest.hex() for tensor in frozen}
         trained = {spec.name for spec in trainable}
-        for name, weight in self._weights.items():
+        for name, (digest, is_shared) in self._weights.items():
             if name in digests:
-                if digests[name] != weight.digest and not (weight.shared and has_merged):
+                if digests[name] != digest and not (is_shared and has_merged):
                     raise _mismatch(
                         name,
                         f"differs between {learner_id} and the run's first learner; load "
                         "the same frozen weights, or seed their initialization alike. If they "
                         'are meant to differ, begin the run with frozen_weights="local"',
                     )
-            elif not weight.shared and name in trained:
+            elif not is_shared and name in trained:
                 raise _mismatch(
                     name,
                     f"is trainable at {learner_id} but not part of this run; to unfreeze it, "
                     'begin the run with frozen_weights="shared"',
                 )
-            elif weight.shared and name not in trained:
+            elif is_shared and name not in trained:
                 raise _mismatch(
                     name,
                     f"is part of this run, but {learner_id} does not share it; give all "
                     "learners the same model and frozen_weights",
                 )
-            elif not weight.shared and digests:
+            elif not is_shared and digests:
                 raise _mismatch(name, f"is missing at {learner_id}; train the same model")
         known = self._weights.keys() | {spec.name for spec in layout.tensors}
         if self._weights and (extra := digests.keys() - known):

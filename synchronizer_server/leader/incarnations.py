@@ -1,11 +1,18 @@
-"""Checks that a call comes from a learner's current incarnation."""
+"""Checks that a call is meant for this run, and comes from a learner's current incarnation."""
 
 from __future__ import annotations
 
-from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.leader.engine import Engine
+
+
+def require_run(engine: Engine, run_id: str) -> None:
+    """Raises DilocoError RUN_MISMATCH if the caller names a run, and it is another one."""
+    if run_id not in ("", ours := engine.deps.settings.run_id):
+        why = f"this synchronizer serves run {ours!r}; check the address"
+        raise DilocoError(Reason.RUN_MISMATCH, why)
 
 
 def require_sender(engine: Engine, caller: str, incarnation: Incarnation) -> None:

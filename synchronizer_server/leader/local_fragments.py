@@ -13,9 +13,10 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats
 from decoupled_diloco.layout import Range
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.rpc.wire import malformed
+from decoupled_diloco.rpc.wire import malformed, version_from
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.shard_pb2 import AddRange, PrepareRange
 from decoupled_diloco.v1.types_pb2 import Encoding
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.capacity.flattening import Hub
@@ -26,7 +27,7 @@ from synchronizer_server.fragments.arrivals import Arrival, Arrivals
 from synchronizer_server.fragments.kept import FragmentVersion, KeptCopies
 from synchronizer_server.fragments.merger import SMALL_ELEMENTS, Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.rebasing import shift_to, update_from
+from synchronizer_server.fragments.rebasing import shift_to
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments, Spawn
@@ -128,22 +129,16 @@ class LocalFragments(Fragments):
         if (arrival := self._expected.pop(transfer, None)) is not None:
             self._arrivals.forget(arrival)
 
-    def add(
-        self,
-        transfer: PendingPush,
-        answer: pb.PushResponse,
-        *,
-        weight: float,
-        base: Version | None,
-        age: int,
-    ) -> None:
+    def add(self, transfer: PendingPush, answer: pb.PushResponse, order: AddRange) -> None:
         """See `Fragments`."""
         (_, _, global_step, fragment) = transfer.key
         vector = transfer.vector
         assert vector is not None, "a staged push is decoded"
         state = self._updates.state(fragment)
-        base = base and self._deps.core.state.lineage.own(fragment, base)
-        update = None if base is None else update_from(self._updates, fragment, base)
+        weight = order.weight
+        age = order.age
+        base = version_from(order.base) if order.HasField("base") else None
+        update = self._updates.newest_update(fragment) if order.base_is_previous else None
 
         def add() -> None:
             if (summands := transfer.summands) is not None:
@@ -171,18 +166,9 @@ class LocalFragments(Fragments):
 
     # -- rounds -----------------------------------------------------------------------------------
 
-    async def merge(
-        self,
-        global_step: int,
-        fragment: int,
-        chosen: str,
-        *,
-        compress: bool,
-        damping: float,
-        frozen: Sequence[int],
-        skips_flattening: bool,
-    ) -> Merged:
+    async def merge(self, order: PrepareRange) -> Merged:
         """See `Fragments`."""
+        fragment = order.fragment
         base = self._updates.version(fragment)
         state = self._updates.state(fragment)
         merger = self._committer.merger
@@ -190,17 +176,19 @@ class LocalFragments(Fragments):
 
         def merge() -> Merged:
             began = clock()
-            gradient = merger.take_sum(global_step, damping, skips_flattening=skips_flattening)
+            gradient = merger.take_sum(
+                order.global_step, order.damping, skips_flattening=order.skips_flattening
+            )
             flattening_s = clock() - began
             merged = merger.merge(
-                global_step,
+                order.global_step,
                 fragment,
                 base,
                 state,
-                chosen=chosen,
-                compress=compress,
+                chosen=order.codec,
+                compress=order.compress,
                 gradient=gradient,
-                frozen=frozen,
+                frozen=order.frozen_pieces,
                 on_gradient=partial(self._write_ahead, fragment),
             )
             return replace(merged, flattening_s=flattening_s)

@@ -26,119 +26,110 @@ logger = logging.getLogger(__name__)
 MAX_QUORUM: Final = 100_000
 
 
-class OperatorHandler:
-    """Carries out operators' requests.
+async def set_quorum(engine: Engine, request: pb.SetQuorumRequest) -> pb.SetQuorumResponse:
+    """Sets the minimum quorum.
 
-    Args:
-        engine: the leader's engine.
+    Raises:
+        UsageError: CONFIG_INVALID if the quorum is out of range; QUORUM_ABOVE_LEARNERS if it
+            exceeds the number of fixed shards.
     """
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
-
-    async def set_quorum(self, request: pb.SetQuorumRequest) -> pb.SetQuorumResponse:
-        """Sets the minimum quorum.
-
-        Raises:
-            UsageError: CONFIG_INVALID if the quorum is out of range; QUORUM_ABOVE_LEARNERS if it
-                exceeds the number of fixed shards.
-        """
-        engine = self._engine
-        quorum = request.quorum
-        if not 1 <= quorum <= MAX_QUORUM:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"quorum is {quorum}; give a value between 1 and {MAX_QUORUM}",
-            )
-        settings = engine.deps.settings
-        if settings.data_mode == "shards" and quorum > settings.num_learners:
-            # Each planned learner has a shard, and no other learner can join.
-            raise quorum_above_learners(quorum, settings.num_learners)
-        try:
-            await engine.deps.membership.set_quorum(quorum, engine.core.state.term)
-        except DilocoError as error:
-            if error.reason not in {Reason.MEMBERSHIP_UNAVAILABLE, Reason.MALFORMED}:
-                raise
-            logger.warning(
-                "could not write the quorum to the membership, will retry: %s", error.message
-            )
-            engine.quorum_owed = True
-        before = engine.core.state.quorum
-        if engine.deps.tape is not None and quorum != before:
-            engine.deps.tape.note("quorum", "", quorum=quorum)
-        engine.handle(ev.QuorumSet(quorum=quorum))
-        num_live = len(engine.core.state.roster.taking_part())
-        above = f"; only {num_live} learners are live: merging waits for more"
-        logger.log(
-            logging.WARNING if quorum > num_live else logging.INFO,
-            "quorum set to %d (was %d)%s",
-            quorum,
-            before,
-            above if quorum > num_live else "",
+    quorum = request.quorum
+    if not 1 <= quorum <= MAX_QUORUM:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"quorum is {quorum}; give a value between 1 and {MAX_QUORUM}",
         )
-        engine.deps.journal.write("quorum", quorum=quorum, before=before)
-        return pb.SetQuorumResponse(quorum=quorum)
-
-    async def drain_learner(self, request: pb.DrainLearnerRequest) -> pb.DrainLearnerResponse:
-        """Asks a learner to finish its step and leave, or retires one that is not connected.
-
-        Raises:
-            DilocoError: UNKNOWN_LEARNER for one that never joined.
-        """
-        engine = self._engine
-        learner_id = request.learner_id
-        learner = engine.core.state.roster.find(learner_id)
-        stream = engine.streams.get(learner_id)
-        if learner is None:
-            known = sorted(x.learner_id for x in engine.core.state.roster)
-            names = ", ".join(known[:20]) or "none yet"
-            raise DilocoError(
-                Reason.UNKNOWN_LEARNER, f"no learner {learner_id[:40]!r}; learners are {names}"
-            )
-        if learner.state is LearnerState.DRAINED:
-            return pb.DrainLearnerResponse(already_drained=True)
-        is_absent = stream is None or stream.closed
-        reason = one_line(request.reason) or "an operator asked for it"
-        engine.handle(ev.LearnerDrained(learner_id=learner_id, reason=reason))
-        logger.info("%s is asked to leave: %s", learner_id, reason)
-        engine.deps.journal.write("drain", learner_id=learner_id, reason=reason)
-        if is_absent:
-            why = "retired in its absence"
-            engine.handle(
-                ev.LearnerLeft(learner_id=learner_id, incarnation=learner.incarnation, reason=why)
-            )
-            await record_departure(engine, learner)
-        return pb.DrainLearnerResponse(retired=is_absent)
-
-    async def roll_back(self, request: pb.RollBackFragmentRequest) -> pb.RollBackFragmentResponse:
-        """Rolls a fragment back, and responds once the result is published.
-
-        Raises:
-            DilocoError: the fragment cannot be rolled back.
-        """
-        engine = self._engine
-        fragment = request.fragment
-        reason = one_line(request.reason)
-        if not reason:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                "give a reason for the rollback; it is kept in the round record",
-            )
-        if engine.core.roll_back_refusal(fragment) is None:
-            # Damaged files must fail this request, and not the round that carries it out.
-            target = engine.core.state.lineage.before(fragment)
-            assert target is not None, "there is something to roll back"
-            await engine.fragments.prepare_roll_back(fragment, target)
-        # Rounds went on while the files were read, so the answer may have changed.
-        refusal = engine.core.roll_back_refusal(fragment)
-        if refusal is not None:
-            raise DilocoError(*refusal)
-        done = engine.roll_backs.wait(fragment)
-        engine.handle(ev.RollBack(fragment=fragment, reason=reason))
+    settings = engine.deps.settings
+    if settings.data_mode == "shards" and quorum > settings.num_learners:
+        # Each planned learner has a shard, and no other learner can join.
+        raise quorum_above_learners(quorum, settings.num_learners)
+    try:
+        await engine.deps.membership.set_quorum(quorum, engine.core.state.term)
+    except DilocoError as error:
+        if error.reason not in {Reason.MEMBERSHIP_UNAVAILABLE, Reason.MALFORMED}:
+            raise
         logger.warning(
-            "fragment %d will be rolled back to the version before %s in its next round: %s",
-            fragment,
-            engine.updates.version(fragment),
-            reason,
+            "could not write the quorum to the membership, will retry: %s", error.message
         )
-        return pb.RollBackFragmentResponse(version=version_to(await asyncio.shield(done)))
+        engine.quorum_owed = True
+    before = engine.core.state.quorum
+    if engine.deps.tape is not None and quorum != before:
+        engine.deps.tape.note("quorum", "", quorum=quorum)
+    engine.handle(ev.QuorumSet(quorum=quorum))
+    num_live = len(engine.core.state.roster.taking_part())
+    above = f"; only {num_live} learners are live: merging waits for more"
+    logger.log(
+        logging.WARNING if quorum > num_live else logging.INFO,
+        "quorum set to %d (was %d)%s",
+        quorum,
+        before,
+        above if quorum > num_live else "",
+    )
+    engine.deps.journal.write("quorum", quorum=quorum, before=before)
+    return pb.SetQuorumResponse(quorum=quorum)
+
+
+async def drain_learner(engine: Engine, request: pb.DrainLearnerRequest) -> pb.DrainLearnerResponse:
+    """Asks a learner to finish its step and leave, or retires one that is not connected.
+
+    Raises:
+        DilocoError: UNKNOWN_LEARNER for one that never joined.
+    """
+    learner_id = request.learner_id
+    learner = engine.core.state.roster.find(learner_id)
+    stream = engine.streams.get(learner_id)
+    if learner is None:
+        known = sorted(x.learner_id for x in engine.core.state.roster)
+        names = ", ".join(known[:20]) or "none yet"
+        raise DilocoError(
+            Reason.UNKNOWN_LEARNER, f"no learner {learner_id[:40]!r}; learners are {names}"
+        )
+    if learner.state is LearnerState.DRAINED:
+        return pb.DrainLearnerResponse(already_drained=True)
+    is_absent = stream is None or stream.closed
+    reason = one_line(request.reason) or "an operator asked for it"
+    engine.handle(ev.LearnerDrained(learner_id=learner_id, reason=reason))
+    logger.info("%s is asked to leave: %s", learner_id, reason)
+    engine.deps.journal.write("drain", learner_id=learner_id, reason=reason)
+    if is_absent:
+        why = "retired in its absence"
+        engine.handle(
+            ev.LearnerLeft(learner_id=learner_id, incarnation=learner.incarnation, reason=why)
+        )
+        await record_departure(engine, learner)
+    return pb.DrainLearnerResponse(retired=is_absent)
+
+
+async def roll_back(
+    engine: Engine, request: pb.RollBackFragmentRequest
+) -> pb.RollBackFragmentResponse:
+    """Rolls a fragment back, and responds once the result is published.
+
+    Raises:
+        DilocoError: the fragment cannot be rolled back.
+    """
+    fragment = request.fragment
+    reason = one_line(request.reason)
+    if not reason:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            "give a reason for the rollback; it is kept in the round record",
+        )
+    if engine.core.roll_back_refusal(fragment) is None:
+        # Damaged files must fail this request, and not the round that carries it out.
+        target = engine.core.state.lineage.before(fragment)
+        assert target is not None, "there is something to roll back"
+        await engine.fragments.prepare_roll_back(fragment, target)
+    # Rounds went on while the files were read, so the answer may have changed.
+    refusal = engine.core.roll_back_refusal(fragment)
+    if refusal is not None:
+        raise DilocoError(*refusal)
+    done = engine.roll_backs.wait(fragment)
+    engine.handle(ev.RollBack(fragment=fragment, reason=reason))
+    logger.warning(
+        "fragment %d will be rolled back to the version before %s in its next round: %s",
+        fragment,
+        engine.updates.version(fragment),
+        reason,
+    )
+    return pb.RollBackFragmentResponse(version=version_to(await asyncio.shield(done)))

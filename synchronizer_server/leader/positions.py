@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
 from functools import partial
 
 from decoupled_diloco.errors import DilocoError
@@ -17,6 +16,7 @@ from decoupled_diloco.protocol import MAX_LOADER_RECORD_BYTES
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.fragments import Spawn
 from synchronizer_server.store.positions import Positions, ShardPosition
 
 logger = logging.getLogger(__name__)
@@ -30,11 +30,7 @@ class DataPositions:
         spawn: starts a background task.
     """
 
-    def __init__(
-        self,
-        deps: Dependencies,
-        spawn: Callable[[Coroutine[object, object, None]], asyncio.Task[object]],
-    ) -> None:
+    def __init__(self, deps: Dependencies, spawn: Spawn) -> None:
         self._deps = deps
         self._spawn = spawn
         self._shards: dict[int, ShardPosition] = {}

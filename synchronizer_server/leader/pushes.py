@@ -16,7 +16,7 @@ from synchronizer_server.core.counters import SLACK_STEPS
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.pushes import SUM_LOST
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.staging import receive, resumption
+from synchronizer_server.fragments.staging import is_inline, receive, resumption
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.sites.relayed_pushes import push_through_relays
@@ -149,8 +149,8 @@ async def _stage(
         DilocoError: the push is invalid.
     """
     engine.sites.release(transfer.key)
-    ranges, is_inline = decode_push(engine, header, engine.deps.settings.codec_up)
-    if not is_inline:
+    ranges = decode_push(engine, header, engine.deps.settings.codec_up)
+    if not is_inline(header):
         await stage_ranges(engine, transfer, ranges)
         return True
     await wait_for_room(engine, transfer)
@@ -203,9 +203,9 @@ async def _receive_seed(
         DilocoError: the payload is invalid or stalls.
     """
     fragments = engine.fragments
-    ranges, is_inline = decode_push(engine, header, FULL_CODEC)
+    ranges = decode_push(engine, header, FULL_CODEC)
     # The ranges that go straight to the shards take none of the leader's memory.
-    num_bytes = header.encoding.payload_bytes if is_inline or not fragments.addresses else 0
+    num_bytes = header.encoding.payload_bytes if is_inline(header) or not fragments.addresses else 0
     if num_bytes and not engine.pending_pushes.has_room(key.learner_id, num_bytes):
         why = "too many bytes are in flight; push again later"
         error = DilocoError(Reason.OUT_OF_MEMORY_BUDGET, why)
@@ -216,7 +216,7 @@ async def _receive_seed(
     try:
         with engine.pending_pushes.set_aside(key.learner_id, num_bytes):
             async with _seed_deadline(engine, key) as progressed:
-                if not is_inline:
+                if not is_inline(header):
                     await fragments.stage(transfer, ranges, progressed)
                 elif payload := await receive(transfer, header, requests, stripes, progressed):
                     await fragments.stage_whole(transfer, payload)

@@ -6,7 +6,6 @@ import dataclasses
 import logging
 import math
 import statistics
-from collections.abc import Callable
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -14,6 +13,7 @@ from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.records import SiteTotals
+from decoupled_diloco.v1.shard_pb2 import PrepareRange
 from decoupled_diloco.values.data_sources import describe_source
 from synchronizer_server.capacity.flattening import FlatteningBudget
 from synchronizer_server.core import effects as fx
@@ -24,7 +24,7 @@ from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.fragments import Fragments
+from synchronizer_server.leader.fragments import Fragments, Handle
 from synchronizer_server.leader.frozen import FrozenPieces
 from synchronizer_server.leader.laggards import warn_of_laggards
 from synchronizer_server.leader.positions import DataPositions
@@ -72,7 +72,7 @@ class RoundWork:
         sites: Sites,
         positions: DataPositions,
         timings: Timings,
-        handle: Callable[[ev.Event], object],
+        handle: Handle,
     ) -> None:
         self._deps = deps
         self._totals = totals
@@ -118,21 +118,18 @@ class RoundWork:
         chosen = self.codecs.down(effect.fragment)
         if chosen and self._deps.tape is not None:
             self._deps.tape.encoded(step, None, chosen)
-        compress = self.codecs.compresses(chosen)
-        damping = self._damping(step)
-        frozen = self._frozen_in(step)
-        skips = self._skips_flattening(effect)
+        order = PrepareRange(
+            global_step=step,
+            fragment=effect.fragment,
+            codec=chosen,
+            compress=self.codecs.compresses(chosen),
+            damping=self._damping(step),
+            frozen_pieces=(frozen := self._frozen_in(step)),
+            skips_flattening=(skips := self._skips_flattening(effect)),
+        )
         if self._deps.tape is not None:
             self._deps.tape.merging(step, frozen, skips_flattening=skips)
-        merged = await self._fragments.merge(
-            step,
-            effect.fragment,
-            chosen,
-            compress=compress,
-            damping=damping,
-            frozen=frozen,
-            skips_flattening=skips,
-        )
+        merged = await self._fragments.merge(order)
         if merged is not None and self._budget is not None and not skips:
             self._budget.observe(effect.fragment, merged.flattening_s)
         return merged

@@ -42,13 +42,18 @@ from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.kept import FragmentVersion
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.rebasing import update_from
 from synchronizer_server.fragments.updates import Update, without_values
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments, Handle, Spawn
 from synchronizer_server.leader.laggards import warn_of_laggards
-from synchronizer_server.leader.shard_pushes import cut_into, relay_range, send_range, take_measures
-from synchronizer_server.leader.shard_updates import relay_fetch, whole_update
+from synchronizer_server.leader.shard_proxy import (
+    cut_into,
+    relay_fetch,
+    relay_range,
+    send_range,
+    take_measures,
+    whole_update,
+)
 from synchronizer_server.merge.flattening import may_skip_flattening
 from synchronizer_server.rpc.stripes import StripedPushes, WatchStripes
 from synchronizer_server.runner import completed
@@ -348,23 +353,9 @@ class ShardedFragments(Fragments):
         if (push := self._expected.pop(transfer, None)) is not None:
             push.forget()
 
-    def add(
-        self,
-        transfer: PendingPush,
-        answer: PushResponse,
-        *,
-        weight: float,
-        base: Version | None,
-        age: int,
-    ) -> None:
+    def add(self, transfer: PendingPush, answer: PushResponse, order: pb.AddRange) -> None:
         """See `Fragments`."""
-        key = transfer.key
-        order = pb.AddRange(weight=weight, age=age)
-        assert key.global_step in self._outcomes, "the round has pulled"
-        if base is not None:
-            order.base.CopyFrom(version_to(self._deps.core.state.lineage.own(key.fragment, base)))
-            update = update_from(self._deps.committer.updates, key.fragment, base)
-            order.base_is_previous = update is not None
+        assert transfer.key.global_step in self._outcomes, "the round has pulled"
         if transfer.summands is not None:
             order.summed_weights.extend(transfer.summands.weights)
             order.summed_norms = transfer.summands.norms.tobytes()
@@ -382,31 +373,12 @@ class ShardedFragments(Fragments):
 
     # -- commits ----------------------------------------------------------------------------------
 
-    async def merge(
-        self,
-        global_step: int,
-        fragment: int,
-        chosen: str,
-        *,
-        compress: bool,
-        damping: float,
-        frozen: Sequence[int],
-        skips_flattening: bool,
-    ) -> Merged | None:
+    async def merge(self, order: pb.PrepareRange) -> Merged | None:
         """Runs the first phase. Returns None if the connection that held the sum has ended."""
         group = self.group
-        order = pb.PrepareRange(
-            global_step=global_step,
-            fragment=fragment,
-            codec=chosen,
-            compress=compress,
-            damping=damping,
-            frozen_pieces=frozen,
-            skips_flattening=skips_flattening,
-        )
         if group is None or (merged := await self._prepare(group, order)) is None:
             return None
-        self._settle(global_step, is_logged=True)
+        self._settle(order.global_step, is_logged=True)
         return merged
 
     async def prepare_roll_back(self, fragment: int, target: Version) -> None:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -30,7 +30,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.fragments import Fragments
+from synchronizer_server.leader.fragments import Fragments, Handle, Spawn
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.store.base import Manifest
 from synchronizer_server.store.positions import Positions
@@ -69,9 +69,9 @@ class SnapshotCoordinator:
         *,
         positions: Callable[[], Positions],
         curves: Callable[[], Curves],
-        handle: Callable[[ev.Event], object],
+        handle: Handle,
         send_all: Callable[[pb.ReportResponse], None],
-        spawn: Callable[[Coroutine[object, object, None]], object],
+        spawn: Spawn,
     ) -> None:
         self._deps = deps
         self._fragments = fragments

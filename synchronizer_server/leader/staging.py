@@ -18,7 +18,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core import events as ev
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.staging import Announced, decode_payload
+from synchronizer_server.fragments.staging import decode_payload
 from synchronizer_server.leader.engine import Engine
 
 
@@ -28,7 +28,7 @@ def ranges_at_hub(engine: Engine, fragment: int) -> Sequence[Range]:
     return ranges_of(engine.layout, fragment, len(engine.fragments.addresses) or 1)
 
 
-def decode_push(engine: Engine, header: pb.PushHeader, codec: str) -> Announced:
+def decode_push(engine: Engine, header: pb.PushHeader, codec: str) -> Sequence[types_pb2.Encoding]:
     """Checks the encodings in the header of an outer gradient or of a seed.
 
     Raises:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from statistics import median_low
 
 from decoupled_diloco.protocol import ours
@@ -75,7 +75,11 @@ def _waits(engine: Engine, of_core: Sequence[tuple[Waiting, float]], now: float)
         pb.Wait(subject=w.subject, reason=w.reason, detail=w.detail, seconds=seconds)
         for w, seconds in of_core
     ]
-    return waits + _forced_promotion_waits(engine.deps.replicas, now - engine.started_at)
+    # A forced promotion is listed until Redis has confirmed it.
+    if (replicas := engine.deps.replicas) is not None and (why := replicas.forced_promotion):
+        seconds = now - engine.started_at
+        waits.append(pb.Wait(subject="leadership", reason="by_word", detail=why, seconds=seconds))
+    return waits
 
 
 def _seconds_left(engine: Engine, now: float) -> float | None:
@@ -118,16 +122,6 @@ def _relay(site: Site, link: RelayLink) -> pb.RelayStatus:
     else:
         state = "serving" if link in site.carriers else "spare"
     return pb.RelayStatus(address=link.address, state=state, memory_bytes=link.info.memory_bytes)
-
-
-def _forced_promotion_waits(replicas: Replicas | None, seconds: float) -> list[pb.Wait]:
-    """Returns a wait while a forced promotion is not yet confirmed by Redis."""
-    if replicas is None or not replicas.forced_promotion:
-        return []
-    wait = pb.Wait(
-        subject="leadership", reason="by_word", detail=replicas.forced_promotion, seconds=seconds
-    )
-    return [wait]
 
 
 def _replication(replicas: Replicas) -> pb.ReplicationStatus:
@@ -218,69 +212,46 @@ def _round(round_: Round) -> pb.RoundStatus:
 
 def _learners(
     engine: Engine, now: float, labels: Mapping[str, Mapping[str, str]], releases: Mapping[str, str]
-) -> list[pb.LearnerStatus]:
+) -> Iterator[pb.LearnerStatus]:
     state = engine.core.state
     positions = state.data.positions() if state.data is not None else {}
-    published = [v.global_step for v in engine.updates.versions()]
-    return [
-        _learner(
-            engine,
-            x,
-            now,
-            published=published,
-            labels=labels.get(x.learner_id, {}),
-            release=releases.get(x.learner_id, ""),
-            position=positions.get(x.learner_id, (0, 0)),
-        )
-        for x in sorted(state.roster, key=lambda x: x.learner_id)
-    ]
-
-
-def _learner(
-    engine: Engine,
-    learner: Learner,
-    now: float,
-    *,
-    published: Sequence[int],
-    labels: Mapping[str, str],
-    release: str,
-    position: tuple[int, int],
-) -> pb.LearnerStatus:
     totals = engine.totals
-    work = engine.core.state.account.of(learner.learner_id).work
-    stalled_s = engine.health.stalls.stalled_s(learner.learner_id, now)
-    return pb.LearnerStatus(
-        learner_id=learner.learner_id,
-        incarnation=incarnation_to(learner.incarnation),
-        state=str(learner.state),
-        shard=learner.shard,
-        local_step=learner.local_step,
-        loss=learner.loss,
-        tokens_per_second=learner.tokens_per_second if learner.live and not stalled_s else 0.0,
-        versions_behind=_versions_behind(published, learner),
-        heard_seconds_ago=max(now - learner.last_seen_at, 0.0),
-        bytes_up=totals.bytes_up[learner.learner_id],
-        bytes_down=totals.bytes_down[learner.learner_id],
-        accepted=learner.num_accepted,
-        dropped=learner.num_dropped,
-        refused=learner.num_refused,
-        last_reason=learner.last_reason,
-        tokens_merged=work.merged,
-        tokens_overwritten=work.overwritten,
-        tokens_discarded=work.discarded,
-        merged_share=work.merged_share,
-        labels=labels,
-        release=release,
-        data_position=position[0],
-        data_stop=position[1],
-        tokens_processed=work.trained,
-        quarantine=learner.quarantine,
-        protocol_version=learner.protocol,
-        stalled_seconds=stalled_s,
-        recent_loss=median_low(learner.recent_losses) if learner.recent_losses else None,
-        site=learner.site,
-        starting=learner.live and learner.has_never_stepped,
-    )
+    for learner in sorted(state.roster, key=lambda learner: learner.learner_id):
+        position, stop = positions.get(learner.learner_id, (0, 0))
+        work = state.account.of(learner.learner_id).work
+        stalled_s = engine.health.stalls.stalled_s(learner.learner_id, now)
+        yield pb.LearnerStatus(
+            learner_id=learner.learner_id,
+            incarnation=incarnation_to(learner.incarnation),
+            state=str(learner.state),
+            shard=learner.shard,
+            local_step=learner.local_step,
+            loss=learner.loss,
+            tokens_per_second=learner.tokens_per_second if learner.live and not stalled_s else 0.0,
+            versions_behind=_versions_behind(engine.updates.global_steps, learner),
+            heard_seconds_ago=max(now - learner.last_seen_at, 0.0),
+            bytes_up=totals.bytes_up[learner.learner_id],
+            bytes_down=totals.bytes_down[learner.learner_id],
+            accepted=learner.num_accepted,
+            dropped=learner.num_dropped,
+            refused=learner.num_refused,
+            last_reason=learner.last_reason,
+            tokens_merged=work.merged,
+            tokens_overwritten=work.overwritten,
+            tokens_discarded=work.discarded,
+            merged_share=work.merged_share,
+            labels=labels.get(learner.learner_id, {}),
+            release=releases.get(learner.learner_id, ""),
+            data_position=position,
+            data_stop=stop,
+            tokens_processed=work.trained,
+            quarantine=learner.quarantine,
+            protocol_version=learner.protocol,
+            stalled_seconds=stalled_s,
+            recent_loss=median_low(learner.recent_losses) if learner.recent_losses else None,
+            site=learner.site,
+            starting=learner.live and learner.has_never_stepped,
+        )
 
 
 def _versions_behind(published: Sequence[int], learner: Learner) -> int:

@@ -10,10 +10,9 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.rpc.wire import held_from, incarnation_from, version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.incarnations import require_sender
+from synchronizer_server.leader.incarnations import require_run, require_sender
 from synchronizer_server.leader.yielding import Yielder
 from synchronizer_server.replication.messages import SLOWEST_DISK_BYTES_PER_S
 from synchronizer_server.rpc.access import Download
@@ -37,7 +36,7 @@ async def lend_cut(engine: Engine, request: pb.LendCutRequest) -> pb.LendCutResp
     return pb.LendCutResponse(cut=await engine.cuts.lend(request, engine.clock_message()))
 
 
-async def get_seed_progress(engine: Engine) -> pb.GetSeedProgressResponse:
+async def get_seed_progress(engine: Engine, _: object) -> pb.GetSeedProgressResponse:
     """Says how far the seed is. While shards load, a DilocoError shows their progress."""
     if engine.core.state.seeded:
         engine.fragments.check_serving()
@@ -247,12 +246,7 @@ class _Watcher:
             fragment=update.fragment,
             base=None if update.base is None else version_to(self._held[update.fragment]),
             result=version_to(update.result),
-            encoding=types_pb2.Encoding(
-                codec=update.codec,
-                num_elements=update.num_elements,
-                payload_bytes=len(update.payload),
-                digest=update.digest(),
-            ),
+            encoding=update.encoding(),
             clock=self._engine.clock_message(),
         )
 
@@ -267,11 +261,7 @@ def _learner(engine: Engine, request: Download) -> str | None:
 
 
 def _check_run(engine: Engine, request: pb.WatchRequest | pb.LendCutRequest) -> None:
-    run_id = engine.deps.settings.run_id
-    if request.run_id and request.run_id != run_id:
-        raise DilocoError(
-            Reason.RUN_MISMATCH, f"this synchronizer serves run {run_id!r}; check the address"
-        )
+    require_run(engine, request.run_id)
     layout = engine.layout
     given = request.layout_fingerprint
     if given and layout is not None and given != layout.fingerprint:

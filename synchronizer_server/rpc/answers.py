@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any, NoReturn, TypeVar
 
 import grpc.aio
@@ -15,8 +15,11 @@ from decoupled_diloco.rpc.wire import malformed
 
 logger = logging.getLogger(__name__)
 
+S = TypeVar("S")
+R = TypeVar("R")
 T = TypeVar("T")
 Context = grpc.aio.ServicerContext[Any, Any]
+Rpc = Callable[..., Any]
 
 
 async def refuse(context: Context, error: Exception) -> NoReturn:
@@ -62,3 +65,26 @@ async def answers(context: Context, work: AsyncIterator[T]) -> AsyncIterator[T]:
             yield message
     except Exception as error:
         await refuse(context, error)
+
+
+def unary(
+    handle: Callable[[S, R], Awaitable[T]],
+) -> Callable[[S, R, Context], Coroutine[Any, Any, T]]:
+    """Turns a servicer's method that raises errors into an RPC with one response."""
+
+    async def serve(service: S, request: R, context: Context) -> T:
+        return await answer(context, handle(service, request))
+
+    return serve
+
+
+def streaming(
+    handle: Callable[[S, R], AsyncIterator[T]],
+) -> Callable[[S, R, Context], AsyncIterator[T]]:
+    """Like `unary`, for a stream of responses."""
+
+    async def serve(service: S, request: R, context: Context) -> AsyncIterator[T]:
+        async for message in answers(context, handle(service, request)):
+            yield message
+
+    return serve

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from decoupled_diloco.compat.wire import negotiate
 from decoupled_diloco.errors import DilocoError, Reason
@@ -14,13 +15,13 @@ from decoupled_diloco.rpc.wire import tensors_to
 from decoupled_diloco.storage.store_format import export_names, unshared_parameters
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1 import admin_pb2_grpc as rpc
+from synchronizer_server.leader import operators
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.frozen import list_unshared_digests
 from synchronizer_server.leader.idempotency import IdempotentRequests
 from synchronizer_server.leader.joining import JoinHandler
-from synchronizer_server.leader.operators import OperatorHandler
 from synchronizer_server.leader.status import status_message
-from synchronizer_server.rpc.answers import Context, answer, refuse
+from synchronizer_server.rpc.answers import Context, answer, refuse, unary
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.store.base import RunDescription
 
@@ -40,7 +41,6 @@ class AdminService(rpc.AdminServiceServicer):
     def __init__(self, engine: Engine, joins: JoinHandler) -> None:
         self._engine = engine
         self._joins = joins
-        self._operators = OperatorHandler(engine)
         self._listing_curves = asyncio.Lock()
         self._once = IdempotentRequests()
         self._listed: tuple[Layout | None, pb.GetRunResponse] = None, pb.GetRunResponse()
@@ -55,39 +55,41 @@ class AdminService(rpc.AdminServiceServicer):
         """Returns the leader's current status."""
         return await answer(context, self._get_status(request))
 
-    async def SetQuorum(
-        self, request: pb.SetQuorumRequest, context: Context
-    ) -> pb.SetQuorumResponse:
+    @unary
+    async def SetQuorum(self, request: pb.SetQuorumRequest) -> pb.SetQuorumResponse:
         """Sets the minimum quorum."""
-        return await answer(context, self._once.do(self._operators.set_quorum, request))
+        return await self._once.do(partial(operators.set_quorum, self._engine), request)
 
-    async def DrainLearner(
-        self, request: pb.DrainLearnerRequest, context: Context
-    ) -> pb.DrainLearnerResponse:
+    @unary
+    async def DrainLearner(self, request: pb.DrainLearnerRequest) -> pb.DrainLearnerResponse:
         """Asks a learner to finish its step and leave."""
-        return await answer(context, self._once.do(self._operators.drain_learner, request))
+        return await self._once.do(partial(operators.drain_learner, self._engine), request)
 
-    async def TakeSnapshot(
-        self, request: pb.TakeSnapshotRequest, context: Context
-    ) -> pb.TakeSnapshotResponse:
+    @unary
+    async def TakeSnapshot(self, request: pb.TakeSnapshotRequest) -> pb.TakeSnapshotResponse:
         """Begins a snapshot of the fleet with the next round, and returns its name."""
-        return await answer(context, self._take_snapshot(request))
+        name = await self._engine.snapshots.take(check_id(request.request_id, "request_id"))
+        return pb.TakeSnapshotResponse(snapshot_id=str(name))
 
+    @unary
     async def RollBackFragment(
-        self, request: pb.RollBackFragmentRequest, context: Context
+        self, request: pb.RollBackFragmentRequest
     ) -> pb.RollBackFragmentResponse:
         """Rolls one fragment back to its previous version."""
-        return await answer(context, self._once.do(self._operators.roll_back, request))
+        return await self._once.do(partial(operators.roll_back, self._engine), request)
 
     async def Promote(self, request: pb.PromoteRequest, context: Context) -> pb.PromoteResponse:
         """Refuses the call: a synchronizer without peers is always the leader."""
         await refuse(context, DilocoError(Reason.LEADS_ALREADY, _NO_PEERS))
 
+    @unary
     async def RecordEvaluation(
-        self, request: pb.RecordEvaluationRequest, context: Context
+        self, request: pb.RecordEvaluationRequest
     ) -> pb.RecordEvaluationResponse:
         """Adds the figures of a published copy to the run's curves."""
-        return await answer(context, self._record(request))
+        if self._engine.closed:  # A follower may own the store by now.
+            raise self._engine.close_error
+        return await self._engine.curves.record(request)
 
     def status(self) -> pb.GetStatusResponse:
         """Returns the leader's current status."""
@@ -101,15 +103,6 @@ class AdminService(rpc.AdminServiceServicer):
                     await asyncio.to_thread(curves_to, self._engine.curves.current)
                 )
         return status
-
-    async def _record(self, request: pb.RecordEvaluationRequest) -> pb.RecordEvaluationResponse:
-        if self._engine.closed:  # A follower may own the store by now.
-            raise self._engine.close_error
-        return await self._engine.curves.record(request)
-
-    async def _take_snapshot(self, request: pb.TakeSnapshotRequest) -> pb.TakeSnapshotResponse:
-        name = await self._engine.snapshots.take(check_id(request.request_id, "request_id"))
-        return pb.TakeSnapshotResponse(snapshot_id=str(name))
 
     async def _get_run(self, request: pb.GetRunRequest) -> pb.GetRunResponse:
         protocol = negotiate(request, us="the synchronizer", them="the caller")

@@ -11,9 +11,8 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import incarnation_from, malformed
 from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferReceiver, BufferSet
 from decoupled_diloco.v1 import buffers_pb2 as pb
-from synchronizer_server.leader.buffers import Offer
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.incarnations import require_current
+from synchronizer_server.leader.incarnations import require_current, require_run
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER
 
@@ -33,15 +32,7 @@ async def offer_buffers(
     first = await engine.limits.first("offer", requests)
     if first is None or first.WhichOneof("kind") != "header":
         raise malformed("an offer of buffers does not begin with its header")
-    header = first.header
-    offer = Offer(
-        learner_id=check_id(header.learner_id, "learner_id"),
-        incarnation=incarnation_from(header.incarnation),
-        global_step=header.buffers.global_step,
-        is_last=header.is_last,
-        num_tokens=header.num_tokens,
-    )
-    needs_payload = await handle_offer(engine, offer, header, requests)
+    needs_payload = await _handle_offer(engine, first.header, requests)
     return with_flags(pb.OfferBuffersResponse(needs_payload=needs_payload))
 
 
@@ -53,11 +44,7 @@ async def fetch_buffers(
     Raises:
         DilocoError: RUN_MISMATCH, TOO_MANY_STREAMS, UNAVAILABLE.
     """
-    run_id = engine.deps.settings.run_id
-    if request.run_id and request.run_id != run_id:
-        raise DilocoError(
-            Reason.RUN_MISMATCH, f"this synchronizer serves run {run_id!r}; check the address"
-        )
+    require_run(engine, request.run_id)
     learner_id = request.learner_id and check_id(request.learner_id, "learner_id")
     with engine.limits.hold("fetch", learner_id, MAX_PER_PEER if learner_id else MAX_OBSERVERS):
         if learner_id and request.merge_wait_seconds > 0:
@@ -67,16 +54,15 @@ async def fetch_buffers(
                 yield message
 
 
-async def handle_offer(
-    engine: Engine,
-    offer: Offer,
-    header: pb.BufferOffer,
-    requests: AsyncIterator[pb.OfferBuffersRequest],
+async def _handle_offer(
+    engine: Engine, offer: pb.BufferOffer, requests: AsyncIterator[pb.OfferBuffersRequest]
 ) -> bool:
     """Handles an offer whose header has been read. Returns True if its payload is needed."""
     buffers = engine.buffers
-    require_current(engine, offer.learner_id, offer.incarnation)
-    digest = header.buffers.digest
+    check_id(offer.learner_id, "learner_id")
+    incarnation = incarnation_from(offer.incarnation)
+    require_current(engine, offer.learner_id, incarnation)
+    digest = offer.buffers.digest
     current = buffers.current
     is_awaited = buffers.awaits(offer)
     is_known = current is not None and digest == current.digest
@@ -88,22 +74,21 @@ async def handle_offer(
     may_skip = engine.core.state.seeded and not offer.is_last and not offer.num_tokens
     if not (is_awaited or buffers.wants(offer)) or (may_skip and buffers.is_arriving(offer)):
         return False
-    if not header.has_payload:
+    if not offer.has_payload:
         return True
-    receiver = BufferReceiver(header.buffers)
-    upload = (offer, header.buffers.payload_bytes)
+    receiver = BufferReceiver(offer.buffers)
     with engine.limits.hold("offer", offer.learner_id, 1):
-        if sum(num_bytes for _, num_bytes in (*buffers.uploads, upload)) > MAX_UPLOAD_BYTES:
+        if sum(each.buffers.payload_bytes for each in (*buffers.uploads, offer)) > MAX_UPLOAD_BYTES:
             raise DilocoError(
                 Reason.OUT_OF_MEMORY_BUDGET, "other learners are sending their buffers; try again"
             )
-        buffers.uploads.append(upload)
+        buffers.uploads.append(offer)
         try:
             offered = await _receive(receiver, requests, engine.deps.settings.push_timeout_s)
-            require_current(engine, offer.learner_id, offer.incarnation)
+            require_current(engine, offer.learner_id, incarnation)
             await buffers.accept(offer, offered)
         finally:
-            buffers.uploads.remove(upload)
+            buffers.uploads.remove(offer)
     return False
 
 

@@ -18,7 +18,7 @@ from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
 from synchronizer_server.fragments.fetches import messages_of
 from synchronizer_server.fragments.staging import most_pushes, read_header, stream_kind
 from synchronizer_server.fragments.updates import Update
-from synchronizer_server.rpc.answers import Context, answer, answers, refuse
+from synchronizer_server.rpc.answers import Context, answers, refuse, streaming, unary
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.lanes import Lanes
 from synchronizer_server.rpc.limits import MAX_STRIPES, StreamLimits
@@ -50,20 +50,11 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
         except Exception as error:
             await refuse(context, error)
 
-    async def Read(
-        self, request: shard_pb2.ReadRequest, context: Context
-    ) -> AsyncIterator[shard_pb2.ReadResponse]:
+    @streaming
+    def Read(self, request: shard_pb2.ReadRequest) -> AsyncIterator[shard_pb2.ReadResponse]:
         """Sends a version of a range, or a part of a merged gradient."""
         files = self._read(request)
-        main = self._shard.stripes.spread(STANDBY, request, shard_pb2.ReadResponse, files)
-        async for message in answers(context, main):
-            yield message
-
-    async def Write(
-        self, request_iterator: AsyncIterator[shard_pb2.WriteRequest], context: Context
-    ) -> shard_pb2.WriteResponse:
-        """Stores the checkpoint of a range."""
-        return await answer(context, self._write(request_iterator))
+        return self._shard.stripes.spread(STANDBY, request, shard_pb2.ReadResponse, files)
 
     async def _read(
         self, request: shard_pb2.ReadRequest
@@ -82,9 +73,11 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
             for message in file.messages(shard_pb2.ReadResponse):
                 yield message
 
-    async def _write(
+    @unary
+    async def Write(
         self, requests: AsyncIterator[shard_pb2.WriteRequest]
     ) -> shard_pb2.WriteResponse:
+        """Stores the checkpoint of a range."""
         shard = self._shard
         if shard.session is None or shard.session.rounds is None or shard.ranges is None:
             raise not_connected()
@@ -141,12 +134,6 @@ class RangeService(rpc.SynchronizerServiceServicer):
         self._fetches = stripes or StripedWatches()
         self._lanes = Lanes(self._limits)
 
-    async def Push(
-        self, request_iterator: AsyncIterator[pb.PushRequest], context: Context
-    ) -> pb.PushResponse:
-        """Receives the range of a push."""
-        return await answer(context, self._push(request_iterator))
-
     async def Watch(
         self, request: pb.WatchRequest, context: Context
     ) -> AsyncIterator[pb.WatchResponse]:
@@ -156,36 +143,17 @@ class RangeService(rpc.SynchronizerServiceServicer):
         async for message in answers(context, watch.serve(self, request, context)):
             yield message
 
-    async def FetchRange(
-        self, request: pb.FetchRangeRequest, context: Context
-    ) -> AsyncIterator[pb.WatchResponse]:
-        """Sends the range of an update."""
-        async for message in answers(context, self._updates(request)):
-            yield message
-
     async def OfferStripes(
         self, request: pb.OfferStripesRequest, context: Context
     ) -> pb.OfferStripesResponse:
         """Says how many connections may share a transfer."""
         return OFFER
 
-    async def OpenStripe(
-        self, request: pb.OpenStripeRequest, context: Context
-    ) -> AsyncIterator[pb.WatchResponse]:
-        """Serves one stripe."""
-        async for message in answers(context, self._stripe(request)):
-            yield message
-
+    @streaming
     async def Recover(
-        self, request_iterator: AsyncIterator[pb.RecoverRequest], context: Context
+        self, requests: AsyncIterator[pb.RecoverRequest]
     ) -> AsyncIterator[pb.RecoverResponse]:
         """Passes on a window of inner state."""
-        async for message in answers(context, self._window(request_iterator)):
-            yield message
-
-    async def _window(
-        self, requests: AsyncIterator[pb.RecoverRequest]
-    ) -> AsyncGenerator[pb.RecoverResponse, None]:
         first = await self._limits.first("recover", requests)
         if first is None or not first.hello.HasField("window"):
             raise _not_leading()
@@ -201,7 +169,9 @@ class RangeService(rpc.SynchronizerServiceServicer):
         settings = self._holder.run_settings
         return 0 if settings is None else settings.num_learners
 
-    async def _push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
+    @unary
+    async def Push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
+        """Receives the range of a push."""
         key, header = await read_header(self._limits, requests)
         if header.kind not in (pb.PUSH_KIND_RANGE, pb.PUSH_KIND_PART, pb.PUSH_KIND_STRIPE):
             raise _not_leading()
@@ -216,16 +186,18 @@ class RangeService(rpc.SynchronizerServiceServicer):
             self._holder.totals.bytes_up += header.encoding.payload_bytes
         return response
 
-    async def _stripe(
-        self, request: pb.OpenStripeRequest
-    ) -> AsyncGenerator[pb.WatchResponse, None]:
+    @streaming
+    async def OpenStripe(self, request: pb.OpenStripeRequest) -> AsyncIterator[pb.WatchResponse]:
+        """Serves one stripe."""
         check_id(request.watcher_id, "watcher_id")
         with self._limits.hold("fetch stripe", request.watcher_id, MAX_STRIPES):
             async with aclosing(self._fetches.serve(request.watcher_id, request)) as messages:
                 async for message in messages:
                     yield message
 
-    async def _updates(self, fetch: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    @streaming
+    async def FetchRange(self, fetch: pb.FetchRangeRequest) -> AsyncIterator[pb.WatchResponse]:
+        """Sends the range of an update."""
         with self._fetches.sending(fetch.watcher_id, fetch) as stripes:
             async with aclosing(self._holder.updates(fetch.range)) as updates:
                 async for update in updates:

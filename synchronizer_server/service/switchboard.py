@@ -7,7 +7,6 @@ after `follow`. A call that has begun keeps its term's service, whose engine end
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, NoReturn
@@ -22,7 +21,7 @@ from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from synchronizer_server.election.authentication import NONCE_BYTES, signed_status
 from synchronizer_server.replication.leader import ReplicationLeader
-from synchronizer_server.rpc.answers import Context, answer, answers, refuse
+from synchronizer_server.rpc.answers import Context, Rpc, answer, answers, refuse, unary
 from synchronizer_server.rpc.convert import MAX_ID_CHARS
 from synchronizer_server.rpc.limits import StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
@@ -76,13 +75,11 @@ class _Misdirected(shard_pb2_grpc.ShardServiceServicer):
     async def Read(self, request: object, context: Context) -> AsyncIterator[NoReturn]:
         yield await refuse(context, DilocoError(Reason.CONFIG_CONFLICT, _NO_SHARD))
 
-    async def Write(self, request_iterator: AsyncIterator[object], context: Context) -> NoReturn:
+    @unary
+    async def Write(self, requests: AsyncIterator[object]) -> NoReturn:
         """Reads the first message before it refuses, or the caller could miss the status."""
-        try:
-            await self._limits.first("misdirected", request_iterator)
-        except Exception as invalid:
-            await refuse(context, invalid)
-        await refuse(context, DilocoError(Reason.CONFIG_CONFLICT, _NO_SHARD))
+        await self._limits.first("misdirected", requests)
+        raise DilocoError(Reason.CONFIG_CONFLICT, _NO_SHARD)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -147,23 +144,21 @@ class Switchboard:
 
 
 class _Switched:
-    """Passes calls to the service that ``board`` currently holds."""
+    """Passes calls to the service that ``board`` currently holds in its attribute ``_ROLE``."""
+
+    _ROLE: str
 
     def __init__(self, board: Switchboard) -> None:
         self._board = board
 
-    @abstractmethod
-    def _service(self) -> object:
-        """Returns the leader's service; None while this process does not lead."""
-
     async def _leading(self, name: str, context: Context) -> Any:  # noqa: ANN401 - any RPC
         """Returns a method of the leader's service, or refuses the call."""
-        if (service := self._service()) is None:
+        if (service := getattr(self._board, self._ROLE)) is None:
             await refuse(context, self._board.not_leading())
         return getattr(service, name)
 
 
-def _forwarded(name: str) -> Callable[..., Any]:
+def _forwarded(name: str) -> Rpc:
     """Returns a method that passes an RPC with one response to the leader's service."""
 
     async def forward(self: _Switched, request: object, context: Context) -> object:
@@ -172,7 +167,7 @@ def _forwarded(name: str) -> Callable[..., Any]:
     return forward
 
 
-def _forwarded_stream(name: str) -> Callable[..., Any]:
+def _forwarded_stream(name: str) -> Rpc:
     """Like `_forwarded`, for a stream of responses."""
 
     async def forward(self: _Switched, request: object, context: Context) -> AsyncIterator[object]:
@@ -185,8 +180,7 @@ def _forwarded_stream(name: str) -> Callable[..., Any]:
 class SwitchedSynchronizer(_Switched, synchronizer_pb2_grpc.SynchronizerServiceServicer):
     """The synchronizer service of a process that may lead or follow."""
 
-    def _service(self) -> SynchronizerService | None:
-        return self._board.synchronizer
+    _ROLE = "synchronizer"
 
     Join = _forwarded("Join")
     Report = _forwarded_stream("Report")
@@ -208,8 +202,7 @@ class SwitchedSynchronizer(_Switched, synchronizer_pb2_grpc.SynchronizerServiceS
 class SwitchedAdmin(_Switched, admin_pb2_grpc.AdminServiceServicer):
     """The admin service of a process that may lead or follow."""
 
-    def _service(self) -> AdminService | None:
-        return self._board.admin
+    _ROLE = "admin"
 
     SetQuorum = _forwarded("SetQuorum")
     DrainLearner = _forwarded("DrainLearner")

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
+from typing import Any
 
 from decoupled_diloco.compat import watch
 from decoupled_diloco.errors import DilocoError, Reason
@@ -16,7 +17,6 @@ from decoupled_diloco.rpc.wire import (
     malformed,
 )
 from decoupled_diloco.security.identity import check_site, relay_id
-from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
 from decoupled_diloco.v1.types_pb2 import RunOrigin
@@ -28,12 +28,12 @@ from synchronizer_server.fragments.staging import (
 from synchronizer_server.leader import watching
 from synchronizer_server.leader.data_leases import lease_data
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.incarnations import require_current, require_sender
+from synchronizer_server.leader.incarnations import require_current, require_run, require_sender
 from synchronizer_server.leader.joining import JoinHandler
 from synchronizer_server.leader.pushes import handle_push
 from synchronizer_server.leader.recovery_streams import serve_donor, serve_recipient
 from synchronizer_server.leader.sites.routing import RelayLink
-from synchronizer_server.rpc.answers import Context, answer, answers
+from synchronizer_server.rpc.answers import Context, Rpc, answers, streaming, unary
 from synchronizer_server.rpc.convert import MAX_FRAGMENTS, check_id
 from synchronizer_server.rpc.limits import MAX_STRIPES
 from synchronizer_server.service.buffers import fetch_buffers, offer_buffers
@@ -42,118 +42,6 @@ from synchronizer_server.shards.session import BEATS_PER_TIMEOUT
 from synchronizer_server.tasks import cancel
 
 logger = logging.getLogger(__name__)
-
-
-class SynchronizerService(rpc.SynchronizerServiceServicer):
-    """Serves learners, observers and relays.
-
-    Args:
-        engine: the leader's engine.
-        joins: handles Join and Leave.
-    """
-
-    def __init__(self, engine: Engine, joins: JoinHandler) -> None:
-        self._engine = engine
-        self._joins = joins
-
-    async def Join(self, request: pb.JoinRequest, context: Context) -> pb.JoinResponse:
-        """Grants an incarnation."""
-        return await answer(context, self._joins.join(request))
-
-    async def Report(
-        self, request_iterator: AsyncIterator[pb.ReportRequest], context: Context
-    ) -> AsyncIterator[pb.ReportResponse]:
-        """Serves one report stream."""
-        async for message in answers(context, report(self._engine, request_iterator)):
-            yield message
-
-    async def Push(
-        self, request_iterator: AsyncIterator[pb.PushRequest], context: Context
-    ) -> pb.PushResponse:
-        """Serves one push."""
-        return await answer(context, push(self._engine, request_iterator))
-
-    async def Watch(
-        self, request: pb.WatchRequest, context: Context
-    ) -> AsyncIterator[pb.WatchResponse]:
-        """Serves one watcher."""
-        if request.HasField("fetch"):
-            messages = watch.serve(self, request, context)
-        else:
-            messages = watching.watch(self._engine, request)
-        async for message in answers(context, messages):
-            yield message
-
-    async def FetchRange(
-        self, request: pb.FetchRangeRequest, context: Context
-    ) -> AsyncIterator[pb.WatchResponse]:
-        """Sends the updates of a range or a part."""
-        async for message in answers(context, watching.fetch_range(self._engine, request)):
-            yield message
-
-    async def OfferStripes(
-        self, request: pb.OfferStripesRequest, context: Context
-    ) -> pb.OfferStripesResponse:
-        """Says how many connections may share a transfer."""
-        return await answer(context, watching.offer_stripes(self._engine, request))
-
-    async def OpenStripe(
-        self, request: pb.OpenStripeRequest, context: Context
-    ) -> AsyncIterator[pb.WatchResponse]:
-        """Serves one stripe."""
-        async for message in answers(context, watching.open_stripe(self._engine, request)):
-            yield message
-
-    async def LendCut(self, request: pb.LendCutRequest, context: Context) -> pb.LendCutResponse:
-        """Lends, renews or takes back a cut."""
-        return await answer(context, watching.lend_cut(self._engine, request))
-
-    async def GetSeedProgress(
-        self, request: pb.GetSeedProgressRequest, context: Context
-    ) -> pb.GetSeedProgressResponse:
-        """Says how far the upload of the first model is."""
-        return await answer(context, watching.get_seed_progress(self._engine))
-
-    async def Leave(self, request: pb.LeaveRequest, context: Context) -> pb.LeaveResponse:
-        """Removes a learner from the run."""
-        return await answer(context, self._joins.leave(request))
-
-    async def Recover(
-        self, request_iterator: AsyncIterator[pb.RecoverRequest], context: Context
-    ) -> AsyncIterator[pb.RecoverResponse]:
-        """Serves a recovering learner, or receives a donor's inner state."""
-        async for message in answers(context, recover(self._engine, request_iterator)):
-            yield message
-
-    async def LeaseData(
-        self, request: pb.LeaseDataRequest, context: Context
-    ) -> pb.LeaseDataResponse:
-        """Leases a range of the training data."""
-        return await answer(context, self._lease_data(request))
-
-    async def OfferBuffers(
-        self, request_iterator: AsyncIterator[buffers_pb2.OfferBuffersRequest], context: Context
-    ) -> buffers_pb2.OfferBuffersResponse:
-        """Serves one offer of a model's buffers."""
-        return await answer(context, offer_buffers(self._engine, request_iterator))
-
-    async def FetchBuffers(
-        self, request: buffers_pb2.FetchBuffersRequest, context: Context
-    ) -> AsyncIterator[buffers_pb2.FetchBuffersResponse]:
-        """Sends the run's buffers."""
-        async for message in answers(context, fetch_buffers(self._engine, request)):
-            yield message
-
-    async def Relay(
-        self, request_iterator: AsyncIterator[pb.RelayRequest], context: Context
-    ) -> AsyncIterator[pb.RelayResponse]:
-        """Commands one relay."""
-        commands = relay(self._engine, self._joins.origin, request_iterator)
-        async for message in answers(context, commands):
-            yield message
-
-    async def _lease_data(self, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
-        return lease_data(self._engine, request)
 
 
 async def push(engine: Engine, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
@@ -230,9 +118,7 @@ async def relay(
     name = check_site(hello.site)
     address = check_id(hello.advertise, "advertise")
     parse_address(address)
-    if hello.run_id not in ("", settings.run_id):
-        why = f"this synchronizer serves run {settings.run_id!r}; check the address"
-        raise DilocoError(Reason.RUN_MISMATCH, why)
+    require_run(engine, hello.run_id)
     link = RelayLink(address)
     why = "its stream broke"
     with (
@@ -274,3 +160,59 @@ def _log(engine: Engine, site: str, address: str, why_gone: str) -> None:
         logger.info("the relay of site %s at %s has connected", site, address)
     state = "gone" if why_gone else "connected"
     engine.deps.journal.write("relay", site=site, address=address, state=state, reason=why_gone)
+
+
+def _on_engine(kind: Callable[..., Rpc], handle: Callable[[Engine, Any], object]) -> Rpc:
+    """Returns the RPC, `unary` or `streaming`, that a function of the engine serves."""
+    return kind(lambda service, request: handle(service._engine, request))
+
+
+class SynchronizerService(rpc.SynchronizerServiceServicer):
+    """Serves learners, observers and relays.
+
+    Args:
+        engine: the leader's engine.
+        joins: handles Join and Leave.
+    """
+
+    def __init__(self, engine: Engine, joins: JoinHandler) -> None:
+        self._engine = engine
+        self._joins = joins
+
+    @unary
+    async def Join(self, request: pb.JoinRequest) -> pb.JoinResponse:
+        """Grants an incarnation."""
+        return await self._joins.join(request)
+
+    @unary
+    async def Leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
+        """Removes a learner from the run."""
+        return await self._joins.leave(request)
+
+    @streaming
+    def Relay(self, requests: AsyncIterator[pb.RelayRequest]) -> AsyncIterator[pb.RelayResponse]:
+        """Commands one relay."""
+        return relay(self._engine, self._joins.origin, requests)
+
+    async def Watch(
+        self, request: pb.WatchRequest, context: Context
+    ) -> AsyncIterator[pb.WatchResponse]:
+        """Serves one watcher."""
+        if request.HasField("fetch"):
+            messages = watch.serve(self, request, context)
+        else:
+            messages = watching.watch(self._engine, request)
+        async for message in answers(context, messages):
+            yield message
+
+    Report = _on_engine(streaming, report)
+    Push = _on_engine(unary, push)
+    FetchRange = _on_engine(streaming, watching.fetch_range)
+    OfferStripes = _on_engine(unary, watching.offer_stripes)
+    OpenStripe = _on_engine(streaming, watching.open_stripe)
+    LendCut = _on_engine(unary, watching.lend_cut)
+    GetSeedProgress = _on_engine(unary, watching.get_seed_progress)
+    Recover = _on_engine(streaming, recover)
+    LeaseData = _on_engine(unary, lease_data)
+    OfferBuffers = _on_engine(unary, offer_buffers)
+    FetchBuffers = _on_engine(streaming, fetch_buffers)

@@ -16,14 +16,14 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from decoupled_diloco.codecs import Stager, iter_chunks, payload_digest
+from decoupled_diloco.codecs import Stager, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, bytes_of
 from decoupled_diloco.layout import Range
 from decoupled_diloco.outer.bands import Band, choose_workers
 from decoupled_diloco.outer.matrices import MatrixWork
 from decoupled_diloco.rpc.channel import CONNECT_TIMEOUT_S
-from decoupled_diloco.rpc.raw_chunks import raw_message
+from decoupled_diloco.rpc.raw_chunks import raw_messages
 from decoupled_diloco.rpc.reachability import while_reachable
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import shard_pb2 as pb
@@ -224,10 +224,8 @@ class MatrixExchange:
         else:
             digest = await self._workers.reads.submit(hash_payload)
         yield pb.ReadResponse(file=pb.RangeFile(num_bytes=len(payload), digest=digest))
-        offset = 0
-        for data in iter_chunks(payload):
-            yield raw_message(pb.ReadResponse, offset, data)
-            offset += len(data)
+        for message in raw_messages(pb.ReadResponse, payload):
+            yield message
 
 
 def _sort_bands(

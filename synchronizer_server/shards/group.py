@@ -30,7 +30,7 @@ from decoupled_diloco.rpc.wire import held_to, version_to
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.range_files import Position, RangeFile, encode_checkpoint
+from decoupled_diloco.storage.range_files import RangeFile, encode_checkpoint
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.urls import Url
@@ -41,7 +41,7 @@ from synchronizer_server.runner import Runner
 from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.description import describe_run
 from synchronizer_server.shards.lateness import Lateness
-from synchronizer_server.shards.links import Result, ShardLink, ShardView, checked
+from synchronizer_server.shards.links import Result, ShardLink, ShardView, error_in
 from synchronizer_server.shards.transfer import (
     Incoming,
     Outgoing,
@@ -380,11 +380,7 @@ class Group:
     def _failure(self, shard: int, response: pb.ControlResponse) -> DilocoError:
         if self.lost.done():
             return DilocoError(Reason.UNAVAILABLE, self.lost.result().message)
-        try:
-            checked(response)
-        except DilocoError as error:
-            return self._with_remedy(self.links[shard].view.blame(error))
-        raise AssertionError("the command has failed")
+        return self._with_remedy(self.links[shard].view.blame(error_in(response)))
 
     def _with_remedy(self, error: DilocoError) -> DilocoError:
         if error.reason not in (Reason.STORE_LOST, Reason.STORE_CORRUPT):
@@ -559,7 +555,7 @@ class Group:
         request = pb.ReadRequest(
             run_id=self._run_id, shard=part.shard, fragment=fragment, version=version_to(version)
         )
-        wanted = self._checkpoint(fragment, version, part)
+        wanted = RangeFile.of(Share(part.shard, len(self.links)), fragment, version)
         async with aclosing(responses_of(self.links[part.shard].files.Read(request))) as stream:
             files = [
                 x async for x in receive_files(stream, wanted.share, lambda _: part.num_elements)
@@ -581,7 +577,7 @@ class Group:
     ) -> None:
         """Like `write_state`, for the state of one range."""
         link = self.links[part.shard]
-        file = self._checkpoint(fragment, version, part)
+        file = RangeFile.of(Share(part.shard, len(self.links)), fragment, version)
         outgoing = await runner.submit(lambda: Outgoing.of(file, encode_checkpoint(file, state)))
         # Write uses another connection, and could overtake `describe`, which has no result.
         await self._results({part.shard: link.ask(pb.ControlRequest(load=pb.LoadVersions()))})
@@ -589,7 +585,3 @@ class Group:
             await response_of(link.files.Write(outgoing.messages(pb.WriteRequest)))
         except DilocoError as error:
             raise link.view.blame(error) from None
-
-    def _checkpoint(self, fragment: int, version: Version, part: Range) -> RangeFile:
-        share = Share(part.shard, len(self.links))
-        return RangeFile(share, fragment, Position.of(version), is_entry=False)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable
-from dataclasses import dataclass
 from functools import partial
 
 from decoupled_diloco.kernels import Doubles, Vector
@@ -18,14 +17,6 @@ from synchronizer_server.fragments.staging import check_encoding
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.rpc.stripes import StripedPushes
 from synchronizer_server.runner import Runner
-
-
-@dataclass(slots=True, eq=False)
-class _Expected:
-    """A range that the leader has announced, and its payload once that is validated."""
-
-    arrival: Arrival
-    vector: Vector | None = None
 
 
 class Inbox:
@@ -43,7 +34,7 @@ class Inbox:
         self.merger = merger
         self.settings = settings
         self._runner = runner
-        self._expected: dict[int, _Expected] = {}
+        self._expected: dict[int, Arrival] = {}
         self._stripes = StripedPushes()
         self._arrivals = Arrivals(self._stripes)
 
@@ -55,9 +46,9 @@ class Inbox:
     def staged_bytes(self) -> dict[int, int]:
         """Returns the bytes that have arrived of each range that is not validated yet."""
         return {
-            number: x.arrival.num_received
-            for number, x in self._expected.items()
-            if x.vector is None and x.arrival.num_received
+            number: arrival.num_received
+            for number, arrival in self._expected.items()
+            if arrival.vector is None and arrival.num_received
         }
 
     def expect(self, number: int, order: pb.ExpectRange) -> Awaitable[pb.ControlResponse]:
@@ -69,7 +60,7 @@ class Inbox:
         check_encoding(order.encoding, codec, fragment, self.merger.num_elements(fragment))
         incarnation = incarnation_from(order.incarnation)
         key = PushKey(order.learner_id, incarnation, order.global_step, order.fragment)
-        expected = self._expected[number] = _Expected(self._arrivals.expect(key, order.encoding))
+        expected = self._expected[number] = self._arrivals.expect(key, order.encoding)
         return self._validate(expected)
 
     def valid(self, number: int) -> tuple[Arrival, Vector]:
@@ -77,12 +68,12 @@ class Inbox:
         expected = self._expected.get(number)
         if expected is None or expected.vector is None:
             raise malformed("the leader accepted a range that has not been validated here")
-        return expected.arrival, expected.vector
+        return expected, expected.vector
 
     def forget(self, number: int) -> None:
         """Frees a range, if it is here."""
         if number in self._expected:
-            self._arrivals.forget(self._expected.pop(number).arrival)
+            self._arrivals.forget(self._expected.pop(number))
 
     async def push(
         self,
@@ -99,10 +90,10 @@ class Inbox:
             return await self._stripes.add(key, header, requests, self.settings.push_timeout_s)
         return await self._arrivals.push(key, header, requests, self.settings.push_timeout_s)
 
-    async def _validate(self, expected: _Expected) -> pb.ControlResponse:
-        payload = await expected.arrival.take(self._runner)
-        key = expected.arrival.key
-        codec = expected.arrival.encoding.codec
+    async def _validate(self, expected: Arrival) -> pb.ControlResponse:
+        payload = await expected.take(self._runner)
+        key = expected.key
+        codec = expected.encoding.codec
         if not key.global_step:
             decode = partial(self.merger.decode_seed, payload, key.fragment)
             expected.vector = await self._runner.submit(decode)

@@ -259,8 +259,13 @@ class ShardLink(Commands):
 def checked(response: pb.ControlResponse) -> pb.ControlResponse:
     """Returns the result of a command, or raises its failure as a DilocoError."""
     if response.reason:
-        raise DilocoError(reason_of(response.reason), response.message)
+        raise error_in(response)
     return response
+
+
+def error_in(response: pb.ControlResponse) -> DilocoError:
+    """Returns the failure of a command."""
+    return DilocoError(reason_of(response.reason), response.message)
 
 
 def _resolve(result: Result, response: pb.ControlResponse) -> None:

@@ -110,10 +110,7 @@ class Ranges:
         return self._range_of(fragment).num_elements
 
     def _range_of(self, fragment: int) -> Range:
-        if (part := self.share.range_of(self.layout, fragment)) is None:
-            why = f"{self.share} holds no range of fragment {fragment}"
-            raise DilocoError(Reason.UNKNOWN_FRAGMENT, why)
-        return part
+        return self.share.require_range(self.layout, fragment)
 
     def version(self, fragment: int) -> Version:
         """Returns the current version of a fragment."""

@@ -307,7 +307,7 @@ class DiskStore:
         logger.warning(
             "converting %s to this release's format, which earlier releases cannot read", self._root
         )
-        self._take_in(old, StoredCut(self._root, old).read)
+        self._replace_tip(self._checkpoint_all(old, StoredCut(self._root, old).read))
 
     def cut(self) -> Cut:
         """Returns the newest record, whose files stay readable while the result lives."""
@@ -609,15 +609,7 @@ class DiskStore:
         Raises:
             DilocoError: as `move_to_shards` and ``read``.
         """
-        self._take_in(self.cut().stored, read)
-
-    def _take_in(self, newest: Envelope, read: Callable[[int], FragmentState]) -> None:
-        """Moves the newest record's fragments into the log, from wherever ``read`` finds them.
-
-        The one step that counts is the atomic replacement of the record. Before it, the new
-        checkpoints have no effect, so an interrupted move just starts again.
-        """
-        self._replace_tip(self._checkpoint_all(newest, read))
+        self._replace_tip(self._checkpoint_all(self.cut().stored, read))
 
     def _checkpoint_all(self, stored: Envelope, read: Callable[[int], FragmentState]) -> Envelope:
         """Checkpoints a round's fragments, one at a time. Returns the round as the log holds it."""
@@ -633,6 +625,10 @@ class DiskStore:
         return Envelope(record=record, durability=stored.durability, forced=True)
 
     def _replace_tip(self, envelope: Envelope) -> None:
+        """Ends a move of the fragments with the one step that counts, which is atomic.
+
+        Before it, new checkpoints have no effect, so an interrupted move just starts again.
+        """
         write_durably(self._record_path(envelope.record), encode_record(envelope))
         self._kept = [tip := self._hold(envelope)]
         self._unsynced = set()

@@ -19,6 +19,7 @@ from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.identity import relay_id
 from decoupled_diloco.v1 import shard_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.shard_pb2 import AddRange
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
@@ -27,7 +28,7 @@ from synchronizer_server.core.weights import contribution_weight
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.staging import decode_payload
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.shard_pushes import take_measures
+from synchronizer_server.leader.shard_proxy import take_measures
 from synchronizer_server.leader.sites.routing import Batch, RelayedPush, Site
 from synchronizer_server.leader.staging import hold, ranges_at_hub, stage_ranges
 from synchronizer_server.merge.sums import Summands
@@ -296,7 +297,7 @@ class _Sum:
         if any(type(x) is fx.AcceptPush for x in engine.handle(ev.SumStaged(keys=keys))):
             transfer.summands = self._summands
             answer = pb.PushResponse()
-            engine.fragments.add(transfer, answer, weight=self._summands.weight, base=None, age=0)
+            engine.fragments.add(transfer, answer, AddRange(weight=self._summands.weight))
             self._site.bytes_up += num_bytes
             self._site.num_sums += 1
             for key in keys:

@@ -26,7 +26,7 @@ from diloco_fleet.replay.traces import ProcessId, put_together
 from learner_client.checkpoint.tracing import MOST_ENTRIES, Tracer
 from synchronizer_server.core.codec_choice import CodecChoice
 from synchronizer_server.core.pacing import Pace
-from synchronizer_server.leader.operators import OperatorHandler
+from synchronizer_server.leader.operators import set_quorum
 from synchronizer_server.tape.frames import PREAMBLE, Framer
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.recording import BURST_BYTES
@@ -263,7 +263,7 @@ async def test_a_change_of_quorum_is_recorded_though_nothing_follows_from_it(tmp
     async with bench_in(tmp_path) as bench:
         for number, quorum in enumerate((2, 2, 3)):
             request = SetQuorumRequest(request_id=str(number), quorum=quorum)
-            await OperatorHandler(bench.engine).set_quorum(request)
+            await set_quorum(bench.engine, request)
     assert [x.note.numbers["quorum"] for x in Tape(tmp_path) if x.note.kind == "quorum"] == [2, 3]
 
 

@@ -10,6 +10,7 @@ from typing import Any, Final, cast
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.v1 import admin_pb2_grpc, replication_pb2_grpc, synchronizer_pb2_grpc
+from decoupled_diloco.v1.shard_pb2 import PrepareRange
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import election as lease_values
@@ -283,11 +284,13 @@ class SimulatedSynchronizer(Machine):
                 if loop.is_alive:
                     oracle.on_effect(store_id, engine, effect)
 
-        def on_added(_: None, transfer: PendingPush, answer: object, **__: object) -> None:
+        def on_added(_: None, transfer: PendingPush, *__: object) -> None:
             oracle.on_added(engine, transfer.key)
 
-        def on_merge_begun(_: object, global_step: int, *__: object, **___: object) -> None:
-            oracle.on_merge_begun(engine, global_step, are_shards_apart=self._are_shards_apart)
+        def on_merge_begun(_: object, order: PrepareRange) -> None:
+            oracle.on_merge_begun(
+                engine, order.global_step, are_shards_apart=self._are_shards_apart
+            )
 
         def on_planned(plan: list[Update], *_: object) -> None:
             self.environment.counts["deltas_planned"] += sum(x.base is not None for x in plan)

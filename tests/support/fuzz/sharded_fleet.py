@@ -78,9 +78,7 @@ class Strangers:
             raise FaultError(f"the round was disturbed: {answers}, {fleet.replica.waits()}")
         await until(lambda: fleet.replica.committed >= pull.global_step)
         shards = map(fleet.replica.shard, range(NUM_SHARDS))
-        if kept := [
-            x.arrival.key for y in shards for x in y.session.rounds.inbox._expected.values()
-        ]:
+        if kept := [x.key for y in shards for x in y.session.rounds.inbox._expected.values()]:
             raise FaultError(f"ranges are kept after their round: {kept}")
         self._counts.rounds += 1
 
