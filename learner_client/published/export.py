@@ -94,11 +94,7 @@ def _missing_files(folder: Path | Url, contents: Contents) -> dict[str, objects.
     """Returns the form's other files that a folder lacks, and notes those that it has otherwise."""
     if not contents.files:
         return {}
-    if isinstance(folder, Url):
-        present = set(objects.sizes(folder))
-    else:
-        with storage_errors(folder, "reading"):
-            present = {path.name for path in folder.glob("*")}
+    present = _names_in(folder)
     kept = present & contents.files.keys()
     differing = {name for name in kept if _read(folder / name) != contents.files[name]}
     # The files of two tokenizers must not be mixed.
@@ -238,10 +234,14 @@ def _tensor_names(path: Path | Url) -> Collection[str]:
 
 
 def _weights_in(directory: Path | Url) -> set[str]:
+    return set(filter(_WEIGHTS.fullmatch, _names_in(directory)))
+
+
+def _names_in(directory: Path | Url) -> set[str]:
     if isinstance(directory, Url):
-        return set(filter(_WEIGHTS.fullmatch, objects.sizes(directory)))
+        return set(objects.sizes(directory))
     with storage_errors(directory, "reading"):
-        return {path.name for path in directory.glob("model*") if _WEIGHTS.fullmatch(path.name)}
+        return {path.name for path in directory.glob("*")}
 
 
 @contextmanager

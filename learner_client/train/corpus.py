@@ -85,7 +85,7 @@ class CorpusInfo:
         """Returns how many windows, or images, there are to train on."""
         if self.images:
             return self.num_tokens // (self.images.num_values + 1)
-        return num_windows(self.num_tokens, sequence_length)
+        return max(self.num_tokens - 1, 0) // sequence_length
 
     def to_json(self) -> str:
         """Returns the JSON text of ``corpus.json``."""
@@ -120,11 +120,6 @@ class Corpus:
 
 AddFiles = Callable[[Path, CorpusInfo, Tokenizer | None], None]
 """Writes more into a corpus folder before it appears."""
-
-
-def num_windows(num_tokens: int, sequence_length: int) -> int:
-    """Returns how many windows there are in ``num_tokens`` training tokens."""
-    return max(num_tokens - 1, 0) // sequence_length
 
 
 def write_corpus(

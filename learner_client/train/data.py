@@ -28,6 +28,7 @@ from learner_client.data.leased_data import LeasedData
 from learner_client.data.order import SampleOrder
 from learner_client.train.corpus import Corpus, Tokens
 from learner_client.train.images import ImageShape
+from learner_client.train.settings import TrainSettings
 from learner_client.train.tokens.cache import CachedTokens
 from learner_client.train.tokens.mixture import Mixture
 
@@ -141,57 +142,42 @@ def _too_short(corpus: Corpus, length: int, batch_size: int, num_shards: int) ->
     )
 
 
-class LeasedBatches:
-    """Batches of the windows that this learner has leased.
+def leased_batches(
+    corpus: Corpus, data: LeasedData, trainer: TrainSettings, data_length: int
+) -> Callable[[Callable[[], bool]], tuple[Tensor, Tensor] | None]:
+    """Returns a function like `ShardedBatches.next_batch_unless` for this learner's leases.
+
+    That function also gives up a wait for a lease, and returns None once the data has ended.
 
     Args:
         corpus: the run's corpus.
         data: leases of this learner.
+        trainer: has the batch's shape and the seed, which with the epoch determines the order.
         data_length: the run's samples per epoch.
-        batch_size: sequences per batch, B.
-        sequence_length: tokens per sequence, T.
-        seed: shuffle seed. With the epoch, it determines the order of all windows.
 
     Raises:
         UsageError: CONFIG_CONFLICT if ``data_length`` differs from the corpus's number of windows.
     """
+    length = trainer.sequence_length
+    num_all = corpus.info.num_samples(length)
+    if data_length != num_all:
+        what = "images" if corpus.info.images else f"sequences of {length} tokens"
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"data_length is {data_length}, but the corpus has {num_all} {what}; "
+            f"start the synchronizer with --data-length {num_all}",
+        )
+    data.ignores_epochs = True
+    window_at = leased_order(corpus, length, trainer.seed)
 
-    def __init__(
-        self,
-        corpus: Corpus,
-        data: LeasedData,
-        *,
-        data_length: int,
-        batch_size: int,
-        sequence_length: int,
-        seed: int,
-    ) -> None:
-        num_all = corpus.info.num_samples(sequence_length)
-        if data_length != num_all:
-            what = "images" if corpus.info.images else f"sequences of {sequence_length} tokens"
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"data_length is {data_length}, but the corpus has {num_all} {what}; "
-                f"start the synchronizer with --data-length {num_all}",
-            )
-        self._corpus = corpus
-        self._data = data
-        data.ignores_epochs = True
-        self._batch_size = batch_size
-        self._sequence_length = sequence_length
-        self._window_at = leased_order(corpus, sequence_length, seed)
-
-    def next_batch(self, give_up: Callable[[], bool]) -> tuple[Tensor, Tensor] | None:
-        """Returns the next batch like ``ShardedBatches.next_batch``, or None if the data ended.
-
-        Args:
-            give_up: polled while waiting for a lease or for the storage.
-        """
-        samples = self._data.batch(self._batch_size, give_up=give_up)
+    def next_batch_unless(give_up: Callable[[], bool]) -> tuple[Tensor, Tensor] | None:
+        samples = data.batch(trainer.batch_size, give_up=give_up)
         if samples is None:
             return None
-        windows = [self._window_at(epoch, position) for epoch, position in samples]
-        return _batch_unless(self._corpus, windows, self._sequence_length, give_up)
+        windows = [window_at(epoch, position) for epoch, position in samples]
+        return _batch_unless(corpus, windows, length, give_up)
+
+    return next_batch_unless
 
 
 def leased_order(corpus: Corpus, sequence_length: int, seed: int) -> Callable[[int, int], int]:

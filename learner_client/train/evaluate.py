@@ -64,10 +64,14 @@ def evaluate(
         inputs, targets = _images(tokens, shape, max_tokens)
     else:
         inputs, targets = _windows(tokens, sequence_length, max_tokens)
-        _check_vocabulary(model, int(max(inputs.max(), targets.max())))
-        batch_size = max(
-            1, min(batch_size, _MAX_LOGITS // (sequence_length * model.config.vocab_size))
-        )
+        vocab_size = model.config.vocab_size
+        if (highest := int(max(inputs.max(), targets.max()))) >= vocab_size:
+            raise UsageError(
+                Reason.DATA_MISMATCH,
+                f"held-out token {highest} is not in the model's vocabulary of {vocab_size}; "
+                "use the corpus that the model was trained on",
+            )
+        batch_size = max(1, min(batch_size, _MAX_LOGITS // (sequence_length * vocab_size)))
     total = 0.0
     num_right = 0
     with evaluating(model) as device:
@@ -80,16 +84,6 @@ def evaluate(
     count = targets.numel()
     accuracy = num_right / count if shape else None
     return EvaluationResult(loss=total / count, num_tokens=count, accuracy=accuracy)
-
-
-def _check_vocabulary(model: Model, highest: int) -> None:
-    vocab_size = model.config.vocab_size
-    if highest >= vocab_size:
-        raise UsageError(
-            Reason.DATA_MISMATCH,
-            f"held-out token {highest} is not in the model's vocabulary of {vocab_size}; "
-            "use the corpus that the model was trained on",
-        )
 
 
 def _images(records: Tokens, shape: ImageShape, max_images: int | None) -> tuple[Tensor, Tensor]:

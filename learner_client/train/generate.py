@@ -55,16 +55,10 @@ def generate(
             f"the prompt has tokens outside of the model's vocabulary of {vocab_size}; "
             "use the tokenizer that is saved beside the model",
         )
-    if max_new_tokens < 0:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"max_new_tokens is {max_new_tokens}; it must be at least 0"
-        )
-    if not (math.isfinite(temperature) and temperature >= 0.0):
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"temperature is {temperature}; it must be at least 0"
-        )
-    if top_k < 0:
-        raise UsageError(Reason.CONFIG_INVALID, f"top_k is {top_k}; it must be at least 0")
+    numbers = {"max_new_tokens": max_new_tokens, "temperature": temperature, "top_k": top_k}
+    for name, number in numbers.items():
+        if not 0 <= number < math.inf:
+            raise UsageError(Reason.CONFIG_INVALID, f"{name} is {number}; it must be at least 0")
     if not 0 <= seed < 1 << 63:
         raise UsageError(Reason.CONFIG_INVALID, f"seed is {seed}; it must be from 0 to 2^63 - 1")
     with evaluating(model) as device:

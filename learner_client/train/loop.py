@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 
 import torch
 
@@ -20,7 +21,7 @@ from learner_client.learner import Learner
 from learner_client.model.inner_state import OptimizerState
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.step.readings import LateNumber
-from learner_client.train.data import LeasedBatches
+from learner_client.train.data import leased_batches
 from learner_client.train.device import claim_device, upload
 from learner_client.train.model import Model
 from learner_client.train.optimizer import RunSchedule, build_optimizer, inner_step
@@ -82,7 +83,8 @@ class Trainer:
             # This loop does its own pacing.
             _environ=replace(settings, checkpoints=settings.checkpoints or in_run, pace=0, slow=1),
         )
-        with learner, self._trackers(learner) as trackers:
+        trackers_of = partial(Trackers, folder=settings.run_dir, name=settings.learner_id)
+        with learner, trackers_of(learner, settings.tracker) as trackers:
             self._train(learner, trackers)
             was_drained = learner.draining
         overhead = learner.overhead
@@ -96,10 +98,6 @@ class Trainer:
         if learner.finished:
             return EXIT_OK
         return self._settings.drained_exit_code if was_drained else EXIT_TERMINATED
-
-    def _trackers(self, learner: Learner) -> Trackers:
-        own = self._settings
-        return Trackers(learner, own.tracker, folder=own.run_dir, name=own.learner_id)
 
     def _train(self, learner: Learner, trackers: Trackers) -> None:
         run = self._setup.run
@@ -127,15 +125,8 @@ class Trainer:
         trainer = self._setup.trainer
         run = self._setup.run
         if run.data_mode == "leases":
-            leased = LeasedBatches(
-                self._setup.corpus,
-                learner.data,
-                data_length=run.data_length,
-                batch_size=trainer.batch_size,
-                sequence_length=trainer.sequence_length,
-                seed=trainer.seed,
-            )
-            return lambda: leased.next_batch(self._stop.is_set)
+            leased = leased_batches(self._setup.corpus, learner.data, trainer, run.data_length)
+            return lambda: leased(self._stop.is_set)
         learner.trace.shard(learner.shard, learner.local_step)
         batches = self._setup.batches(learner.shard, learner.local_step)
 

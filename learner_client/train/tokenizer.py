@@ -7,7 +7,7 @@ import hashlib
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -29,34 +29,6 @@ _END_OF_TEXT: Final = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EO
 """Usual names of the end-of-text token, for a tokenizer whose configuration names none."""
 
 TokenArray = npt.NDArray[np.uint32]
-
-
-class Tokenizer(Protocol):
-    """The tokenizer interface that the trainer uses."""
-
-    @property
-    def name(self) -> str:
-        """Identity that goes into the corpus hash; equal names mean equal tokens."""
-
-    @property
-    def vocab_size(self) -> int:
-        """Number of token ids; every id is below it."""
-
-    @property
-    def end_of_text(self) -> int | None:
-        """The id that separates documents, or None if a blank line does."""
-
-    def encode(self, text: str) -> TokenArray:
-        """Returns the token ids of ``text``, without special tokens added."""
-
-    def encode_batch(self, texts: Sequence[str]) -> list[TokenArray]:
-        """Encodes each of several texts."""
-
-    def decode(self, ids: Iterable[int]) -> str:
-        """Returns the text of ``ids``; bytes that are not text become U+FFFD."""
-
-    def save(self, folder: Path) -> None:
-        """Writes into ``folder`` the files for ``load_tokenizer`` and ``AutoTokenizer``."""
 
 
 class ByteTokenizer:
@@ -192,6 +164,17 @@ class HFTokenizer:
         """Writes a copy of the file, and a configuration with special tokens and chat template."""
         (folder / TOKENIZER_FILE).write_bytes(self._content)
         _write_config(folder, self._config)
+
+
+Tokenizer = ByteTokenizer | HFTokenizer
+"""Either has these attributes:
+
+- ``name`` goes into the corpus hash; equal names mean equal tokens.
+- ``vocab_size`` is the number of token ids; every id is below it.
+- ``end_of_text`` is the id that separates documents, or None if a blank line does.
+
+Its ``save`` writes the files for `load_tokenizer` and ``AutoTokenizer``.
+"""
 
 
 def _read_config(files: Mapping[str, Path]) -> dict[str, Any]:
