@@ -1,9 +1,10 @@
 """Images from their files to the report: corpus, shards, training, evaluator, export."""
 
 import sys
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -17,12 +18,13 @@ from diloco_fleet.local.settings import resolve
 from diloco_fleet.report.writing import make_report, sample_text
 from diloco_fleet.run_files import RunFiles
 from learner_client.config.settings import EvaluatorSettings
+from learner_client.train import evaluator
 from learner_client.train.corpus import open_corpus
 from learner_client.train.data import images_of
-from learner_client.train.evaluator import Measurements
 from learner_client.train.export import load_model
 from learner_client.train.optimizer import build_optimizer, inner_step
 from learner_client.train.setup import setup_of
+from learner_client.train.stopping import StopRequest
 
 PIXELS = np.random.default_rng(0).integers(256, size=(300, 8, 12, 3), dtype=np.uint8)
 
@@ -41,18 +43,24 @@ def own(folder, **arrays):
 
 
 @pytest.mark.release
-def test_the_digits_are_learned_evaluated_reported_and_exported(tmp_path):
+def test_the_digits_are_learned_evaluated_reported_and_exported(tmp_path, monkeypatch):
     setup, files = prepared(tmp_path, batch_size=32, num_learners=1), RunFiles(tmp_path)
     model, batches = setup.build_model(), setup.batches(0, 0)
     optimizer = build_optimizer(model, setup.trainer)
     for _ in range(120):
         inner_step(model, optimizer, batches.next_batch(), 0.005, setup.trainer)
+    recorded = {}
+
+    @contextmanager
+    def one_final_copy(target, **_):
+        target.load_state_dict(model.state_dict())
+        copy = SimpleNamespace(global_step=1, is_final=True, record=recorded.update)
+        yield Mock(peek=lambda: None, __iter__=lambda _: iter([copy]))
+
+    monkeypatch.setattr(evaluator, "Evaluator", one_final_copy)
     with closing(Journal(files.metrics_of("evaluator"))) as journal:
         settings = EvaluatorSettings(run_dir=tmp_path, upload_to=Url(f"file://{tmp_path}/up"))
-        measurements, recorded = Measurements(setup, settings, journal), {}
-        measurements.model.load_state_dict(model.state_dict())
-        measurements.measure(SimpleNamespace(global_step=1, record=recorded.update))
-        measurements.export(1)
+        evaluator._evaluate_and_export(setup, settings, StopRequest(), journal, seed_known=False)
     pixels, labels = images_of(setup.corpus.held_out, list(range(359)), setup.config.images)
     right = load_model(files.model).model(pixels).argmax(-1) == labels
     assert make_report(files).evaluation_accuracy == recorded["accuracy"]
