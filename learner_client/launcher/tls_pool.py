@@ -43,7 +43,10 @@ def with_certificate(settings: LearnerSettings) -> LearnerSettings:
             f"{' and '.join(given) or 'learner_id'} out",
         )
     kept = settings.learner_id_file
-    before = "" if kept is None else _kept_id(kept)
+    before = ""
+    if kept is not None and kept.exists():
+        with storage_errors(kept, "reading"):
+            before = kept.read_text(errors="replace").strip()
     folders = [Path(found) for found in sorted(glob.glob(settings.tls_pool), key=_by_number)]
     folders.sort(key=lambda folder: folder.name != before)
     for folder in folders:
@@ -58,14 +61,6 @@ def with_certificate(settings: LearnerSettings) -> LearnerSettings:
         f"tls_pool {settings.tls_pool}: all of its {len(folders)} certificates are taken by other "
         "learners, or cannot be read; issue more, such as with `diloco certs fleet`",
     )
-
-
-def _kept_id(path: Path) -> str:
-    """Returns the contents of the id file, or an empty string if it is missing."""
-    if not path.exists():
-        return ""
-    with storage_errors(path, "reading"):
-        return path.read_text(errors="replace").strip()
 
 
 def _by_number(path: str) -> tuple[int, str]:

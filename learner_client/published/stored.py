@@ -229,8 +229,18 @@ def _open_cut(
 ) -> PublishedModel:
     """Rebuilds the fragments one at a time, and keeps their published copies in ``TMPDIR``."""
     home = root if is_snapshot else root / names.group_name(0)
+    snapshot = root if is_snapshot else _restored_snapshot(root, cut.record)
+    stored = StoredCut(snapshot or root, cut, run.layout)
+    if stored.missing and snapshot is None:
+        raise UsageError(
+            Reason.RUN_NOT_FOUND,
+            f"the model lies in {cut.num_shards} synchronizer shards, and "
+            f"{root / names.SHARDS_FOLDER} lacks the store of shard {stored.missing[0]}; link "
+            "their stores into that folder, or give a snapshot or the host:port of the running "
+            "synchronizer",
+            path=root,
+        )
     with ExitStack() as opened:
-        stored = _find_files(root, run.layout, cut, is_snapshot=is_snapshot)
         fragments = range(run.layout.num_fragments)
         paths = [path for fragment in fragments for path in stored.paths_of(fragment)]
         _allow_open_files(len(paths))
@@ -250,23 +260,6 @@ def _open_cut(
         unshared=run.unshared,
         export_names=run.export_names,
     )
-
-
-def _find_files(
-    root: Path, layout: Layout, cut: StoredRound[_Round], *, is_snapshot: bool
-) -> StoredCut:
-    snapshot = root if is_snapshot else _restored_snapshot(root, cut.record)
-    stored = StoredCut(snapshot or root, cut, layout)
-    if stored.missing and snapshot is None:
-        raise UsageError(
-            Reason.RUN_NOT_FOUND,
-            f"the model lies in {cut.num_shards} synchronizer shards, and "
-            f"{root / names.SHARDS_FOLDER} lacks the store of shard {stored.missing[0]}; link "
-            "their stores into that folder, or give a snapshot or the host:port of the running "
-            "synchronizer",
-            path=root,
-        )
-    return stored
 
 
 def _restored_snapshot(store: Path, record: _Round) -> Path | None:

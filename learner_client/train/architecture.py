@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import ClassVar, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.hub import read_object
@@ -31,17 +31,14 @@ class Architecture:
         vocab_size: number of token ids.
         sequence_length: maximum input length T, in tokens.
         has_weights: False if the model is initialized from a seed.
+        images: always None, because these models read text.
     """
 
     folder: Path
     vocab_size: int
     sequence_length: int
     has_weights: bool
-
-    @property
-    def images(self) -> None:
-        """Always None: these models read text."""
-        return None
+    images: ClassVar[None] = None
 
 
 def architecture_for(trainer: TrainSettings, data: Path) -> Architecture:

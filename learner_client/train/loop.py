@@ -147,18 +147,14 @@ class Trainer:
         rate = self._schedule.rate_at(position, learner.progress if has_tokens else None)
         batch = upload(inputs, self._device), upload(targets, self._device)
         loss, is_taken = inner_step(self._model, self._optimizer, batch, rate, trainer)
-        if self._is_taken.read(is_taken) == 0:
-            self._skipped()
+        if self._is_taken.read(is_taken) == 0:  # It would have corrupted the optimizer's state.
+            self._num_skipped += 1
+            if self._num_skipped.bit_count() == 1:
+                logger.warning(
+                    "%d inner steps skipped: the gradient is not finite; lower the learning rate",
+                    self._num_skipped,
+                )
         return loss
-
-    def _skipped(self) -> None:
-        """Counts a step skipped for a non-finite gradient, which would corrupt optimizer state."""
-        self._num_skipped += 1
-        if self._num_skipped & (self._num_skipped - 1) == 0:
-            logger.warning(
-                "%d inner steps skipped: the gradient is not finite; lower the learning rate",
-                self._num_skipped,
-            )
 
 
 def train(settings: LearnerSettings, stop: StopRequest) -> int:

@@ -14,13 +14,14 @@ from learner_client.train.images import ImageShape
 from learner_client.train.presets import Preset, preset_named
 from learner_client.train.settings import TrainSettings
 
-_MAX_COUNTS: Final = {
-    "vocab_size": 1 << 24,
-    "sequence_length": 1 << 24,
-    "num_layers": 1 << 10,
-    "hidden_size": 1 << 20,
-    "num_heads": 1 << 16,
-    "intermediate_size": 1 << 22,
+_BOUNDS: Final = {
+    "vocab_size": (1, 1 << 24),
+    "sequence_length": (1, 1 << 24),
+    "num_layers": (1, 1 << 10),
+    "hidden_size": (1, 1 << 20),
+    "num_heads": (1, 1 << 16),
+    "intermediate_size": (1, 1 << 22),
+    **dict.fromkeys(("num_experts", "experts_per_token", "patches_per_side"), (0, 1024)),
 }
 
 
@@ -48,10 +49,10 @@ class ModelConfig(Preset):
     images: ImageShape | None = None
 
     def __post_init__(self) -> None:
-        for name, highest in _MAX_COUNTS.items():
+        for name, (lowest, highest) in _BOUNDS.items():
             value = getattr(self, name)
-            if not 1 <= value <= highest:
-                raise _invalid(f"{name} {value!r} is not a whole number from 1 to {highest}")
+            if not lowest <= value <= highest:
+                raise _invalid(f"{name} {value!r} is not a whole number from {lowest} to {highest}")
         if self.hidden_size % (2 * self.num_heads):
             raise _invalid(
                 f"hidden_size {self.hidden_size} does not give {self.num_heads} heads of an even "
@@ -61,13 +62,6 @@ class ModelConfig(Preset):
             value = getattr(self, name)
             if not 0.0 < value < 1e12:
                 raise _invalid(f"{name} {value!r} is not a positive number")
-        self._check_kind()
-
-    def _check_kind(self) -> None:
-        for name in ("num_experts", "experts_per_token", "patches_per_side"):
-            value = getattr(self, name)
-            if not 0 <= value <= 1024:
-                raise _invalid(f"{name} {value!r} is not a whole number from 0 to 1024")
         k = self.experts_per_token
         side = self.patches_per_side
         images = self.images
@@ -81,24 +75,6 @@ class ModelConfig(Preset):
                 f"{side} x {side} equal patches"
             )
 
-    @classmethod
-    def from_preset(
-        cls, preset: str, *, vocab_size: int, sequence_length: int, images: ImageShape | None = None
-    ) -> ModelConfig:
-        """Returns the configuration of a preset for a vocabulary and a size of the inputs.
-
-        Raises:
-            UsageError: CONFIG_INVALID for an unknown preset, data of the other kind, or sizes out
-                of range.
-        """
-        size = preset_named(preset)
-        return cls(
-            vocab_size=vocab_size,
-            sequence_length=sequence_length,
-            images=images,
-            **dataclasses.asdict(size),
-        )
-
     def to_mapping(self) -> dict[str, Any]:
         """Returns the fields that this kind of model has, as JSON values."""
         values = dataclasses.asdict(self)
@@ -110,9 +86,13 @@ class ModelConfig(Preset):
 
 
 def config_for(trainer: TrainSettings, corpus: CorpusInfo) -> ModelConfig:
-    """Returns the shape of a run's preset; raises as `ModelConfig.from_preset`."""
-    return ModelConfig.from_preset(
-        trainer.preset,
+    """Returns the shape of a run's preset.
+
+    Raises:
+        UsageError: CONFIG_INVALID for data of the other kind, or sizes out of range.
+    """
+    return ModelConfig(
+        **dataclasses.asdict(preset_named(trainer.preset)),
         vocab_size=corpus.vocab_size,
         sequence_length=trainer.sequence_length,
         images=corpus.images,

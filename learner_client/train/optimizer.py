@@ -20,8 +20,6 @@ from learner_client.train.layers import Attention, Expert, SwiGLU
 from learner_client.train.model import Model, token_loss
 from learner_client.train.settings import TrainSettings
 
-# The inner learning rate as a function of the global step.
-
 
 def learning_rate_at(global_step: float, settings: TrainSettings) -> float:
     """Returns the learning rate: linear warm-up, then cosine decay to a share of the peak.

@@ -68,9 +68,8 @@ class GrpcTransport:
     async def get_run(self, request: admin_pb2.GetRunRequest) -> admin_pb2.GetRunResponse:
         """See ``Transport``."""
         run = await self._greet(lambda link: link.admin.GetRun(request, timeout=ADMIN_DEADLINE_S))
-        if (
-            request.lists_unshared
-        ):  # An observer begins with this request, as a learner with a join.
+        # An observer begins with this request, as a learner with a join.
+        if request.lists_unshared:
             await self._check_release(run.protocol_version)
         return run
 

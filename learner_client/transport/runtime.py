@@ -34,16 +34,6 @@ class Runtime:
     has_time: bool = True
     has_threads: bool = True
 
-    @classmethod
-    def scripted(cls, seed: int) -> Runtime:
-        """Returns a deterministic runtime, for many learners in one event loop."""
-
-        async def next_turn(_seconds: float) -> None:
-            await asyncio.sleep(0)
-
-        rng = random.Random(seed)
-        return cls(sleep=next_turn, rng=rng, has_time=False, has_threads=False)
-
     async def offload(self, work: Callable[[], T]) -> T:
         """Runs blocking work in a thread, or inline if ``has_threads`` is False."""
         if self.has_threads:

@@ -17,10 +17,10 @@ from learner_client import Island, Learner
 from learner_client.model.module_buffers import ModuleBuffers
 from learner_client.train.device import resolve_device, upload
 from learner_client.train.model import build_model
-from learner_client.train.model_config import ModelConfig
 from learner_client.train.optimizer import build_optimizer, inner_step
 from learner_client.train.settings import TrainSettings
 from tests.support.learner.learner_kit import alone, flat, make_model
+from tests.support.learner.presets import preset_config
 from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.integration
@@ -146,7 +146,7 @@ def test_buffers_travel_together_and_a_write_outdates_a_copy(on_standin):
 
 
 def train_with_a_bad_step(name: str) -> None:
-    config = ModelConfig.from_preset("micro", vocab_size=256, sequence_length=8)
+    config = preset_config("micro", vocab_size=256, sequence_length=8)
     # For a rare batch, Adam turns the rounding of a gradient near 0 into a whole step.
     torch.manual_seed(0)
     tokens, settings, weights = torch.randint(256, (4, 9)), TrainSettings(), []

@@ -15,12 +15,12 @@ from learner_client.checkpoint.transfer import IncomingTensors, OutgoingTensors
 from learner_client.core.progress import ProgressMeter
 from learner_client.sync import lane
 from learner_client.sync.lane import DIGEST_BYTES, Lane
-from learner_client.transport.runtime import Runtime
+from tests.support.learner.learner_kit import scripted_runtime
 
 pytestmark = pytest.mark.asyncio
 
 STATE = {"moment": torch.arange(60.0)}
-RUNTIME = Runtime.scripted(0)
+RUNTIME = scripted_runtime(0)
 LINK = SimpleNamespace(runtime=RUNTIME, routes=None, identity=SimpleNamespace(learner_id="a"))
 GRANT = SimpleNamespace(incarnation=Incarnation(1, 1))
 

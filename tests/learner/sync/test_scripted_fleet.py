@@ -10,11 +10,11 @@ from torch import nn
 
 from decoupled_diloco.settings import RunSettings
 from learner_client import Learner
-from learner_client.transport.runtime import Runtime
 from synchronizer_server.core import events as ev
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.service.synchronizer import SynchronizerService
+from tests.support.learner.learner_kit import scripted_runtime
 from tests.support.learner.memory_transport import InMemoryTransport
 from tests.support.learner.one_thread import TrainingThread, run_ready_tasks
 from tests.support.synchronizer.inline_runner import InlineRunner
@@ -45,7 +45,7 @@ class Trainee:
             self.model,
             learner_id=f"learner-{index}",
             _transport=lambda: InMemoryTransport(service),
-            _runtime=Runtime.scripted(index),
+            _runtime=scripted_runtime(index),
         )
 
     def step(self) -> None:

@@ -16,8 +16,9 @@ from learner_client.train.model_config import ModelConfig
 from learner_client.train.optimizer import build_optimizer, inner_step
 from learner_client.train.settings import TrainSettings
 from learner_client.train.tokenizer import ByteTokenizer
+from tests.support.learner.presets import preset_config
 
-CONFIG = ModelConfig.from_preset("moe-micro", vocab_size=256, sequence_length=8)
+CONFIG = preset_config("moe-micro", vocab_size=256, sequence_length=8)
 TOKENS = torch.randint(256, (4, 9), generator=torch.Generator().manual_seed(0))
 BATCH = TOKENS[:, :-1], TOKENS[:, 1:]
 MUON = TrainSettings(inner_optimizer="muon", gradient_clip=0.0, load_balancing_weight=0.0)
@@ -82,7 +83,7 @@ def test_a_routing_that_cannot_learn_is_refused(k):
 
 
 def test_experts_give_fragments_of_even_size():
-    model = build_model(ModelConfig.from_preset("moe-tiny", vocab_size=256, sequence_length=8), 0)
+    model = build_model(preset_config("moe-tiny", vocab_size=256, sequence_length=8), 0)
     tensors = ModuleParameters(model).tensors
     layout = build_layout(tensors, strategy=Strategy.BALANCED, num_fragments=24, overlap=2)
     sizes = [x.num_elements for x in layout.fragments if x.role is Role.BODY]

@@ -19,6 +19,7 @@ from learner_client.train.generate import generate
 from learner_client.train.model import Transformer, build_model, token_loss
 from learner_client.train.model_config import ModelConfig
 from learner_client.train.tokenizer import ByteTokenizer
+from tests.support.learner.presets import preset_config
 
 CONFIG = ModelConfig(
     vocab_size=256,
@@ -52,7 +53,7 @@ def test_equal_seeds_give_equal_parameters_whatever_the_global_generator() -> No
 
 
 def test_the_first_loss_is_that_of_a_uniform_guess() -> None:
-    model = build_model(ModelConfig.from_preset("tiny", vocab_size=256, sequence_length=32), seed=0)
+    model = build_model(preset_config("tiny", vocab_size=256, sequence_length=32), seed=0)
     tokens = torch.randint(256, (4, 33), generator=torch.Generator().manual_seed(0))
     loss = token_loss(model, tokens[:, :-1], tokens[:, 1:])
     assert loss.item() == pytest.approx(math.log(256), abs=0.1)

@@ -24,6 +24,7 @@ from learner_client.train.model_config import ModelConfig
 from learner_client.train.optimizer import build_optimizer, learning_rate_at, set_learning_rate
 from learner_client.train.presets import PRESETS
 from learner_client.train.settings import TrainSettings
+from tests.support.learner.presets import preset_config
 
 
 @given(
@@ -131,7 +132,7 @@ def test_learning_rate_is_positive_and_at_most_its_peak(step: float, warmup: int
 
 
 def test_norms_do_not_decay_and_every_parameter_is_optimized_once() -> None:
-    config = ModelConfig.from_preset("tiny", vocab_size=256, sequence_length=8)
+    config = preset_config("tiny", vocab_size=256, sequence_length=8)
     model = build_model(config, seed=0)
     optimizer = build_optimizer(model, TrainSettings(weight_decay=0.3))
     decay = {
@@ -157,7 +158,7 @@ def train_by(optimizer: torch.optim.Optimizer, model: nn.Module) -> list[torch.T
 
 
 def test_the_optimizer_is_adamw_bit_for_bit() -> None:
-    config = ModelConfig.from_preset("tiny", vocab_size=256, sequence_length=8)
+    config = preset_config("tiny", vocab_size=256, sequence_length=8)
     settings = TrainSettings(weight_decay=0.3)
     model, other = build_model(config, seed=0), build_model(config, seed=0)
     optimizer = build_optimizer(model, settings)
@@ -206,7 +207,7 @@ def test_training_does_not_import_the_compiler() -> None:
 )
 def test_presets_have_the_sizes_they_promise(preset: str, low: float, high: float) -> None:
     with torch.device("meta"):
-        config = ModelConfig.from_preset(preset, vocab_size=256, sequence_length=128)
+        config = preset_config(preset, vocab_size=256, sequence_length=128)
         model = build_model(config, seed=0) if preset == "tiny" else _meta_model(config)
     assert low <= sum(x.numel() for x in model.parameters()) <= high
 
@@ -218,7 +219,7 @@ def _meta_model(config: ModelConfig) -> torch.nn.Module:
 
 
 def test_tiny_has_tensors_for_23_body_fragments() -> None:
-    config = ModelConfig.from_preset("tiny", vocab_size=256, sequence_length=8)
+    config = preset_config("tiny", vocab_size=256, sequence_length=8)
     names = [name for name, _ in build_model(config, seed=0).named_parameters()]
     assert len([name for name in names if "embed" not in name]) >= 23
 
@@ -248,7 +249,7 @@ def test_learners_spread_over_the_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_bf16_computes_in_bf16_over_fp32_parameters() -> None:
-    model = build_model(ModelConfig.from_preset("tiny", vocab_size=256, sequence_length=8), seed=0)
+    model = build_model(preset_config("tiny", vocab_size=256, sequence_length=8), seed=0)
     tokens = torch.zeros((1, 8), dtype=torch.int64)
     with compute_precision("bf16", torch.device("cpu")):
         logits = model(tokens)

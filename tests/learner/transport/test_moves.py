@@ -14,9 +14,14 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client import State
 from learner_client.core.leadership import MAX_LEARNT
-from learner_client.transport.runtime import Runtime
 from tests.support.learner.failover_fleet import A, B, C, Cluster, no_leader
-from tests.support.learner.learner_kit import NAME, local_vector, make_settings, train
+from tests.support.learner.learner_kit import (
+    NAME,
+    local_vector,
+    make_settings,
+    scripted_runtime,
+    train,
+)
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 from tests.support.scripted.environment import virtual
 
@@ -411,7 +416,7 @@ async def test_a_hostile_list_of_addresses_is_bounded_and_the_configured_ones_st
 @pytest.mark.asyncio
 async def test_without_time_and_threads_a_learner_moves_as_well():
     cluster = Cluster()
-    async with cluster.learner(_runtime=Runtime.scripted(3)) as learner:
+    async with cluster.learner(_runtime=scripted_runtime(3)) as learner:
         cluster.at[A].go_away()
         new = cluster.take_over(B, term=2)
         await until(lambda: new.joins and learner.status.online)

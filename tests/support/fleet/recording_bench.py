@@ -17,13 +17,13 @@ from learner_client import Learner
 from learner_client.model.inner_state import OptimizerState
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.optimizer import UncompiledAdamW
-from learner_client.transport.runtime import Runtime
 from synchronizer_server.core import events as ev
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.tape.recording import TapeOptions
+from tests.support.learner.learner_kit import scripted_runtime
 from tests.support.learner.memory_transport import InMemoryTransport
 from tests.support.learner.one_thread import TrainingThread, run_ready_tasks
 from tests.support.synchronizer.inline_runner import InlineRunner
@@ -83,7 +83,7 @@ class Bench:
         self.learners[name] = learner = Learner(
             toy.model, learner_id=name,
             _transport=lambda: InMemoryTransport(self.service, self.admin),
-            _runtime=Runtime.scripted(seed), **options,
+            _runtime=scripted_runtime(seed), **options,
         )  # fmt: skip
         if saved:
             learner.load_state_dict(saved)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import random
 from itertools import pairwise
 
 import torch
@@ -15,6 +17,15 @@ from tests.support.learner.memory_transport import InMemoryTransport
 from tests.support.run_settings import run_settings
 
 NAME = "learner-0"
+
+
+def scripted_runtime(seed: int) -> Runtime:
+    """Returns a deterministic runtime, for many learners in one event loop."""
+
+    async def next_turn(_seconds: float) -> None:
+        await asyncio.sleep(0)
+
+    return Runtime(sleep=next_turn, rng=random.Random(seed), has_time=False, has_threads=False)
 
 
 def make_model(seed: int = 0, dtype: torch.dtype = torch.float32) -> nn.Module:
@@ -33,7 +44,7 @@ def make_learner(service, model, **changes) -> Learner:
     defaults = {
         "learner_id": NAME,
         "_transport": lambda: InMemoryTransport(service, service),
-        "_runtime": Runtime.scripted(1),
+        "_runtime": scripted_runtime(1),
         "join_timeout_s": 20.0,
     }
     return Learner(model, **(defaults | changes))
