@@ -7,7 +7,7 @@ for the scenario's duration, ``settling`` until the fleet has recovered, and ``o
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
@@ -108,13 +108,11 @@ class Conductor:
     longest_without_merging_s: float = 0.0
     progress: FleetProgress | None = None
     zero_s: float = 0.0
-    _restarts: Mapping[str, int] | None = None
-    _started_s: float | None = None
+    _when_steady: FleetProgress | None = None
+    _started_s: float = 0.0
     _settling_s: float = 0.0
     _armed: set[int] = field(default_factory=set)
     _due: set[int] = field(default_factory=set)
-    _merges_before: int = 0
-    _running_before: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
         faults = self.scenario.faults
@@ -128,25 +126,26 @@ class Conductor:
     @property
     def restarts(self) -> dict[str, int]:
         """Restarts per process since the fleet became steady."""
-        before = self._restarts
-        if before is None:
+        if self._when_steady is None:
             return {}
+        before = self._when_steady.sample.restarts
         now = self._seen.sample.restarts
         return {name: count - before.get(name, 0) for name, count in now.items()}
 
     @property
     def merges(self) -> int:
         """Global steps observed since the fleet became steady."""
-        return self._seen.merges - self._merges_before if self.progress is not None else 0
+        before = self._when_steady.merges if self._when_steady is not None else 0
+        return self._seen.merges - before if self.progress is not None else 0
 
     @property
     def crashes(self) -> dict[str, int]:
         """Exits per process that no injected fault explains."""
         planned = Counter(name for x in self.records if x.terminated_targets for name in x.affected)
         ends = Counter(self.restarts)
-        if self.progress is not None:
+        if self._when_steady is not None:
             # A missing process has exited, but is not counted as a restart yet.
-            ends.update(self._running_before - self._seen.sample.running)
+            ends.update(self._when_steady.sample.running - self._seen.sample.running)
         counts = {name: count - planned[name] for name, count in ends.items()}
         return {name: count for name, count in counts.items() if count > 0}
 
@@ -224,16 +223,12 @@ class Conductor:
     # -- steady state -----------------------------------------------------------------------------
 
     def _steady(self, at_s: float) -> None:
-        seen = self._seen
         lacks = self._why_not_steady
         if not lacks:
             self.phase = Phase.INJECTING
             self.zero_s = at_s
-            self._restarts = seen.sample.restarts
-            self._merges_before = seen.merges
-            self._running_before = seen.sample.running
+            self._when_steady = self._seen
             return
-        assert self._started_s is not None
         if at_s - self._started_s > self.scenario.ready_s:
             self.stop(f"no steady state within {self.scenario.ready_s:g} s: {lacks}")
 

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import ClassVar
+from contextlib import ExitStack
+from typing import ClassVar, Self
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import OF_REDIS, Fault, Scenario
 from diloco_fleet.chaos.targets import REDIS, REST, check_exists
+from diloco_fleet.chaos.undo import Undo
+from diloco_fleet.chaos.watch import Watch
 from diloco_fleet.report.records import RunMetrics
 
 
@@ -24,6 +28,10 @@ class Injector(ABC):
     """
 
     name: ClassVar[str]
+
+    def __init__(self) -> None:
+        self._undo = Undo()
+        self._stack = ExitStack()
 
     @abstractmethod
     def refusal(self, fault: Fault) -> str:
@@ -41,16 +49,26 @@ class Injector(ABC):
         """Returns the names of all processes, running or not. Works before entering."""
 
     @abstractmethod
-    def __enter__(self) -> Injector:
+    def _reach_fleet(self) -> Watch:
+        """Starts the fleet or connects to it. What must be closed goes onto ``_stack``."""
+
+    def __enter__(self) -> Self:
         """Starts the fleet, or starts watching a running one.
 
         Raises:
             DilocoError: the fleet cannot be started or watched.
         """
+        try:
+            self._watch = self._stack.enter_context(self._reach_fleet())
+        except BaseException:
+            self._stack.close()
+            raise
+        self._stack.callback(self.heal_all)
+        return self
 
-    @abstractmethod
     def __exit__(self, *_: object) -> None:
         """Heals all faults and stops what was started. Safe without `__enter__`."""
+        self._stack.close()
 
     @abstractmethod
     def look(self) -> Sample:
@@ -80,9 +98,9 @@ class Injector(ABC):
             DilocoError: the fault cannot be healed.
         """
 
-    @abstractmethod
     def heal_all(self) -> list[str]:
         """Heals all remaining faults and returns a message for each failure."""
+        return self._undo.heal_all()
 
     def settle(self) -> None:  # noqa: B027 - a fleet that ran before is left running
         """Stops a fleet that was started for the scenario, and waits for it to exit."""
@@ -91,13 +109,13 @@ class Injector(ABC):
     def metrics(self) -> RunMetrics:
         """Returns the metrics that the fleet has written."""
 
-    @abstractmethod
     def sync_interval(self) -> int | None:
         """Returns the configured H; None if it is unknown."""
+        return self._watch.ask(lambda settings: int(settings.sync_interval))
 
-    @abstractmethod
     def recipe(self) -> str | None:
         """Returns the name of the run's recipe; None if it is unknown."""
+        return self._watch.ask(lambda settings: settings_from_proto(settings).recipe)
 
 
 def refuse_impossible(injector: Injector, scenario: Scenario) -> None:

@@ -8,7 +8,7 @@ that the baseline had to be back.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Set
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -29,20 +29,13 @@ class _Baseline:
     """The state before a fault, which the fleet must regain or exceed.
 
     Attributes:
+        seen: the fleet when the fault began.
         is_stale: whether rounds from before the fault may still be missing from the counts.
     """
 
-    at_work: frozenset[str]
-    incarnations: Mapping[str, tuple[int, int]]
+    seen: FleetProgress
     contributions: dict[str, int]
     merges: int
-    term: int
-    leader: str | None
-    led: bool
-    in_sync: bool
-    lease_held: bool
-    num_shards: int
-    num_relays: int
     is_stale: bool
     renewed: set[str] = field(default_factory=set)
 
@@ -108,10 +101,12 @@ class Record:
     @property
     def cut_off_from_leader(self) -> frozenset[str]:
         """The other processes that the fault partitioned from the leader."""
-        base = self._baseline
-        others = self.targets[1:]
-        cut_off = base is not None and base.leader in self.affected
-        return frozenset(name for group in others for name in group) if cut_off else frozenset()
+        others = self.targets[1:] if self._hits_leader else ()
+        return frozenset(name for group in others for name in group)
+
+    @property
+    def _hits_leader(self) -> bool:
+        return self._baseline is not None and self._baseline.seen.sample.leader in self.affected
 
     @property
     def happened(self) -> bool:
@@ -143,21 +138,10 @@ class Record:
         """Records the injection and the baseline for recovery."""
         self.targets = targets
         self.began_s = now_s
-        sample = seen.sample
-        # A new leader has not seen every learner yet, so count all that have contributed.
-        at_work = {name for name, n in seen.contributions.items() if n} - _left_for_good(seen)
         self._baseline = _Baseline(
-            at_work=frozenset(at_work),
-            incarnations=dict(seen.incarnations),
+            seen=seen,
             contributions=dict(seen.contributions),
             merges=seen.merges,
-            term=sample.term,
-            leader=sample.leader,
-            led=self._terminates and sample.leader in self.affected,
-            in_sync=sample.in_sync,
-            lease_held=sample.lease_held,
-            num_shards=sample.num_shards,
-            num_relays=sample.num_relays if any(map(is_relay, self.affected)) else 0,
             # The loss of a shard need not end the term, so no new term marks the later rounds.
             is_stale=any(map(is_shard, self.affected)),
         )
@@ -189,26 +173,31 @@ class Record:
         if base.is_stale:
             base.count_from(seen)
             base.is_stale = seen.sample.leader is None
-        led_anew = not base.led or seen.sample.term > base.term
+        before = base.seen.sample
+        led_anew = not (self._terminates and self._hits_leader) or seen.sample.term > before.term
         if self.merging_s is None and seen.merges > base.merges and led_anew:
             self.merging_s = now_s
         named = self.affected | self.cut_off_from_leader
-        if any(x == base.leader or is_shard_of(x, base.leader) for x in self.affected):
-            named |= base.at_work - targeted - _left_for_good(seen)
-        learners = [name for name in named if is_learner(name) and name in base.at_work]
+        # A new leader has not seen every learner yet, so count all that have contributed.
+        at_work = {name for name, n in base.seen.contributions.items() if n}
+        at_work -= _left_for_good(base.seen)
+        if self._hits_leader or any(is_shard_of(name, before.leader) for name in self.affected):
+            named |= at_work - targeted - _left_for_good(seen)
+        learners = [name for name in named if is_learner(name) and name in at_work]
         back = [self._contributes(name, base, seen) for name in learners]
-        in_sync = seen.sample.in_sync or not base.in_sync
-        whole = in_sync and (seen.sample.lease_held or not base.lease_held)
-        there = self.affected <= seen.sample.running and seen.sample.num_shards >= base.num_shards
-        relayed = seen.sample.num_relays >= base.num_relays
+        in_sync = seen.sample.in_sync or not before.in_sync
+        whole = in_sync and (seen.sample.lease_held or not before.lease_held)
+        there = self.affected <= seen.sample.running and seen.sample.num_shards >= before.num_shards
+        num_relays = before.num_relays if any(map(is_relay, self.affected)) else 0
+        relayed = seen.sample.num_relays >= num_relays
         if self.merging_s is not None and all(back) and whole and there and relayed:
             self.recovered_s = now_s
 
     def _contributes(self, name: str, base: _Baseline, seen: FleetProgress) -> bool:
-        must_rejoin = base.led or (self._terminates and name in self.affected)
+        must_rejoin = self._terminates and (self._hits_leader or name in self.affected)
         if must_rejoin and name not in base.renewed:
             learner = seen.sample.learners.get(name)
-            if learner is None or learner.incarnation <= base.incarnations[name]:
+            if learner is None or learner.incarnation <= base.seen.incarnations[name]:
                 return False
             base.renewed.add(name)
             base.contributions[name] = seen.contributions.get(name, 0)

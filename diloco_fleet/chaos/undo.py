@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from decoupled_diloco.errors import DilocoError, Reason
 
-Undoing = Callable[[], None]
+Undoing = Callable[[], object]
 """Undoes one change. It is retried if it fails."""
 
 Keep = Callable[[Undoing], None]

@@ -15,7 +15,6 @@ from typing import Final, TypeVar
 import grpc
 
 from decoupled_diloco.errors import DilocoError
-from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from diloco_fleet.admin.status import Seen, StatusClient, find_leader
@@ -70,15 +69,8 @@ class Watch:
         with self._lock:
             return {n: seen for n, (at_s, seen) in self._answers.items() if now - at_s <= STALE_S}
 
-    def sync_interval(self) -> int | None:
-        """Asks the synchronizers for the configured H. Returns None if none answers."""
-        return self._ask(lambda settings: int(settings.sync_interval))
-
-    def recipe(self) -> str | None:
-        """Asks the synchronizers for the run's recipe. Returns None if none answers."""
-        return self._ask(lambda settings: settings_from_proto(settings).recipe)
-
-    def _ask(self, question: Callable[[types_pb2.RunSettings], T]) -> T | None:
+    def ask(self, question: Callable[[types_pb2.RunSettings], T]) -> T | None:
+        """Asks about the settings of the run. Returns None if no synchronizer answers."""
         client = StatusClient(",".join(self._addresses.values()), self._security)
         with closing(client), suppress(DilocoError):
             return question(client.run().settings)

@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -16,11 +16,14 @@ import click
 
 from decoupled_diloco.config.flags import ADDRESSES, INTEGER
 from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reason, UsageError
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage import presence
 from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.admin.target import NAMESPACE
-from diloco_fleet.chaos.runner import lock_fleet
+from diloco_fleet.chaos.injector import Injector, refuse_impossible
+from diloco_fleet.chaos.result import RESULT_NAME, Result, summary_lines, write_result
+from diloco_fleet.chaos.runner import Interruption, Runtime, lock_fleet, run_scenario
 from diloco_fleet.chaos.scenario import Scenario
 from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED, load_scenario
 from diloco_fleet.chaos.schedule import Injection, draw_schedule
@@ -30,9 +33,6 @@ from diloco_fleet.run_files import RUNS_FOLDER, RunFiles
 
 if TYPE_CHECKING:
     from diloco_fleet.admin.kubernetes.cluster import Cluster
-    from diloco_fleet.chaos.injector import Injector
-    from diloco_fleet.chaos.result import Result
-    from diloco_fleet.chaos.runner import Interruption, Runtime
 
 EXIT_NOT_PASSED: Final = 1
 """Exit code of a scenario whose verdict is failed or aborted."""
@@ -195,9 +195,11 @@ def _run_all(
 
     With ``is_all``, a running fleet skips those that do not apply to it.
     """
-    interruption = _not_interrupted()
-    with _alone(fleet, interruption) as clusters, _interruptible(interruption):
-        runtime = _make_runtime(interruption)
+    interruption = Interruption()
+    with ExitStack() as stack:
+        clusters = _lock(fleet, interruption, stack)
+        stack.enter_context(_interruptible(interruption))
+        runtime = Runtime(echo=_echo, interruption=interruption)
 
         def begin(scenario: Scenario, number: int) -> _Experiment:
             name = scenario.name if number == 0 else f"{scenario.name}-{number}"
@@ -225,39 +227,31 @@ def _run_all(
     return EXIT_OK if all(x == "passed" for x in verdicts) else EXIT_NOT_PASSED
 
 
-@contextmanager
-def _alone(fleet: _Fleet, interruption: Interruption) -> Iterator[list[Cluster]]:
+def _lock(fleet: _Fleet, interruption: Interruption, stack: ExitStack) -> list[Cluster]:
     """Locks an existing fleet against other chaos runs. A new fleet needs no lock.
 
-    Yields:
+    Returns:
         The fleet's Kubernetes clusters; none for the other injectors.
     """
-    if fleet.injector == "kubernetes":
-        with _alone_in_clusters(fleet, interruption) as clusters:
-            yield clusters
-        return
-    name = f"{fleet.attach.resolve()}" if fleet.attach is not None else f"project {fleet.project}"
-    with nullcontext() if fleet.is_new else lock_fleet(name):
-        yield []
-
-
-@contextmanager
-def _alone_in_clusters(fleet: _Fleet, interruption: Interruption) -> Iterator[list[Cluster]]:
+    if fleet.injector != "kubernetes":
+        name = f"{fleet.attach.resolve()}" if fleet.attach else f"project {fleet.project}"
+        if not fleet.is_new:
+            stack.enter_context(lock_fleet(name))
+        return []
     from diloco_fleet.admin.kubernetes.cluster import open_cluster
     from diloco_fleet.chaos.kubernetes.lease import lock_namespace
 
     def lost(why: str) -> None:
         interruption.why = why
 
-    with ExitStack() as stack:
-        clusters = [
-            stack.enter_context(closing(open_cluster(fleet.namespace, context)))
-            for context in fleet.contexts or (None,)
-        ]
-        # In a fixed order, two experiments cannot each hold a Lease that the other one needs.
-        for cluster in sorted(clusters, key=lambda x: x.context):
-            stack.enter_context(lock_namespace(cluster, lost=lost, echo=_echo))
-        yield clusters
+    clusters = [
+        stack.enter_context(closing(open_cluster(fleet.namespace, context)))
+        for context in fleet.contexts or (None,)
+    ]
+    # In a fixed order, two experiments cannot each hold a Lease that the other one needs.
+    for cluster in sorted(clusters, key=lambda x: x.context):
+        stack.enter_context(lock_namespace(cluster, lost=lost, echo=_echo))
+    return clusters
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,8 +293,6 @@ def _why_skipped(scenario: Scenario, injector: Injector) -> str:
 
 def _refuse(experiment: _Experiment) -> None:
     """Raises if the experiment cannot run. Closes the injector, which has started nothing."""
-    from diloco_fleet.chaos.injector import refuse_impossible
-
     scenario = experiment.scenario
     seed = experiment.seed
     try:
@@ -332,9 +324,6 @@ def _run_one(experiment: _Experiment, runtime: Runtime, *, of: int) -> str:
 
 def _run(experiment: _Experiment, runtime: Runtime) -> Result:
     # Imported late, so that `diloco chaos list` does not import torch.
-    from decoupled_diloco.files import storage_errors
-    from diloco_fleet.chaos.result import summary_lines, write_result
-    from diloco_fleet.chaos.runner import run_scenario
     from diloco_fleet.chaos.timeline import write_timeline
 
     scenario = experiment.scenario
@@ -397,8 +386,6 @@ def _make_injector(  # noqa: PLR0917 - each injector needs different arguments
 
 def _check_folder(folder: Path, *, is_new: bool) -> None:
     """Rejects an output path that is not a folder or would overwrite another result."""
-    from diloco_fleet.chaos.result import RESULT_NAME
-
     if not _exists(folder):
         return
     if not presence.is_dir(folder):
@@ -424,18 +411,6 @@ def _exists(path: Path) -> bool:
         raise UsageError(
             Reason.CONFIG_INVALID, f"{path} cannot be accessed: {error.strerror}", path=path
         ) from error
-
-
-def _not_interrupted() -> Interruption:
-    from diloco_fleet.chaos.runner import Interruption
-
-    return Interruption()
-
-
-def _make_runtime(interruption: Interruption) -> Runtime:
-    from diloco_fleet.chaos.runner import Runtime
-
-    return Runtime(echo=_echo, interruption=interruption)
 
 
 def _echo(line: str) -> None:

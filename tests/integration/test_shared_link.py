@@ -82,8 +82,8 @@ def test_a_site_with_a_limited_link_does_not_set_the_pace(tmp_path):
         assert any(x.startswith("checkpoint: ") for x in successor.output().splitlines())
 
         link.limit(0.5 * LEARNER_BYTES_PER_S)
-        num_connections = link.state().num_accepted
+        num_connections = link.num_accepted
         assert sites.merge(6 * FRAGMENTS)[1] >= 0.9 * usual
         link.heal()
         sites.wait_for_all()
-        assert link.state().num_accepted == num_connections, "no connection broke"
+        assert link.num_accepted == num_connections, "no connection broke"

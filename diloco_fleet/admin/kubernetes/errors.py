@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import pairwise
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -112,8 +112,5 @@ def _message_in(body: str | bytes | None) -> str:
 
 def _status_of_handshake(text: str) -> int:
     """Returns the HTTP status of a rejected WebSocket handshake; 0 if it is unknown."""
-    words = text.split()
-    found = [
-        int(after) for before, after in pairwise(words) if before == "status" and after.isdigit()
-    ]
-    return found[0] if found else 0
+    found = re.search(r"\bstatus (\d+)\b", text)
+    return int(found[1]) if found else 0

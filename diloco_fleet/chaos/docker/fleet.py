@@ -51,7 +51,6 @@ class ComposedFleet:
         self._slots = name_slots(found)
         self._containers: dict[str, Container] = {}
         self._there: set[str] = set()
-        self._ids: dict[str, str] = {}
         self._id_of: dict[str, str] = {}
         self._restarts: Counter[str] = Counter()
         self._take(found)
@@ -87,7 +86,7 @@ class ComposedFleet:
             if before is not None and before.id != container.id:
                 # A recreated container counts restarts from 0 and may have a new learner id.
                 self._restarts[name] += _num_restarts(before)
-                self._ids.pop(self._id_of.pop(name, ""), None)
+                self._id_of.pop(name, None)
         self._containers |= here
 
     def names(self) -> frozenset[str]:
@@ -168,9 +167,8 @@ class ComposedFleet:
             if not learner_id and path:
                 learner_id = self._read(container, path).get(path.rpartition("/")[2], "").strip()
             if learner_id:
-                self._ids[learner_id] = name
                 self._id_of[name] = learner_id
-        return self._ids
+        return {learner_id: name for name, learner_id in self._id_of.items()}
 
     def metrics(self) -> RunMetrics:
         """Returns the metrics with learners under their scenario names."""

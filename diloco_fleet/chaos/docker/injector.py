@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, ClassVar, Final
 
@@ -25,7 +23,6 @@ from diloco_fleet.chaos.naming import with_names
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import OF_FILES, OF_NODES, Fault, FaultKind
 from diloco_fleet.chaos.targets import REDIS, is_learner, possible_targets
-from diloco_fleet.chaos.undo import Undo
 from diloco_fleet.chaos.watch import Watch, with_answers
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.run_files import is_synchronizer
@@ -53,30 +50,16 @@ def connect(project: str, security: Security) -> DockerInjector:
     """
     try:
         import docker
+        import requests
     except ImportError as error:
         raise UsageError(
             Reason.ENGINE_UNAVAILABLE,
             "injector docker needs the Python package docker: pip install docker",
         ) from error
-    return DockerInjector(open_engine(docker.from_env), project, security=security)
-
-
-def open_engine(make: Callable[[], DockerClient]) -> DockerClient:
-    """Connects to the engine and checks that it answers.
-
-    Args:
-        make: creates the client.
-
-    Raises:
-        UsageError: ENGINE_UNAVAILABLE if the engine is not running or access is denied.
-    """
-    import requests
-    from docker.errors import DockerException
-
     try:
-        client = make()
+        client = docker.from_env()
         client.ping()
-    except (DockerException, requests.RequestException, OSError) as error:
+    except (docker.errors.DockerException, requests.RequestException, OSError) as error:
         if "permission denied" in str(error).lower():
             message = (
                 "no permission to the socket of the container engine; use a user of its group "
@@ -87,7 +70,7 @@ def open_engine(make: Callable[[], DockerClient]) -> DockerClient:
                 f"the container engine does not answer; start it ({' '.join(str(error).split())})"
             )
         raise UsageError(Reason.ENGINE_UNAVAILABLE, message) from error
-    return client
+    return DockerInjector(client, project, security=security)
 
 
 class DockerInjector(Injector):
@@ -111,14 +94,13 @@ class DockerInjector(Injector):
         links: Links | None = None,
         security: Security = PLAINTEXT,
     ) -> None:
+        super().__init__()
         self._security = security
         self._host = host if host is not None else Host()
         self._links = Links(self._host) if links is None else links
         self._fleet = ComposedFleet(client, project)
         self._partitions = Partitions(client, self._fleet)
         self._filters = Filters(self._host, self._fleet)
-        self._undo = Undo()
-        self._stack = ExitStack()
         self._stack.callback(client.close)
         self._looked_at_s = 0.0
         self._running: list[str] = []
@@ -132,7 +114,8 @@ class DockerInjector(Injector):
             return "the containers' files are out of reach; use injector process"
         if kind in OF_NODES:
             return "Compose containers have no node to evict them from; use restart"
-        if kind is FaultKind.DISK_FULL and not all(map(self._has_small_store, self._stores())):
+        stores = filter(is_synchronizer, self._fleet.names())
+        if kind is FaultKind.DISK_FULL and not all(map(self._has_small_store, stores)):
             return (
                 "a store lies on a disk of the host, which must not be filled; give the "
                 "synchronizers a tmpfs for it (compose/small-disks.yaml)"
@@ -167,9 +150,6 @@ class DockerInjector(Injector):
                 return f"{name} has no restart policy, so it would stay down"
         return ""
 
-    def _stores(self) -> list[str]:
-        return [name for name in self._fleet.names() if is_synchronizer(name)]
-
     def _has_small_store(self, name: str) -> bool:
         container = self._fleet.container(name)
         attrs = container.attrs
@@ -180,17 +160,8 @@ class DockerInjector(Injector):
         """See `Injector.names`."""
         return self._fleet.names()
 
-    def __enter__(self) -> DockerInjector:
-        try:
-            self._watch = self._stack.enter_context(Watch(self._fleet.addresses(), self._security))
-        except BaseException:
-            self._stack.close()
-            raise
-        self._stack.callback(self.heal_all)
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stack.close()
+    def _reach_fleet(self) -> Watch:
+        return Watch(self._fleet.addresses(), self._security)
 
     def look(self) -> Sample:
         """See `Injector.look`."""
@@ -228,7 +199,9 @@ class DockerInjector(Injector):
             else:
                 self._partitions.cut(action.number, action.groups, keep)
         elif kind is FaultKind.REDIS_LOSS:
-            self._undo.add(action.number, self._start_redis)
+            self._undo.add(
+                action.number, lambda: call_engine(self._fleet.container(REDIS).start, REDIS)
+            )
             call_engine(self._fleet.container(REDIS).kill, REDIS)
         elif kind is FaultKind.REDIS_EMPTY:
             self._execute(self._fleet.container(REDIS), REDIS, ["redis-cli", "flushall"])
@@ -244,24 +217,9 @@ class DockerInjector(Injector):
         self._undo.heal(number)
         self._links.check(number)
 
-    def heal_all(self) -> list[str]:
-        """See `Injector.heal_all`."""
-        return self._undo.heal_all()
-
     def metrics(self) -> RunMetrics:
         """See `Injector.metrics`."""
         return self._fleet.metrics()
-
-    def sync_interval(self) -> int | None:
-        """See `Injector.sync_interval`."""
-        return self._watch.sync_interval()
-
-    def recipe(self) -> str | None:
-        """See `Injector.recipe`."""
-        return self._watch.recipe()
-
-    def _start_redis(self) -> None:
-        call_engine(self._fleet.container(REDIS).start, REDIS)
 
     def _freeze(self, number: int, container: Container) -> None:
         def thaw() -> None:

@@ -109,7 +109,7 @@ class FilterBarrier:
     def build(self, cut: Separation, keep: Keep) -> None:
         """See `Barrier.build`. Returns when every isolated pod has its filter."""
         filtering = self._active[cut.number] = _Filtering(cut, keep)
-        keep(partial(self._end, cut.number))
+        keep(lambda: self._active.pop(cut.number))
         deadline = time.monotonic() + _START_S
         is_late = False
         while waiting := self._advance(filtering):
@@ -126,9 +126,6 @@ class FilterBarrier:
         """See `Barrier.maintain`."""
         for filtering in self._active.values():
             self._advance(filtering)
-
-    def _end(self, number: int) -> None:
-        self._active.pop(number, None)
 
     def _advance(self, filtering: _Filtering) -> list[str]:
         """Takes the next step in each isolated pod, and describes those without a filter."""

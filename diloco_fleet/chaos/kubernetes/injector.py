@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import ExitStack
 from functools import partial
 from typing import ClassVar, Final
 
@@ -42,7 +41,6 @@ from diloco_fleet.chaos.naming import parse_named, with_names
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import OF_FILES, TERMINATING, Fault, FaultKind
 from diloco_fleet.chaos.targets import REDIS, possible_targets
-from diloco_fleet.chaos.undo import Undo
 from diloco_fleet.chaos.watch import Watch, with_answers
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.run_files import is_synchronizer
@@ -102,6 +100,7 @@ class KubernetesInjector(Injector):
         *,
         partition: str = "auto",
     ) -> None:
+        super().__init__()
         self._fleet = KubernetesFleet(clusters)
         barriers: dict[str, Barrier] = {
             "filter": FilterBarrier(self._fleet),
@@ -113,8 +112,6 @@ class KubernetesInjector(Injector):
         self._drains = {cluster: Drains(cluster) for cluster in clusters}
         self._given = tuple(addresses)
         self._security = security
-        self._undo = Undo()
-        self._stack = ExitStack()
         self._ids: dict[str, str] = {}
         self._has_ended = False
         self._tried_at_s = 0.0
@@ -181,23 +178,16 @@ class KubernetesInjector(Injector):
 
     # -- watching ---------------------------------------------------------------------------------
 
-    def __enter__(self) -> KubernetesInjector:
+    def _reach_fleet(self) -> Watch:
         synchronizers = sorted(filter(is_synchronizer, self._fleet.names()))
-        try:
-            if self._given and len(self._given) != len(synchronizers):
-                raise UsageError(
-                    Reason.CONFIG_CONFLICT,
-                    f"the fleet has {len(synchronizers)} synchronizers, and --address names "
-                    f"{len(self._given)}; give one each, in their order",
-                )
-            addresses = self._given or [self._forward(name) for name in synchronizers]
-            watch = Watch(dict(zip(synchronizers, addresses, strict=True)), self._security)
-            self._watch = self._stack.enter_context(watch)
-        except BaseException:
-            self._stack.close()
-            raise
-        self._stack.callback(self.heal_all)
-        return self
+        if self._given and len(self._given) != len(synchronizers):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"the fleet has {len(synchronizers)} synchronizers, and --address names "
+                f"{len(self._given)}; give one each, in their order",
+            )
+        addresses = self._given or [self._forward(name) for name in synchronizers]
+        return Watch(dict(zip(synchronizers, addresses, strict=True)), self._security)
 
     def _forward(self, name: str) -> str:
         """Returns the address of a local port that leads to a synchronizer."""
@@ -205,9 +195,6 @@ class KubernetesInjector(Injector):
         port = grpc_port(self._fleet.pod(name))
         forward = Forward(partial(self._fleet.cluster(name).dial, pod, port), name)
         return self._stack.enter_context(forward).address
-
-    def __exit__(self, *_: object) -> None:
-        self._stack.close()
 
     def look(self) -> Sample:
         """See `Injector.look`."""
@@ -305,24 +292,12 @@ class KubernetesInjector(Injector):
         if any(problems):
             raise DilocoError(Reason.FAULT_IMPOSSIBLE, "; ".join(filter(None, problems)))
 
-    def heal_all(self) -> list[str]:
-        """See `Injector.heal_all`."""
-        return self._undo.heal_all()
-
     # -- afterwards -------------------------------------------------------------------------------
 
     def metrics(self) -> RunMetrics:
         """See `Injector.metrics`."""
         self._fleet.collect(self._fleet.names())
         return parse_named(self._fleet.written(), self._ids)
-
-    def sync_interval(self) -> int | None:
-        """See `Injector.sync_interval`."""
-        return self._watch.sync_interval()
-
-    def recipe(self) -> str | None:
-        """See `Injector.recipe`."""
-        return self._watch.recipe()
 
 
 def _terminate_pod(kind: FaultKind, cluster: Cluster, pod: Object) -> None:

@@ -90,7 +90,7 @@ class PolicyBarrier:
             keep(partial(_unmark, cluster, _meets(number)))
             keep(partial(_unmark, cluster, CUT, str(number)))
         self._cuts[number] = cut
-        keep(partial(self._end, number))
+        keep(lambda: self._cuts.pop(number))
         self.maintain()
 
     def maintain(self) -> None:
@@ -98,9 +98,6 @@ class PolicyBarrier:
         for number, cut in self._cuts.items():
             self._mark(cut.rest, {_meets(number): str(number)})
             self._mark(cut.one, {CUT: str(number)})
-
-    def _end(self, number: int) -> None:
-        self._cuts.pop(number, None)
 
     def _mark(self, names: Iterable[str], labels: Mapping[str, str]) -> None:
         for name in names:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import errno
+import math
 import os
 import random
 import select
@@ -76,12 +77,6 @@ class DelayLine:
     def wait_s(self, now_s: float) -> float | None:
         """Returns the time until the next packet is due; None if none is queued."""
         return max(self._held[0][0] - now_s, 0.0) if self._held else None
-
-    def release(self) -> int | None:
-        """Dequeues all packets and returns the last one."""
-        last = self._held[-1][1] if self._held else None
-        self._held.clear()
-        return last
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -223,7 +218,7 @@ def _serve(queue: PacketQueue, line: DelayLine) -> None:
     finally:
         for packet in queue.arrived():
             line.take(packet, time.monotonic(), 1.0)
-        _accept(queue, line.release())
+        _accept(queue, line.due(math.inf))
 
 
 def _accept(queue: PacketQueue, last: int | None) -> None:

@@ -23,10 +23,11 @@ import socket
 import struct
 import threading
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, Final, Self, TypeVar
+from functools import partial
+from typing import Final, Self, TypeVar
 
 import psutil
 
@@ -36,7 +37,6 @@ from decoupled_diloco.rpc.channel import Address, parse_address
 T = TypeVar("T")
 
 _HOST: Final = "127.0.0.1"
-_BACKLOG: Final = 128
 _RESET: Final = struct.pack("ii", 1, 0)
 _CALL_S: Final = 30.0
 
@@ -215,34 +215,30 @@ class Way(StrEnum):
     """From server to client."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LinkState:
-    """A link's current counters.
+class ProxiedLink:
+    """A proxied route to one target that can be disturbed. Made by `Proxies.link`.
+
+    Any thread may call its plain public methods, which hand their work to the thread of the loop.
 
     Attributes:
-        num_connections: open connections.
+        ways: the settings and the counter of each direction.
+        connections: the task of each open connection.
         num_accepted: connections since the beginning.
-        bytes_up: bytes delivered to the server.
-        bytes_down: bytes delivered to the client.
     """
 
-    num_connections: int
-    num_accepted: int
-    bytes_up: int
-    bytes_down: int
-
-
-class ProxiedLink:
-    """A proxied route to one target that can be disturbed. Its methods are thread-safe.
-
-    Made by `Proxies.link`.
-    """
-
-    def __init__(self, name: str, address: str, forwarder: _Forwarder, call: _Caller) -> None:
+    def __init__(self, name: str, target: Address, loop: asyncio.AbstractEventLoop) -> None:
+        self._listener = socket.create_server((_HOST, 0))
+        self._listener.setblocking(False)
         self.name = name
-        self.address = address
-        self._forwarder = forwarder
-        self._call = call
+        self.address = f"{_HOST}:{self._listener.getsockname()[1]}"
+        self._target = target
+        self._loop = loop
+        self._client_pid: Callable[[], int | None] | None = None
+        self.ways = {Way.UP: Direction(), Way.DOWN: Direction()}
+        self._broken = False
+        self.num_accepted = 0
+        self.connections: set[asyncio.Task[None]] = set()
+        self._serving = self._call(lambda: loop.create_task(self._serve()))
 
     def cut(self, how: CutKind, way: Way | None = None) -> None:
         """Cuts the link.
@@ -259,13 +255,14 @@ class ProxiedLink:
                 raise UsageError(
                     Reason.CONFIG_INVALID, "a reset breaks both directions; leave the way out"
                 )
-            self._call(self._forwarder.break_all)
+            self._call(self._break_all)
         else:
-            self._call(lambda: self._forwarder.change(way, held=True))
+            self._change(way, held=True)
 
     def heal(self) -> None:
         """Removes the cut, delay and rate limit. Held bytes are delivered."""
-        self._call(self._forwarder.heal)
+        self._change(None, delay_s=0.0, bytes_per_s=None, held=False)
+        self._broken = False
 
     def delay(self, seconds: float, way: Way | None = None) -> None:
         """Delays every byte, including those in flight.
@@ -275,7 +272,7 @@ class ProxiedLink:
         """
         if not 0.0 <= seconds < math.inf:
             raise UsageError(Reason.CONFIG_INVALID, f"delay is {seconds}; seconds, at least 0")
-        self._call(lambda: self._forwarder.change(way, delay_s=seconds))
+        self._change(way, delay_s=seconds)
 
     def limit(self, bytes_per_s: float | None, way: Way | None = None) -> None:
         """Limits the total rate of the link's connections; None removes the limit.
@@ -285,74 +282,55 @@ class ProxiedLink:
         """
         if bytes_per_s is not None and not 0.0 < bytes_per_s < math.inf:
             raise UsageError(Reason.CONFIG_INVALID, f"rate is {bytes_per_s}; bytes/s, above 0")
-        self._call(lambda: self._forwarder.change(way, bytes_per_s=bytes_per_s))
+        self._change(way, bytes_per_s=bytes_per_s)
 
     def reserve(self, pid: Callable[[], int | None]) -> None:
         """Resets new connections unless they come from the process that ``pid`` then returns."""
-        self._forwarder.client_pid = pid
+        self._client_pid = pid
 
-    def state(self) -> LinkState:
-        """Returns the link's current counters."""
-        return self._call(self._forwarder.state)
+    def _change(self, way: Way | None, **changes: float | None) -> None:
+        """Changes the given settings of `Direction` in one direction or both."""
+        for direction in self.ways.values() if way is None else [self.ways[way]]:
+            self._call(partial(direction.set, **changes))
 
+    def _call(self, function: Callable[[], T]) -> T:
+        """Runs a function in the thread of the loop and waits for its result."""
 
-class _Forwarder:
-    """A link inside the thread of its loop."""
+        async def run() -> T:
+            return function()
 
-    def __init__(self, listener: socket.socket, target: Address) -> None:
-        self.listener = listener
-        self.client_pid: Callable[[], int | None] | None = None
-        self._target = target
-        self._ways = {Way.UP: Direction(), Way.DOWN: Direction()}
-        self._broken = False
-        self._num_accepted = 0
-        self._connections: set[asyncio.Task[None]] = set()
+        return asyncio.run_coroutine_threadsafe(run(), self._loop).result(_CALL_S)
 
-    async def serve(self) -> None:
+    async def _serve(self) -> None:
         """Takes connections until it is cancelled."""
         loop = asyncio.get_running_loop()
         while True:
-            client, _ = await loop.sock_accept(self.listener)
-            self._num_accepted += 1
+            client, _ = await loop.sock_accept(self._listener)
+            self.num_accepted += 1
             if self._broken:
                 _reset(client)
                 continue
             task = loop.create_task(self._carry(client))
-            self._connections.add(task)
-            task.add_done_callback(self._connections.discard)
+            self.connections.add(task)
+            task.add_done_callback(self.connections.discard)
 
     async def close(self) -> None:
         """Breaks every connection and stops listening."""
-        self.break_all()
-        await asyncio.gather(*self._connections, return_exceptions=True)
-        self.listener.close()
+        self._serving.cancel()
+        await asyncio.gather(self._serving, return_exceptions=True)
+        self._break_all()
+        await asyncio.gather(*self.connections, return_exceptions=True)
+        self._listener.close()
 
-    def break_all(self) -> None:
+    def _break_all(self) -> None:
         self._broken = True
-        for task in self._connections:
+        for task in self.connections:
             task.cancel()
 
-    def heal(self) -> None:
-        self._broken = False
-        self.change(None, delay_s=0.0, bytes_per_s=None, held=False)
-
-    def change(self, way: Way | None, **changes: float | None) -> None:
-        """Changes the given settings of `Direction` in one direction or both."""
-        for direction in self._ways.values() if way is None else [self._ways[way]]:
-            direction.set(**changes)
-
-    def state(self) -> LinkState:
-        return LinkState(
-            num_connections=len(self._connections),
-            num_accepted=self._num_accepted,
-            bytes_up=self._ways[Way.UP].num_bytes,
-            bytes_down=self._ways[Way.DOWN].num_bytes,
-        )
-
     async def _admits(self, client: socket.socket) -> bool:
-        if self.client_pid is None:
+        if self._client_pid is None:
             return True
-        pid = self.client_pid()
+        pid = self._client_pid()
         ports = (client.getpeername()[1], client.getsockname()[1])
         return pid is not None and await asyncio.to_thread(_has_connection, pid, *ports)
 
@@ -365,11 +343,11 @@ class _Forwarder:
             if not await self._admits(client):
                 return
             # A partitioned target must not see new connections either.
-            await self._ways[Way.UP].until_open()
+            await self.ways[Way.UP].until_open()
             server = await _connect(self._target)
             async with asyncio.TaskGroup() as group:
-                group.create_task(Pipe(client, server, self._ways[Way.UP]).run())
-                group.create_task(Pipe(server, client, self._ways[Way.DOWN]).run())
+                group.create_task(Pipe(client, server, self.ways[Way.UP]).run())
+                group.create_task(Pipe(server, client, self.ways[Way.DOWN]).run())
             ended = True
         except* OSError:
             pass  # one end broke: so does the other one, below
@@ -407,77 +385,37 @@ def _reset(*ends: socket.socket | None) -> None:
             end.close()
 
 
-class _Caller:
-    """Runs functions in the thread of a loop and waits for their results."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-
-    def __call__(self, function: Callable[[], T]) -> T:
-        async def run() -> T:
-            return function()
-
-        return self.wait(run())
-
-    def wait(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(_CALL_S)
-
-
 class Proxies:
     """Links, and the thread that carries them. Use as a context manager."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="proxy", daemon=True)
-        self._call = _Caller(self._loop)
-        self._forwarders: list[tuple[_Forwarder, asyncio.Task[None]]] = []
+        self._links: list[ProxiedLink] = []
 
     def __enter__(self) -> Self:
         self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._call.wait(self._close())
+        for link in self._links:
+            asyncio.run_coroutine_threadsafe(link.close(), self._loop).result(_CALL_S)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(_CALL_S)
         self._loop.close()
 
-    def link(self, name: str, target: str, port: int = 0) -> ProxiedLink:
+    def link(self, name: str, target: str) -> ProxiedLink:
         """Opens a link, undisturbed.
 
         Args:
             name: the link's name, for diagnostics.
             target: host:port with a numeric or local host. It need not be listening yet.
-            port: the loopback port to listen on; 0 for any.
 
         Raises:
-            UsageError: CONFIG_INVALID for an invalid address, PORT_IN_USE.
+            UsageError: CONFIG_INVALID for an invalid address.
         """
-        where = parse_address(target)
-        listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.setblocking(False)
-        try:
-            listener.bind((_HOST, port))
-            listener.listen(_BACKLOG)
-        except OSError as error:
-            listener.close()
-            raise UsageError(
-                Reason.PORT_IN_USE, f"port {port} of {_HOST} cannot be used ({error.strerror})"
-            ) from error
-        forwarder = _Forwarder(listener, where)
-
-        def begin() -> None:
-            self._forwarders.append((forwarder, self._loop.create_task(forwarder.serve())))
-
-        self._call(begin)
-        return ProxiedLink(name, f"{_HOST}:{listener.getsockname()[1]}", forwarder, self._call)
-
-    async def _close(self) -> None:
-        for forwarder, task in self._forwarders:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
-            await forwarder.close()
+        self._links.append(ProxiedLink(name, parse_address(target), self._loop))
+        return self._links[-1]
 
 
 def _has_connection(pid: int, local_port: int, remote_port: int) -> bool:

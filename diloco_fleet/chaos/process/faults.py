@@ -51,15 +51,8 @@ class ProcessFleet(Protocol):
     def parent_pid(self) -> int:
         """The pid of the supervisor that started the processes."""
 
-    @property
-    def ended(self) -> str:
-        """Why the fleet has ended; empty while it runs."""
-
     def pids(self) -> dict[str, int | None]:
         """Returns each process's pid by name; None if it is not running."""
-
-    def restarts(self) -> dict[str, int]:
-        """Returns the number of restarts per process."""
 
 
 def no_such_fault_because(fault: Fault, *, attached: bool) -> str:

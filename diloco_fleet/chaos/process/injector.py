@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import ClassVar, Final, TypeVar
@@ -20,7 +20,6 @@ from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.process.faults import (
     ProcessFaults,
-    ProcessFleet,
     no_such_fault_because,
     open_child,
 )
@@ -61,21 +60,10 @@ class _Processes(Injector):
     """Common base of the injectors for a new and a running fleet."""
 
     name: ClassVar[str] = "process"
-    _fleet: ProcessFleet
+    _fleet: OwnFleet | RunningFleet
     _resolved: Resolved
-
-    def __init__(self) -> None:
-        self._stack = ExitStack()
-        self._points: PointFaults | None = None
-
-    def __exit__(self, *_: object) -> None:
-        self._stack.close()
-
-    def _enter(self, faults: ProcessFaults, addresses: Mapping[str, str]) -> None:
-        """Starts watching the fleet. On exit, remaining faults are healed first."""
-        self._watch = self._stack.enter_context(Watch(addresses))
-        self._faults = faults
-        self._stack.callback(faults.heal_all)
+    _faults: ProcessFaults
+    _points: PointFaults | None = None
 
     def look(self) -> Sample:
         """See `Injector.look`."""
@@ -204,15 +192,7 @@ class ProcessInjector(_Processes):
         evaluator = [EVALUATOR] if has_evaluator else []
         return frozenset([*learners, *synchronizers, *shards, *relays, *evaluator])
 
-    def __enter__(self) -> ProcessInjector:
-        try:
-            self._start()
-        except BaseException:
-            self._stack.close()
-            raise
-        return self
-
-    def _start(self) -> None:
+    def _reach_fleet(self) -> Watch:
         kinds = {fault.fault for fault in self._scenario.faults}
         at_points = [x for x in self._schedule if self._scenario.faults[x.fault_index].at_point]
 
@@ -234,14 +214,14 @@ class ProcessInjector(_Processes):
             for line in describe_command(self._fleet.files, self._environ):
                 self._echo(line)
         plan = self._fleet.plan
-        faults = ProcessFaults(
+        self._faults = ProcessFaults(
             self._fleet,
             self._fleet.wiring,
             self._points,
             plan.redis.url if plan.redis is not None else "",
         )
         names = [spec.name for spec in plan.synchronizers]
-        self._enter(faults, dict(zip(names, plan.addresses, strict=True)))
+        return Watch(dict(zip(names, plan.addresses, strict=True)))
 
     def look(self) -> Sample:
         """See `Injector.look`."""
@@ -350,12 +330,11 @@ class AttachedInjector(_Processes):
         """See `Injector.names`."""
         return frozenset(self._fleet.pids())
 
-    def __enter__(self) -> AttachedInjector:
+    def _reach_fleet(self) -> Watch:
         names = [name for name in self._fleet.pids() if is_synchronizer(name)]
         addresses = self._fleet.address.split(",")
-        faults = ProcessFaults(self._fleet, None, None, self._redis_url())
-        self._enter(faults, dict(zip(names, addresses, strict=True)))
-        return self
+        self._faults = ProcessFaults(self._fleet, None, None, self._redis_url())
+        return Watch(dict(zip(names, addresses, strict=True)))
 
     def _redis_url(self) -> str:
         """Returns the URL of the Redis that the fleet started; empty if it started none."""

@@ -136,6 +136,7 @@ class OwnFleet:
 
     Attributes:
         leader: the leader's name, which determines the shutdown order. The caller sets it.
+        parent_pid: the pid of the supervisor that started the processes.
 
     Raises:
         UsageError: as ``diloco run`` does.
@@ -169,6 +170,7 @@ class OwnFleet:
                 for index in range(len(self.plan.synchronizers)):
                     self._disks.mount(files.store_of(index))
         self.leader: str | None = None
+        self.parent_pid = os.getpid()
         try:
             self._stack.enter_context(hold_run(files))
             self.wiring = Wiring(self._stack.enter_context(Proxies()), self.plan)
@@ -213,11 +215,6 @@ class OwnFleet:
     def restarts(self) -> dict[str, int]:
         """Returns the number of restarts per process."""
         return {process.name: process.num_restarts for process in self._supervisor.processes}
-
-    @property
-    def parent_pid(self) -> int:
-        """The pid of the supervisor that started the processes."""
-        return os.getpid()
 
     @property
     def ended(self) -> str:

@@ -14,6 +14,7 @@ from typing import Final
 
 from decoupled_diloco.fault_points import VARIABLE, FaultAction, FaultPoint, Faults
 from decoupled_diloco.fault_points import Fault as PointFault
+from decoupled_diloco.files import write_file
 from diloco_fleet.chaos.scenario import FaultKind, Scenario
 from diloco_fleet.chaos.schedule import Injection
 
@@ -74,7 +75,7 @@ class PointFaults:
 
     def arm(self, number: int, process: str) -> None:
         """Arms an injection for processes whose name matches a pattern."""
-        _replace(self._folder / f"arm-{number}", process)
+        write_file(self._folder / f"arm-{number}", process)
 
     def disarm(self, number: int) -> None:
         """Disarms an injection."""
@@ -92,7 +93,7 @@ class PointFaults:
     def set_clock_wrong(self, process: str, offset_s: float) -> None:
         """Offsets a process's wall clock."""
         self._since[process] = (time.time(), offset_s)
-        _replace(self._clocks / process, repr(offset_s))
+        write_file(self._clocks / process, repr(offset_s))
 
     def set_clock_right(self, process: str) -> None:
         """Removes the offset from a process's wall clock."""
@@ -116,9 +117,3 @@ class PointFaults:
         now = time.time()
         wrong = [Skew(name, by_s, begin, now) for name, (begin, by_s) in self._since.items()]
         return (*self._skews, *wrong)
-
-
-def _replace(path: Path, text: str) -> None:
-    new = path.with_name(path.name + ".new")
-    new.write_text(text, encoding="utf-8")
-    new.replace(path)

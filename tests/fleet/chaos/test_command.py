@@ -9,14 +9,13 @@ import subprocess
 import sys
 from pathlib import Path
 
-import click
 import pytest
 from click.testing import CliRunner
 from matplotlib.figure import Figure
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from diloco_fleet.chaos import timeline
-from diloco_fleet.chaos.runner import Interruption, Runtime, lock_fleet
+from diloco_fleet.chaos.runner import Runtime, lock_fleet
 from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED
 from diloco_fleet.cli import main
 from diloco_fleet.commands import chaos
@@ -48,15 +47,10 @@ def faked(monkeypatch: pytest.MonkeyPatch, injector: FakeInjector) -> FakeInject
     # The timeline is slow to draw and has its own tests.
     monkeypatch.setattr(timeline, "draw_timeline", lambda *_: Figure())
 
-    def make_runtime(interruption: Interruption) -> Runtime:
-        return Runtime(
-            echo=click.echo,
-            wall=injector.fleet.now,
-            sleep=injector.fleet.sleep,
-            interruption=interruption,
-        )
+    def runtime(**given) -> Runtime:
+        return Runtime(wall=injector.fleet.now, sleep=injector.fleet.sleep, **given)
 
-    monkeypatch.setattr(chaos, "_make_runtime", make_runtime)
+    monkeypatch.setattr(chaos, "Runtime", runtime)
     return injector
 
 
@@ -185,13 +179,6 @@ def test_closed_terminal_does_not_interrupt_the_run(
         raise BrokenPipeError(32, "Broken pipe")
 
     monkeypatch.setattr(chaos.click, "echo", echo)
-    monkeypatch.setattr(
-        chaos,
-        "_make_runtime",
-        lambda x: Runtime(
-            echo=chaos._echo, wall=faked.fleet.now, sleep=faked.fleet.sleep, interruption=x
-        ),
-    )
     code, _ = invoke("run", str(file), "--out", str(out))
     assert code == 0
     assert json.loads((out / "chaos.json").read_text())["verdict"] == "passed"

@@ -81,10 +81,10 @@ async def seconds_to_notice_a_black_hole():
         seconds = time.monotonic() - began
         assert caught.value.reason is Reason.UNAVAILABLE
         link.heal()
-        before = link.state().num_accepted
+        before = link.num_accepted
         async with contextlib.aclosing(transport.watch(pb.WatchRequest())) as again:
             await anext(again)
-        assert link.state().num_accepted > before, "the bulk connection is not trusted any more"
+        assert link.num_accepted > before, "the bulk connection is not trusted any more"
         return seconds
 
 
@@ -112,7 +112,7 @@ async def test_payloads_survive_a_link_that_takes_no_bytes_for_a_while(monkeypat
         assert [(await anext(updates)).chunk.data for _ in range(num_chunks)] == num_chunks * [
             CHUNK
         ]
-        assert link.state().num_accepted == 2
+        assert link.num_accepted == 2
 
 
 @pytest.mark.release
@@ -147,7 +147,7 @@ async def test_no_connection_breaks_on_a_link_that_is_saturated_both_ways():
             pushed, _ = await asyncio.gather(transport.push(push()), receive(updates))
             assert pushed.staged_bytes == num_chunks * len(CHUNK)
             assert not control.done()
-            assert link.state().num_accepted == 2
+            assert link.num_accepted == 2
         finally:
             control.cancel()
             await asyncio.gather(control, return_exceptions=True)

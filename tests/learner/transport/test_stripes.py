@@ -79,7 +79,7 @@ class Rig:
 
     def carried(self, way):
         """Bytes that each bulk connection has carried."""
-        return [getattr(link.state(), f"bytes_{way}") for link in self.links[1:]]
+        return [link.ways[Way(way)].num_bytes for link in self.links[1:]]
 
     async def send(self, header, payload, offset=0, **options):
         return await send(self.transport, header, payload, offset, striping=DIRECT, **options)
@@ -196,7 +196,7 @@ async def test_a_learner_trains_over_the_connections_that_it_is_given():
                     model.weight.data += 0.01
                     a.step(num_tokens=1)
                     await asyncio.sleep(0.02)
-                assert link.state().num_accepted == 1 + 3
+                assert link.num_accepted == 1 + 3
                 assert not any(
                     x.rest_left_s for x in a._session._components.search.transport.extras._opened
                 )
@@ -237,7 +237,7 @@ async def test_a_push_survives_the_loss_of_an_extra_connection(how, monkeypatch)
         extra._rest_s = math.inf  # The usual rest may end before a busy machine has merged.
         lost.limit(200_000, Way.UP)
         pushing = asyncio.create_task(rig.send(header, payload))
-        await until(lambda: lost.state().bytes_up > before + 1000)
+        await until(lambda: lost.ways[Way.UP].num_bytes > before + 1000)
         lost.cut(how)
         assert (await pushing).outcome == ACCEPTED
         await rig.check_merged(header)
@@ -259,7 +259,7 @@ async def test_an_update_survives_the_loss_of_an_extra_connection(how, monkeypat
         lost = rig.links[2]
         lost.limit(200_000, Way.DOWN)
         watching_ = asyncio.create_task(rig.observer.catch_up())
-        await until(lambda: lost.state().bytes_down > 10_000)
+        await until(lambda: lost.ways[Way.DOWN].num_bytes > 10_000)
         lost.cut(how)
         is_cut.set()
         rig.check_held(await watching_)

@@ -131,6 +131,8 @@ class Processes(Bench):
         )
         learners = tuple(spec(f"learner-{i}", "--address", ",".join(addresses)) for i in range(3))
         plan = Plan(
+            files=self.files,
+            run_id="bench",
             addresses=addresses,
             synchronizers=synchronizers,
             evaluator=spec("evaluator", "--address", ",".join(addresses)),
@@ -147,15 +149,8 @@ class Processes(Bench):
     def parent_pid(self) -> int:
         return os.getpid()
 
-    @property
-    def ended(self) -> str:
-        return ""
-
     def pids(self) -> dict[str, int | None]:
         return {n: None if p.poll() is not None else p.pid for n, p in self.popens.items()}
-
-    def restarts(self) -> dict[str, int]:
-        return dict.fromkeys(self.popens, 0)
 
     def disturbed(self) -> set[str]:
         links = {f"{link.name}: {what}" for link in self.proxies.links for what in link.state}

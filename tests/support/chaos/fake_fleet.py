@@ -9,6 +9,7 @@ from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.sample import LearnerSeen, Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind
+from diloco_fleet.chaos.watch import Watch
 from diloco_fleet.report.records import Round, RunMetrics, Step
 
 UNKNOWN = "unknown"
@@ -137,6 +138,7 @@ class FakeInjector(Injector):
     name = "world"
 
     def __init__(self, fleet: FakeFleet) -> None:
+        super().__init__()
         self.fleet = fleet
         self.done: list[str] = []
         self.open: set[int] = set()
@@ -150,11 +152,8 @@ class FakeInjector(Injector):
     def names(self) -> frozenset[str]:
         return NAMES | self.fleet.shards
 
-    def __enter__(self) -> FakeInjector:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.heal_all()
+    def _reach_fleet(self) -> Watch:
+        return Watch({})
 
     def look(self) -> Sample:
         if self.broken:

@@ -19,7 +19,7 @@ from decoupled_diloco.rpc.stripes import (
 )
 from decoupled_diloco.v1.synchronizer_pb2 import StripeOffer, UpdateHeader
 from decoupled_diloco.values.versions import SLAB, DigestKind, copy_digest
-from diloco_fleet.chaos.network.proxy import Proxies
+from diloco_fleet.chaos.network.proxy import Proxies, Way
 from learner_client.sync.routes import Routes
 from learner_client.transport.grpc import GrpcTransport
 from tests.simulation.harness.rpc import stream_of
@@ -80,9 +80,9 @@ async def test_ranges_are_striped_both_ways_and_keep_their_bits(tmp_path):
         assert fleet.digests() == expected
         assert await fetched_digest(fleet) == expected[1]
         for view in fleet.engine.deps.shards.views:
-            states = [x.state() for x in links[view.address]]
-            assert sum(x.bytes_up > STRIPE_CHUNK_BYTES for x in states) > 1
-            assert sum(x.bytes_down > STRIPE_CHUNK_BYTES for x in states) > 1
+            for way in Way:
+                carried = [link.ways[way].num_bytes for link in links[view.address]]
+                assert sum(count > STRIPE_CHUNK_BYTES for count in carried) > 1
             assert view.num_relayed == 0
 
 
@@ -99,7 +99,7 @@ async def test_fetch_that_loses_a_stripe_repeats_on_the_direct_route(tmp_path, m
     async with far_from_the_shards(tmp_path) as (fleet, links):
         assert await fetched_digest(fleet) == fleet.digests()[1]
         assert len(lost) == 2
-        assert all(main.state().bytes_down > 40 * SLAB for main, *_ in links.values())
+        assert all(main.ways[Way.DOWN].num_bytes > 40 * SLAB for main, *_ in links.values())
 
 
 @pytest.mark.parametrize("is_offered", [True, False])
@@ -126,8 +126,8 @@ async def test_ranges_through_the_leader_are_striped_if_it_offers_that(
                 await fleet.round()
                 assert await fetched_digest(fleet) == fleet.digests()[1]
             assert [x.num_relayed for x in fleet.engine.deps.shards.views] == [2, 2]
-        for way in ("bytes_up", "bytes_down"):
-            used = [x for x in links if getattr(x.state(), way) > STRIPE_CHUNK_BYTES]
+        for way in Way:
+            used = [x for x in links if x.ways[way].num_bytes > STRIPE_CHUNK_BYTES]
             assert len(used) == (3 if is_offered else 1)
 
 

@@ -5,14 +5,16 @@ from __future__ import annotations
 import signal
 import subprocess
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 from docker.errors import DockerException
 
 from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason, UsageError
+from decoupled_diloco.security.credentials import PLAINTEXT
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.docker.fleet import ComposedFleet
-from diloco_fleet.chaos.docker.injector import DockerInjector, open_engine
+from diloco_fleet.chaos.docker.injector import DockerInjector, connect
 from diloco_fleet.chaos.host import Host
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.naming import with_names
@@ -254,8 +256,8 @@ def test_an_engine_that_cannot_be_asked_is_named(said: str, words: str) -> None:
     def fail() -> Any:
         raise DockerException(said)
 
-    with pytest.raises(UsageError, match=words) as caught:
-        open_engine(fail)
+    with pytest.raises(UsageError, match=words) as caught, mock.patch("docker.from_env", fail):
+        connect(PROJECT, PLAINTEXT)
     assert caught.value.reason is Reason.ENGINE_UNAVAILABLE
     assert caught.value.exit_code == EXIT_USAGE
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Sequence
 from contextlib import suppress
@@ -144,7 +145,7 @@ def test_every_packet_goes_once_in_order_and_never_early(
         else:
             assert chance < share
         look()
-    last = line.release()
+    last = line.due(math.inf)
     assert last == next((x for x in reversed(arrivals) if x not in went), None)
     assert went == sorted(went)
     assert line.wait_s(now_s) is None

@@ -145,8 +145,8 @@ def test_bytes_arrive_whole_and_in_order_both_ways_at_once(pair: Pair, delay_s: 
         thread.join(PATIENCE_S)
     assert hashlib.sha256(got[far]).digest() == hashlib.sha256(content[near]).digest()
     assert got[near] == content[far]
-    wait_for(lambda: link.state().num_connections == 0, "the connection to be over")
-    assert (link.state().bytes_up, link.state().bytes_down) == (3_000_000, 70_001)
+    wait_for(lambda: len(link.connections) == 0, "the connection to be over")
+    assert (link.ways[Way.UP].num_bytes, link.ways[Way.DOWN].num_bytes) == (3_000_000, 70_001)
 
 
 def test_the_end_of_one_direction_leaves_the_other_open(pair: Pair) -> None:
@@ -296,7 +296,6 @@ def test_invalid_link_settings_are_refused(proxies: Proxies, server: Server) -> 
         lambda: link.limit(0.0),
         lambda: link.cut(CutKind.RESET, Way.UP),
         lambda: proxies.link("test", "nowhere"),
-        lambda: proxies.link("test", server.address, port=int(link.address.rpartition(":")[2])),
     ):
         with pytest.raises(UsageError):
             wrong()
