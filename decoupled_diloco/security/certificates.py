@@ -6,7 +6,7 @@ import datetime
 import ipaddress
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -17,6 +17,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role, spiffe_id
+
+_Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
 _BACKDATED: Final = datetime.timedelta(minutes=5)
 """Allowance for clock skew between machines."""
@@ -51,7 +53,6 @@ class Certificate:
         not_after: valid until, UTC.
         uris: URIs among its alternative names.
         hosts: DNS names and addresses among them.
-        issuer: the issuer's name, in RFC 4514 form.
         for_clients: whether a client may use it.
         for_servers: whether a server may.
         parsed: the certificate itself.
@@ -61,7 +62,6 @@ class Certificate:
     not_after: datetime.datetime
     uris: tuple[str, ...]
     hosts: tuple[str, ...]
-    issuer: str
     for_clients: bool
     for_servers: bool
     parsed: x509.Certificate
@@ -89,7 +89,7 @@ def new_authority(name: str, *, now: datetime.datetime, days: float) -> KeyPair:
         .add_extension(x509.KeyUsage(**usage), critical=True)
         .sign(key, hashes.SHA256())
     )
-    return KeyPair(_pem(certificate), _key_pem(key))
+    return _pair(certificate, key)
 
 
 def issue(
@@ -120,7 +120,16 @@ def issue(
     """
     uri = spiffe_id(role, name)
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if _check_hosts(role, hosts):
+    if hosts and not role.is_server:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT, f"role {role} is client-only: omit its hosts ({hosts[0]})"
+        )
+    if role.is_server:
+        if not hosts:
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"a {role}'s certificate needs a DNS name or address; give each with --host",
+            )
         usages.insert(0, ExtendedKeyUsageOID.SERVER_AUTH)
     names = [x509.UniformResourceIdentifier(uri), *map(_general_name, hosts)]
     return _issue(authority, f"{role}/{name}", names, usages, now=now, days=days)
@@ -181,23 +190,7 @@ def _issue(
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .sign(signing_key, hashes.SHA256())
     )
-    return KeyPair(_pem(certificate), _key_pem(key))
-
-
-def _check_hosts(role: Role, hosts: Sequence[str]) -> bool:
-    """Returns whether the role is a server. A server requires hosts; a client must have none."""
-    is_server = role.is_server
-    if hosts and not is_server:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"role {role} is client-only: omit its hosts ({hosts[0]})",
-        )
-    if is_server and not hosts:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"a {role}'s certificate needs a DNS name or address; give each with --host",
-        )
-    return is_server
+    return _pair(certificate, key)
 
 
 def load_certificate(pem: bytes, what: str) -> Certificate:
@@ -212,8 +205,8 @@ def load_certificate(pem: bytes, what: str) -> Certificate:
     """
     try:
         parsed = x509.load_pem_x509_certificate(pem)
-        names = _names_of(parsed)
-        usages = _usages_of(parsed)
+        names = list(_extension(parsed, x509.SubjectAlternativeName) or ())
+        usages = _extension(parsed, x509.ExtendedKeyUsage)
     except _UNREADABLE as error:
         raise UsageError(
             Reason.CONFIG_INVALID, f"{what} holds no certificate in PEM format: {error}"
@@ -226,7 +219,6 @@ def load_certificate(pem: bytes, what: str) -> Certificate:
             *(x.value for x in names if isinstance(x, x509.DNSName)),
             *(str(x.value) for x in names if isinstance(x, x509.IPAddress)),
         ),
-        issuer=parsed.issuer.rfc4514_string(),
         for_clients=usages is None or ExtendedKeyUsageOID.CLIENT_AUTH in usages,
         for_servers=usages is None or ExtendedKeyUsageOID.SERVER_AUTH in usages,
         parsed=parsed,
@@ -273,7 +265,8 @@ def why_refused(pem: bytes, authorities: bytes, *, now: datetime.datetime) -> st
     signers = [*load_certificates(authorities, "tls_ca"), *load_certificates(pem, "tls_cert")[1:]]
     if any(_is_signed_by(certificate.parsed, signer) for signer in signers):
         return None
-    return f"its issuer ({certificate.issuer}) is not an authority in tls_ca"
+    issuer = certificate.parsed.issuer.rfc4514_string()
+    return f"its issuer ({issuer}) is not an authority in tls_ca"
 
 
 def load_certificates(pem: bytes, what: str) -> list[x509.Certificate]:
@@ -298,16 +291,9 @@ def _is_signed_by(certificate: x509.Certificate, signer: x509.Certificate) -> bo
     return True
 
 
-def _names_of(parsed: x509.Certificate) -> list[x509.GeneralName]:
+def _extension(parsed: x509.Certificate, kind: type[_Extension]) -> _Extension | None:
     try:
-        return list(parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
-    except x509.ExtensionNotFound:
-        return []
-
-
-def _usages_of(parsed: x509.Certificate) -> x509.ExtendedKeyUsage | None:
-    try:
-        return parsed.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+        return parsed.extensions.get_extension_for_class(kind).value
     except x509.ExtensionNotFound:
         return None
 
@@ -357,13 +343,9 @@ def _load_key(pem: bytes, what: str) -> PrivateKeyTypes:
         ) from error
 
 
-def _pem(certificate: x509.Certificate) -> bytes:
-    return certificate.public_bytes(serialization.Encoding.PEM)
-
-
-def _key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
-    return key.private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.PKCS8,
-        serialization.NoEncryption(),
+def _pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> KeyPair:
+    pem = serialization.Encoding.PEM
+    key_pem = key.private_bytes(
+        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
+    return KeyPair(certificate.public_bytes(pem), key_pem)

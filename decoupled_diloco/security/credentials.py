@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -84,13 +84,33 @@ class Security:
         self._files: WatchedFiles[Material] | None = None
         if cert is not None or ca is not None:
             paths = [path for path in (cert, key, ca) if path is not None]
-            self._files = WatchedFiles(paths, _reader(cert, key, ca))
+            self._files = WatchedFiles(paths, self._parse)
         self._token: WatchedFiles[str] | None = None
         if token_file is not None:
             self._token = WatchedFiles([token_file], lambda read: read_token(read[0], token_file))
         self._made_of: Material | None = None
         self._made: grpc.ChannelCredentials | None = None
         self._expiry = ExpiryWatch()
+
+    def _parse(self, contents: Sequence[bytes]) -> Material:
+        """Takes the contents of those of certificate, key and authorities that are given."""
+        left = list(contents)
+        pair = None
+        certificate = None
+        validities: dict[Subject, Validity] = {}
+        if self.cert is not None:
+            pair = KeyPair(left.pop(0), left.pop(0))
+            certificate = check_pair(pair, f"tls_cert {self.cert}", f"tls_key {self.key}")
+            until = f"{certificate.not_after:%Y-%m-%d %H:%M}"
+            logger.info("certificate of %s, valid until %s UTC", certificate.owner, until)
+            validities[Subject.OWN] = Validity.of(certificate.parsed)
+        authorities = left.pop(0) if self._ca is not None else None
+        if authorities is not None:
+            trusted = map(Validity.of, load_certificates(authorities, f"tls_ca {self._ca}"))
+            validities[Subject.AUTHORITY] = min(trusted, key=lambda found: found.not_after)
+        return Material(
+            pair=pair, authorities=authorities, certificate=certificate, validities=validities
+        )
 
     @property
     def is_tls(self) -> bool:
@@ -229,33 +249,6 @@ def _configuration(material: Material, *, by_token: bool) -> grpc.ServerCertific
     return grpc.ssl_server_certificate_configuration(
         [(pair.key, pair.cert)], root_certificates=None if by_token else material.authorities
     )
-
-
-def _reader(
-    cert: Path | None, key: Path | None, ca: Path | None
-) -> Callable[[Sequence[bytes]], Material]:
-    """Returns a function that builds `Material` from the given files' contents, in order."""
-
-    def make(contents: Sequence[bytes]) -> Material:
-        left = list(contents)
-        pair = None
-        certificate = None
-        validities: dict[Subject, Validity] = {}
-        if cert is not None:
-            pair = KeyPair(left.pop(0), left.pop(0))
-            certificate = check_pair(pair, f"tls_cert {cert}", f"tls_key {key}")
-            until = f"{certificate.not_after:%Y-%m-%d %H:%M}"
-            logger.info("certificate of %s, valid until %s UTC", certificate.owner, until)
-            validities[Subject.OWN] = Validity.of(certificate.parsed)
-        authorities = left.pop(0) if ca is not None else None
-        if authorities is not None:
-            trusted = map(Validity.of, load_certificates(authorities, f"tls_ca {ca}"))
-            validities[Subject.AUTHORITY] = min(trusted, key=lambda found: found.not_after)
-        return Material(
-            pair=pair, authorities=authorities, certificate=certificate, validities=validities
-        )
-
-    return make
 
 
 def _check(

@@ -40,10 +40,11 @@ class Examiner:
 
     def __init__(self, address: tuple[str, int], security: Security) -> None:
         self._host, self._port = address
+        self._where = f"{self._host}:{self._port}"
         self._security = security
         self._lock = asyncio.Lock()
         self._examined_at = -_FRESH_S
-        self._found: DilocoError | None = None
+        self._found: str | None = None
 
     async def explain(self, error: DilocoError) -> DilocoError:
         """Returns a TLS diagnosis if there is one, else the original error.
@@ -56,46 +57,37 @@ class Examiner:
             if time.monotonic() - self._examined_at >= _FRESH_S:
                 self._found = await asyncio.to_thread(self._examine)
                 self._examined_at = time.monotonic()
-            return self._cached_diagnosis() or self._from_grpc_message(error)
+            return self._diagnosed(error, self._found)
 
     def explain_now(self, error: DilocoError) -> DilocoError:
         """Like ``explain``, for callers without an event loop."""
-        return (self._examine() or self._from_grpc_message(error)) if _is_suspect(error) else error
+        return self._diagnosed(error, self._examine()) if _is_suspect(error) else error
 
-    def _cached_diagnosis(self) -> DilocoError | None:
-        """Copies the cached error: raising the cached one would keep its stack frames alive."""
-        found = self._found
-        return None if found is None else _failed(found.message, found.details["address"])
+    def _diagnosed(self, error: DilocoError, found: str | None) -> DilocoError:
+        """Falls back on gRPC's own handshake error when the repeated handshake found nothing."""
+        if found is None:
+            if not any(sign in error.message for sign in _BROKEN):
+                return error
+            if any(sign in error.message for sign in _CLOSED):
+                message = (
+                    f"{self._where} closed the connection without an answer, as a proxy does while "
+                    "the server behind it is starting or down"
+                )
+                return DilocoError(Reason.UNAVAILABLE, message, **error.details)
+            found = f"no TLS with the synchronizer at {self._where}: {error.message}"
+        # Each caller gets a new error, because a cached one would keep its stack frames alive.
+        return DilocoError(Reason.TLS_FAILED, found, address=self._where)
 
-    def _from_grpc_message(self, error: DilocoError) -> DilocoError:
-        """Falls back on gRPC's own handshake error when the repeated handshake finds nothing."""
-        if not any(sign in error.message for sign in _BROKEN):
-            return error
-        where = f"{self._host}:{self._port}"
-        if any(sign in error.message for sign in _CLOSED):
-            message = (
-                f"{where} closed the connection without an answer, as a proxy does while the "
-                "server behind it is starting or down"
-            )
-            return DilocoError(Reason.UNAVAILABLE, message, **error.details)
-        return _failed(f"no TLS with the synchronizer at {where}: {error.message}", where)
-
-    def _examine(self) -> DilocoError | None:
+    def _examine(self) -> str | None:
         """Tries a handshake, at most for twice ``TIMEOUT_S``; None where it shows no fault."""
-        where = f"{self._host}:{self._port}"
-        if not self._security.is_tls:
-            if not _speaks_tls(self._host, self._port):
-                return None
-            return _failed(
-                f"the synchronizer at {where} uses TLS, but this process uses plaintext; give "
-                "--tls-ca with --tls-cert and --tls-key, or with --token-file",
-                where,
-            )
-        why = _why_not(self._host, self._port, self._security)
+        if self._security.is_tls:
+            why = _why_not(self._host, self._port, self._security)
+            return why and f"no TLS with the synchronizer at {self._where}: {why}"
+        if not _speaks_tls(self._host, self._port):
+            return None
         return (
-            None
-            if why is None
-            else _failed(f"no TLS with the synchronizer at {where}: {why}", where)
+            f"the synchronizer at {self._where} uses TLS, but this process uses plaintext; give "
+            "--tls-ca with --tls-cert and --tls-key, or with --token-file"
         )
 
 
@@ -109,10 +101,6 @@ def _is_suspect(error: DilocoError) -> bool:
         and _NO_TCP not in text
         and any(sign in text for sign in _SIGNS)
     )
-
-
-def _failed(message: str, where: str) -> DilocoError:
-    return DilocoError(Reason.TLS_FAILED, message, address=where)
 
 
 class _TlsSession:

@@ -163,19 +163,10 @@ def parse_typed_principal(text: str) -> tuple[Role, str] | None:
     return parse_principal(word.strip().lower() + slash + name.strip())
 
 
-def parse_spiffe_id(uri: str) -> tuple[Role, str] | None:
-    """Reads role and name from a URI of ours; None for any other."""
-    return parse_principal(uri.removeprefix(_PREFIX)) if uri.startswith(_PREFIX) else None
-
-
 def named_by(uris: Sequence[str]) -> tuple[Role, str] | None:
     """Role and name of a certificate, by its URIs; None where they are not exactly one of ours."""
-    return parse_spiffe_id(uris[0]) if len(uris) == 1 else None
-
-
-def is_encrypted(auth_context: Mapping[str, Iterable[bytes]]) -> bool:
-    """Whether gRPC reports that the call arrived over TLS."""
-    return any(kind == b"ssl" for kind in auth_context.get("transport_security_type", ()))
+    is_ours = len(uris) == 1 and uris[0].startswith(_PREFIX)
+    return parse_principal(uris[0].removeprefix(_PREFIX)) if is_ours else None
 
 
 def bearer_token(metadata: Iterable[tuple[str, str | bytes]]) -> str | None:
@@ -217,7 +208,7 @@ def identify(
     Raises:
         DilocoError: UNAUTHENTICATED if a call over TLS has no valid identity.
     """
-    if not is_encrypted(auth_context):
+    if b"ssl" not in auth_context.get("transport_security_type", ()):
         return None
     named = _of_certificate(auth_context)
     if tokens is not None:

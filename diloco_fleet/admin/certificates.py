@@ -21,6 +21,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -147,12 +148,7 @@ class CertificateFolder:
         """
         if principal.role.is_server:
             hosts = self._all_hosts(str(principal), (principal.name, *hosts))
-
-        def new(authority: KeyPair) -> KeyPair:
-            return issue(
-                authority, principal.role, principal.name, hosts=hosts, now=self._now, days=days
-            )
-
+        new = partial(issue, role=principal.role, name=principal.name, days=days)
         self._authority()  # raises before any file is created
         with self._locked():
             return self._issue(self._root / principal.role / principal.name, hosts, new)
@@ -167,10 +163,7 @@ class CertificateFolder:
             DilocoError: DISK_FULL or STORAGE_FAILED.
         """
         hosts = self._all_hosts("redis", ("redis", *extra_hosts))
-
-        def new(authority: KeyPair) -> KeyPair:
-            return issue_server(authority, "redis", hosts=hosts, now=self._now, days=days)
-
+        new = partial(issue_server, name="redis", days=days)
         folder = self._root / "redis"
         password = self._root / "synchronizer" / "redis-password"
         digest = folder / _DIGEST
@@ -211,7 +204,7 @@ class CertificateFolder:
         self,
         folder: Path,
         hosts: tuple[str, ...],
-        new: Callable[[KeyPair], KeyPair],
+        new: Callable[..., KeyPair],
         *,
         mode: int = _OWNER,
     ) -> bool:
@@ -221,7 +214,7 @@ class CertificateFolder:
         ca = folder / "ca.crt"
         if self._is_kept(cert, key) and self._is_good(cert, key, ca, authority, hosts):
             return False
-        pair = new(authority)
+        pair = new(authority, hosts=hosts, now=self._now)
         # A reader between these writes sees a mismatched pair and retries.
         self._write(key, pair.key, mode=mode)
         self._write(cert, pair.cert)

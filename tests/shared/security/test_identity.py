@@ -16,8 +16,8 @@ from decoupled_diloco.security.identity import (
     bearer,
     bearer_token,
     identify,
+    named_by,
     parse_principal,
-    parse_spiffe_id,
     require_learner,
     spiffe_id,
 )
@@ -87,7 +87,7 @@ def refused(auth_context, metadata=(), tokens=None):
 def test_a_certificate_names_role_and_name(role, name):
     uri = spiffe_id(role, name)
     assert uri == f"spiffe://diloco/{role.value}/{name}"
-    assert parse_spiffe_id(uri) == (role, name)
+    assert named_by([uri]) == (role, name)
     assert identify(certificate(uri), ()) == Identity(role, name, Proof.CERTIFICATE)
 
 
@@ -98,7 +98,7 @@ def test_a_name_that_no_certificate_can_hold_is_refused_and_never_read(name):
     with pytest.raises(UsageError) as caught:
         spiffe_id(Role.LEARNER, name)
     assert caught.value.reason is Reason.CONFIG_INVALID
-    assert parse_spiffe_id(f"spiffe://diloco/learner/{name}") is None
+    assert named_by([f"spiffe://diloco/learner/{name}"]) is None
     assert parse_principal(f"learner/{name}") is None
 
 
@@ -119,7 +119,7 @@ def test_a_name_that_no_certificate_can_hold_is_refused_and_never_read(name):
     ],
 )
 def test_foreign_uri_is_not_an_identity(uri):
-    assert parse_spiffe_id(uri) is None
+    assert named_by([uri]) is None
     assert "diloco certs issue" in refused(certificate(uri))
 
 
