@@ -273,35 +273,20 @@ def _connections(plan: _Plan) -> int:
     return hub_connections(plan.sized.num_learners, num_ranks)
 
 
-def _elastic_texts(plan: _Plan) -> Iterator[str]:
-    """Yields a paragraph if the goodput depends on islands that shrink."""
+def _unused_chips(plan: _Plan) -> int:
+    return int(plan.model.chips) - plan.sized.num_learners * plan.sized.rank.num_ranks
+
+
+def _caveats(plan: _Plan) -> Iterator[str]:
+    """Yields a paragraph each on islands that shrink, idle chips or links, and open files."""
     model = plan.model
+    sized = plan.sized
     if model.elastic and model.num_slices(model.chips / plan.sized.num_learners) > 1:
         yield (
             "The goodput assumes that a learner trains on without a failed slice, after "
             f"--downscale {model.downscale:g} s. That needs data leases, and min_nodes or the "
             "chart's learner.minPods. Otherwise pass --no-elastic."
         )
-
-
-def _open_files_texts(plan: _Plan) -> Iterator[str]:
-    """Yields a paragraph if the hub needs more open files than the usual limit allows."""
-    count = _connections(plan)
-    if (limit := open_files.limit_for(count)) > open_files.USUAL_LIMIT:
-        yield (
-            f"Each process of the hub takes about {count:,} connections, so it needs a hard limit "
-            f"of {limit:,} open files. `diloco doctor` shows the limit of a machine."
-        )
-
-
-def _unused_chips(plan: _Plan) -> int:
-    return int(plan.model.chips) - plan.sized.num_learners * plan.sized.rank.num_ranks
-
-
-def _unused_texts(plan: _Plan) -> Iterator[str]:
-    """Yields a paragraph each for the chips and the bandwidth that the sized option leaves idle."""
-    model = plan.model
-    sized = plan.sized
     if unused := _unused_chips(plan):
         yield (
             f"With one chip per rank, M = {sized.num_learners} learners of "
@@ -311,8 +296,14 @@ def _unused_texts(plan: _Plan) -> Iterator[str]:
     if sized.usable_bits_per_s < model.link:
         yield (
             f"At a round trip of {with_unit(2 * model.latency, TIME)}, a learner's connections "
-            f"fill only {with_unit(sized.usable_bits_per_s, RATE)}/s of its link, which the table "
+            f"fill only {_per_s(sized.usable_bits_per_s)} of its link, which the table "
             "takes into account. More --shards add connections."
+        )
+    count = _connections(plan)
+    if (limit := open_files.limit_for(count)) > open_files.USUAL_LIMIT:
+        yield (
+            f"Each process of the hub takes about {count:,} connections, so it needs a hard limit "
+            f"of {limit:,} open files. `diloco doctor` shows the limit of a machine."
         )
 
 
@@ -349,7 +340,7 @@ def _print(plan: _Plan, recipe: str, *, show_all: bool) -> None:
     click.echo(f"\n{_shards_text(sizing, run)}\n")
     Console(width=160).print(_sizing_table(sizing))
     click.echo(f"\n{_rank_text(sized.rank, hosts)}\n")
-    for text in (*_elastic_texts(plan), *_unused_texts(plan), *_open_files_texts(plan)):
+    for text in _caveats(plan):
         click.echo(f"{textwrap.fill(text, 100, break_on_hyphens=False)}\n")
     if site is not None:
         click.echo(f"{_site_text(site)}\n")
@@ -531,8 +522,8 @@ def _matrices_text(load: MatrixLoad, run: RunSettings) -> str:
         "a processor without it or AVX2 takes up to six times as long."
     )
     if load.bits_per_s:
-        rate = with_unit(load.bits_per_s, RATE)
-        text += f" Beside the table's traffic, a shard exchanges {rate}/s with the others."
+        rate = _per_s(load.bits_per_s)
+        text += f" Beside the table's traffic, a shard exchanges {rate} with the others."
     if run.recipe != CLASSIC:
         text += (
             " With fewer cores or slower links, the leader may warn and step as Nesterov does, so "
@@ -566,14 +557,14 @@ def _rank_text(rank: RankLoad, hosts: Hosts) -> str:
         who = f"The busiest of a learner's {rank.num_ranks:,} ranks"
     text = (
         f"{who} needs {size(round(rank.memory_bytes))} of host memory and {rank.busy_cores:.2g} "
-        f"busy cores beside training, and {with_unit(rank.hub_bits_per_s, RATE)}/s to the "
+        f"busy cores beside training, and {_per_s(rank.hub_bits_per_s)} to the "
         "synchronizer"
     )
     if rank.island_bits_per_s:
-        text += f" and {with_unit(rank.island_bits_per_s, RATE)}/s to the other ranks"
+        text += f" and {_per_s(rank.island_bits_per_s)} to the other ranks"
     if rank.machine_bits_per_s:
-        rate = with_unit(rank.machine_bits_per_s, RATE)
-        text += f". Its machine receives {rate}/s from the learner's other machines"
+        rate = _per_s(rank.machine_bits_per_s)
+        text += f". Its machine receives {rate} from the learner's other machines"
     text += (
         f". Its fragments in flight take at most {size(round(rank.device_bytes))} on its GPU, and "
         f"pin at most {size(round(rank.pinned_bytes))} more on the host"
@@ -588,21 +579,19 @@ def _rank_text(rank: RankLoad, hosts: Hosts) -> str:
     return f"{text}\nThe ranks cannot sustain that. Give {', or '.join(remedies)}."
 
 
+def _per_s(bits_per_s: float) -> str:
+    return f"{with_unit(bits_per_s, RATE)}/s"
+
+
 def _site_text(site: SiteSizing) -> str:
+    direct = _per_s(site.direct_bits_per_s)
     if site.num_learners == 1:
-        direct = with_unit(site.direct_bits_per_s, RATE)
-        return f"A site with one learner needs no relay. Its link carries {direct}/s each way."
+        return f"A site with one learner needs no relay. Its link carries {direct} each way."
     relay = site.relay
     count = site.num_relays
-    up, down, direct, local = (
-        f"{with_unit(x, RATE)}/s"
-        for x in (
-            site.up_bits_per_s,
-            site.down_bits_per_s,
-            site.direct_bits_per_s,
-            max(relay.in_bits_per_s, relay.out_bits_per_s),
-        )
-    )
+    up = _per_s(site.up_bits_per_s)
+    down = _per_s(site.down_bits_per_s)
+    local = _per_s(max(relay.in_bits_per_s, relay.out_bits_per_s))
     text = (
         f"A site with {site.num_learners} of the learners needs "
         f"{f'{count} relays, each' if count > 1 else 'one relay'} with "
@@ -615,19 +604,16 @@ def _site_text(site: SiteSizing) -> str:
 
 
 def _site_shards_text(layout: SiteShards) -> str:
-    def rate(bits_per_s: float) -> str:
-        return f"{with_unit(bits_per_s, RATE)}/s"
-
     run = layout.run
     count = layout.shards_per_site
     text = (
         f"The hub's link is its limit: H = {run.sync_interval} in {run.codec_up} needs "
-        f"{rate(layout.hub_bits_per_s)}. With {f'{count} shards' if count > 1 else 'a shard'} at "
+        f"{_per_s(layout.hub_bits_per_s)}. With {f'{count} shards' if count > 1 else 'a shard'} at "
         f"each of the {layout.num_sites} sites instead, a site's link carries "
-        f"{rate(layout.site_bits_per_s)} each way."
+        f"{_per_s(layout.site_bits_per_s)} each way."
     )
     if layout.flattening_bits_per_s:
-        text += f" Flattening adds {rate(layout.flattening_bits_per_s)} between the shards."
+        text += f" Flattening adds {_per_s(layout.flattening_bits_per_s)} between the shards."
     if not layout.can_flatten:
         text += (
             " That comes in bursts which --link cannot carry in time, so this layout needs "
@@ -635,7 +621,7 @@ def _site_shards_text(layout: SiteShards) -> str:
         )
     text += (
         " The loss of any site then stops merging, unless a standby runs elsewhere and receives "
-        f"{rate(layout.standby_bits_per_s)}. See docs/scale-out.md#a-shard-at-each-site."
+        f"{_per_s(layout.standby_bits_per_s)}. See docs/scale-out.md#a-shard-at-each-site."
     )
     return textwrap.fill(text, 100, break_on_hyphens=False)
 

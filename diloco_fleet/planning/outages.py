@@ -69,9 +69,6 @@ def stretches(
     """
     learner = _Learner(model, chips, rng)
     while learner.now < until_s:
-        if not learner.can_step:
-            learner.wait()
-            continue
         stretch = learner.step_on(until_s)
         if stretch.end_s > stretch.begin_s:
             yield stretch
@@ -90,18 +87,12 @@ class _Learner:
         self._fails_at = math.inf
         self._draw()
 
-    @property
-    def can_step(self) -> bool:
-        """Whether at least one slice is up."""
-        return self._num_up > 0
-
-    def wait(self) -> None:
-        """Waits until the first slice is repaired and added."""
-        self._stop(max(self._returns[0] - self.now, 0.0) + self._model.upscale)
-
     def step_on(self, until_s: float) -> Stretch:
         """Steps until a slice fails or returns, then pauses to reconfigure."""
         begin = self.now
+        if not self._num_up:  # It waits until the first slice is repaired and added.
+            self._stop(max(self._returns[0] - begin, 0.0) + self._model.upscale)
+            return Stretch(begin, begin, share=0.0, is_cut=False)
         num_up = self._num_up
         end = min(self._fails_at, until_s)
         if self._returns:

@@ -12,7 +12,7 @@ from decoupled_diloco.recipes import CLASSIC, FAST, RECIPES
 from decoupled_diloco.rpc.extra_connections import connections_for
 from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS, MIN_STRIPED_BYTES, SEND_BUFFER_BYTES
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.planning.availability import Availability, measure_availability
+from diloco_fleet.planning.availability import measure_availability
 from diloco_fleet.planning.exact import usual_recovery_s
 from diloco_fleet.planning.model import CODEC_BITS, MOST_OF_LINK, FleetModel
 from diloco_fleet.planning.ranks import Hosts, RankLoad, size_rank
@@ -107,15 +107,23 @@ class _Limits:
     num_sites: int | None
 
     def model_for(self, run: RunSettings) -> FleetModel:
-        """Returns the model in which the rounds of these settings run; see `at_distance`."""
-        rank = size_rank(self.model, run, self.hosts)
-        hub = size_hub(self.model, run, self.hub)
-        return at_distance(
-            replace(self.model, commit=self.model.commit + hub.matrices.round_s),
-            run,
-            num_senders=rank.num_holders if self.hosts.rank_routes else 1,
-            num_shards=hub.num_shards,
-            is_relayed=self.num_sites is not None and run.num_learners > self.num_sites,
+        """Returns the model with the link that a learner can fill, and a commit's whole time."""
+        model = self.model
+        hub = size_hub(model, run, self.hub)
+        num_senders = size_rank(model, run, self.hosts).num_holders if self.hosts.rank_routes else 1
+        is_relayed = self.num_sites is not None and run.num_learners > self.num_sites
+        # Relays send in place of a learner's ranks, one range for each shard.
+        num_parts = hub.num_shards if is_relayed else max(num_senders, hub.num_shards)
+        part_bytes = model.fragment_bits(run.codec_up, run.num_fragments) / 8 / num_parts
+        round_trip_s = 2 * model.latency
+        num_connections = num_parts
+        if num_parts <= MAX_STRIPED_SIBLINGS * hub.num_shards and part_bytes >= MIN_STRIPED_BYTES:
+            num_connections *= connections_for(round_trip_s)
+        relaying_s = is_relayed * _RELAY_ROUND_TRIPS * round_trip_s
+        return replace(
+            model,
+            link=min(model.link, num_connections * 8 * SEND_BUFFER_BYTES / round_trip_s),
+            commit=model.commit + hub.matrices.round_s + relaying_s,
         )
 
     def objection(self, run: RunSettings, *, ignoring: str = "") -> str:
@@ -210,7 +218,7 @@ def survey(
         candidates.sort(key=lambda x: (x.sync_interval, x.quorum, -CODEC_BITS[x.codec_up]))
         found = -1.0  # the best goodput of a sound option so far
         for candidate in candidates:
-            option = _size(limits, candidate, _availability(model, candidate, timelines))
+            option = _size(limits, candidate, timelines)
             if option.objection:
                 yield option
             elif not exhaustive and option.goodput <= found:
@@ -361,13 +369,6 @@ def _intervals(limits: _Limits, run: RunSettings) -> list[int]:
     return sorted({run.sync_interval, fitting, 2 * fitting})
 
 
-def _availability(
-    model: FleetModel, run: RunSettings, timelines: Sequence[Timeline]
-) -> Availability:
-    training = [_training_intervals(model, run, x) for x in timelines]
-    return measure_availability(timelines, training, model.duration)
-
-
 def _training_intervals(model: FleetModel, run: RunSettings, timeline: Timeline) -> list[Interval]:
     """Returns the intervals in which a learner's process runs and has recovered."""
     late_s = usual_recovery_s(model, run)
@@ -384,8 +385,10 @@ def tokens_per_second(model: FleetModel, run: RunSettings) -> float:
     return num_samples * model.sequence_length / model.duration
 
 
-def _size(limits: _Limits, run: RunSettings, available: Availability) -> Option:
+def _size(limits: _Limits, run: RunSettings, timelines: Sequence[Timeline]) -> Option:
     model = limits.model
+    training = [_training_intervals(model, run, timeline) for timeline in timelines]
+    available = measure_availability(timelines, training, model.duration)
     codec = run.codec_up
     interval = run.sync_interval
     memory = costs.memory_bytes(with_scavenged(model, run))
@@ -422,31 +425,6 @@ def _play(model: FleetModel, run: RunSettings, option: Option) -> Option:
         participation=merging.participation,
         measured_h=merging.measured_h,
         objection=next((text for text, holds in objections.items() if holds), ""),
-    )
-
-
-def at_distance(
-    model: FleetModel, run: RunSettings, *, num_senders: int, num_shards: int, is_relayed: bool
-) -> FleetModel:
-    """Returns the model with the link that a learner can fill, and the whole time of a commit.
-
-    Args:
-        model: has the link and its latency.
-        run: determines the size of a push.
-        num_senders: the ranks of a learner that connect to the hub.
-        num_shards: the processes that they send to.
-        is_relayed: whether relays send in their place, one range for each shard.
-    """
-    round_trip_s = 2 * model.latency
-    num_parts = num_shards if is_relayed else max(num_senders, num_shards)
-    part_bytes = model.fragment_bits(run.codec_up, run.num_fragments) / 8 / num_parts
-    num_connections = num_parts
-    if num_parts <= MAX_STRIPED_SIBLINGS * num_shards and part_bytes >= MIN_STRIPED_BYTES:
-        num_connections *= connections_for(round_trip_s)
-    return replace(
-        model,
-        link=min(model.link, num_connections * 8 * SEND_BUFFER_BYTES / round_trip_s),
-        commit=model.commit + is_relayed * _RELAY_ROUND_TRIPS * round_trip_s,
     )
 
 

@@ -65,13 +65,9 @@ def usual_width(params: float) -> int:
     return math.ceil(2048 * math.cbrt(params / 1e9))
 
 
-def size_matrices(
-    model: FleetModel, run: RunSettings, width: int, link: float, num_shards: int
-) -> MatrixLoad:
-    """Provides threads for twice the average load, and for the busiest shard to keep up.
-
-    ``link`` is a shard's bandwidth to the others, bit/s.
-    """
+def size_matrices(model: FleetModel, run: RunSettings, hub: Hub, num_shards: int) -> MatrixLoad:
+    """Provides threads for twice the average load, and for the busiest shard to keep up."""
+    width = hub.width or usual_width(model.params)
     optimizer = OuterOptimizer.named(run.outer_optimizer)
     if not (element_s := 1e-9 * optimizer.matrix_ns(width)):
         return MatrixLoad()
@@ -87,7 +83,7 @@ def size_matrices(
         busiest = max(own + _EXCESS_BANDS * band * cuts_per_shard, band)
     moved = min(_MOVED_SHARE * largest, own / 2) * cuts_per_shard
     element_bits = 2 * 8 * costs.FP32_BYTES
-    travel_s = element_bits / (MOST_OF_LINK * link)
+    travel_s = element_bits / (MOST_OF_LINK * hub.shard_link)
     # The busiest shard moves twice the average, but waits only for its first and its last band.
     most_moved = 2 * moved
     waiting_s = min(most_moved, _REMOTE_SHARE * band) * travel_s
@@ -309,8 +305,7 @@ def _added_work(
     model: FleetModel, run: RunSettings, hub: Hub, num_shards: int
 ) -> tuple[MatrixLoad, float]:
     """Returns ``matrices`` and ``sharding_cores`` of a `Sizing`, which depend on the shards."""
-    width = hub.width or usual_width(model.params)
-    matrices = size_matrices(model, run, width, hub.shard_link, num_shards)
+    matrices = size_matrices(model, run, hub, num_shards)
     if num_shards == 1:
         return matrices, 0.0
     period_s = run.sync_interval * model.step / run.num_fragments

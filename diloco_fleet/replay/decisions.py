@@ -45,16 +45,6 @@ def replay_decisions(tape: Iterable[TapeRecord]) -> Decided:
             not of level full, has a gap or is from another release; any error from reading it.
     """
     decided = Decided()
-    _feed(tape, decided)
-    if not decided.num_events:
-        raise DilocoError(
-            Reason.NOT_REPLAYABLE,
-            "the tape holds no inputs of the core; record a real fleet with --tape full",
-        )
-    return decided
-
-
-def _feed(tape: Iterable[TapeRecord], decided: Decided) -> None:
     term = TapeTerm()
     core = None
     number = 0
@@ -85,6 +75,12 @@ def _feed(tape: Iterable[TapeRecord], decided: Decided) -> None:
         decided.num_events += 1
         decided.num_effects += len(effects)
         decided.num_rounds += sum(isinstance(x, PublishRound) for x in effects)
+    if not decided.num_events:
+        raise DilocoError(
+            Reason.NOT_REPLAYABLE,
+            "the tape holds no inputs of the core; record a real fleet with --tape full",
+        )
+    return decided
 
 
 def _given(record: TapeRecord, term: TapeTerm, number: int) -> Event | Start:
