@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 
 from decoupled_diloco.v1 import types_pb2
 
@@ -77,12 +77,7 @@ class Claim:
 
     def to_proto(self) -> types_pb2.LeadershipClaim:
         """The claim as a message."""
-        return types_pb2.LeadershipClaim(
-            run_id=self.run_id,
-            term=self.term,
-            leader_id=self.leader_id,
-            signature=self.signature,
-        )
+        return types_pb2.LeadershipClaim(**asdict(self))
 
 
 def claim_from(message: types_pb2.LeadershipClaim) -> Claim:

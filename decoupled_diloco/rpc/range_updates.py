@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
-from decoupled_diloco.codecs import Codec, Stager, get_codec
+from decoupled_diloco.codecs import Stager, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Coded
 from decoupled_diloco.layout import Range
@@ -28,12 +28,6 @@ def range_request(
     return pb.FetchRangeRequest(watcher_id=watcher_id, range=wanted)
 
 
-class _Payload(NamedTuple):
-    header: pb.UpdateHeader
-    codec: Codec
-    stager: Stager
-
-
 class RangeUpdate:
     """Collects one or more deltas of a range, or its whole published copy.
 
@@ -47,7 +41,7 @@ class RangeUpdate:
         self.part = part
         self.is_full = False
         self.num_bytes = 0
-        self._payloads: list[_Payload] = []
+        self._payloads: list[tuple[pb.UpdateHeader, Stager]] = []
 
     def take(self, response: pb.WatchResponse) -> None:
         """Adds the next message. Raises DilocoError if it is invalid."""
@@ -58,7 +52,8 @@ class RangeUpdate:
             if not self._payloads:
                 raise malformed("a chunk came before the header of its range")
             data = response.chunk.data  # every access copies
-            self._payloads[-1].stager.add(response.chunk.offset_bytes, data)
+            _, stager = self._payloads[-1]
+            stager.add(response.chunk.offset_bytes, data)
             self.num_bytes += len(data)
 
     def _begin(self, header: pb.UpdateHeader) -> None:
@@ -68,20 +63,19 @@ class RangeUpdate:
             raise malformed("a range came with too many payloads")
         if is_full and encoding.codec != "fp32":
             raise malformed(f"a whole range came in codec {encoding.codec[:40]!r}")
-        codec = get_codec(encoding.codec)
-        _, most = codec.payload_bounds(self.part.num_elements)
+        _, most = get_codec(encoding.codec).payload_bounds(self.part.num_elements)
         stager = Stager(encoding.payload_bytes, encoding.digest, most, adopts=True)
-        self._payloads.append(_Payload(header, codec, stager))
+        self._payloads.append((header, stager))
         self.is_full = is_full
 
     def check_complete(self) -> None:
         """Raises DilocoError TRUNCATED if the stream ended early."""
-        if not self._payloads or not all(x.stager.is_whole for x in self._payloads):
+        if not self._payloads or not all(stager.is_whole for _, stager in self._payloads):
             raise DilocoError(Reason.TRUNCATED, "the stream of a range ended early")
 
     def payloads(self) -> list[tuple[pb.UpdateHeader, memoryview]]:
         """Returns the headers and the verified payloads in order. Raises DilocoError CORRUPT."""
-        return [(x.header, x.stager.finish()) for x in self._payloads]
+        return [(header, stager.finish()) for header, stager in self._payloads]
 
     def vectors(self) -> list[Coded]:
         """Verifies and returns the payloads in order. It may decompress: not for the event loop.
@@ -89,4 +83,5 @@ class RangeUpdate:
         Raises:
             DilocoError: a payload is invalid.
         """
-        return [x.codec.view(x.stager.finish(), self.part.num_elements) for x in self._payloads]
+        size = self.part.num_elements
+        return [get_codec(head.encoding.codec).view(data, size) for head, data in self.payloads()]

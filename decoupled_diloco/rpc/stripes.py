@@ -20,6 +20,7 @@ from typing import Final
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.raw_chunks import Bulk, raw_message
+from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import types_pb2
 
@@ -112,9 +113,7 @@ class Dealer:
     async def numbers(self) -> list[int]:
         """Returns the stripes that are open. The first call waits briefly for the others."""
         if self._num_expected:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_CONNECT_S):
-                    await self._complete.wait()
+            await is_set_within(self._complete, _CONNECT_S)
             self._num_expected = 0
         # The newest, because an older one may be a broken stream that they replace.
         return list(self._queues)[1 - MAX_CONNECTIONS :]

@@ -225,7 +225,7 @@ def open_file(path: Path) -> BufferedIOBase:
     try:
         return path.open("rb")
     except FileNotFoundError as error:
-        raise _unusable(Reason.STORE_LOST, path, "is missing") from error
+        raise DilocoError(Reason.STORE_LOST, f"{path} is missing", path=path) from error
 
 
 def read_file(path: Path, decode: Callable[[bytes], T]) -> T:
@@ -252,8 +252,4 @@ def corrupt(problem: str) -> DilocoError:
 
 def damaged(path: Path, problem: str) -> DilocoError:
     """Returns STORE_CORRUPT for a file."""
-    return _unusable(Reason.STORE_CORRUPT, path, f"is damaged: {problem}")
-
-
-def _unusable(reason: Reason, path: Path, problem: str) -> DilocoError:
-    return DilocoError(reason, f"{path} {problem}", path=path)
+    return DilocoError(Reason.STORE_CORRUPT, f"{path} is damaged: {problem}", path=path)

@@ -20,6 +20,7 @@ from decoupled_diloco.rpc.wire import version_from
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.identity import relay_id
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.range_files import Position
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import shard_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -144,20 +145,16 @@ class RangeCopy:
         self._apply_next()
 
     def _after(self, version: Version) -> Update | None:
-        later = (x for x in self._deltas.values() if _position(x.result) > _position(version))
+        later = (x for x in self._deltas.values() if Position.of(x.result) > Position.of(version))
         return next((x for x in later if x.base and x.base.digest == version.digest), None)
 
     def _prune(self) -> None:
-        kept = sorted(self._deltas.values(), key=lambda x: _position(x.result))[
+        kept = sorted(self._deltas.values(), key=lambda x: Position.of(x.result))[
             -self._num_retained :
         ]
         while len(kept) > 1 and not saves_bytes(kept):
             del kept[0]
         self._deltas = {x.result: x for x in kept}
-
-
-def _position(version: Version) -> tuple[int, int]:
-    return version.term, version.global_step
 
 
 def _applied(whole: Update, delta: Update) -> Update | None:

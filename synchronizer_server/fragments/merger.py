@@ -182,11 +182,7 @@ class Merger:
 
     def norms_from(self, fragment: int, squares: bytes) -> Doubles:
         """Like `norms`, for the squares in a message. Raises DilocoError MALFORMED."""
-        try:
-            return self.norms(fragment, np.frombuffer(squares))
-        except ValueError:
-            why = f"the wrong number of squares for fragment {fragment}"
-            raise DilocoError(Reason.MALFORMED, why) from None
+        return norms_of(self._units_and_method(fragment)[0], squares)
 
     def check(self, norms: Doubles) -> float:
         """Returns the L2 norm of a push from its units' norms. Raises as `check_norm`."""
@@ -461,6 +457,14 @@ class Merger:
             return 0, self.layout.fragments[fragment].num_elements
         part = self._share.require_range(self.layout, fragment)
         return part.start, part.stop
+
+
+def norms_of(units: Units, squares: bytes) -> Doubles:
+    """Returns the norms of units from the squares in a message. Raises DilocoError MALFORMED."""
+    try:
+        return units.norms(np.frombuffer(squares))
+    except ValueError:
+        raise DilocoError(Reason.MALFORMED, "a message has the wrong number of squares") from None
 
 
 def check_norm(norm: float, norm_bound: float | None) -> float:

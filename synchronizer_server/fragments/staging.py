@@ -8,6 +8,7 @@ carries a payload, a range or a part, `receive` reads it.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 
 from decoupled_diloco.codecs import MAX_PARTS, Stager, codec_in_force, get_codec
@@ -180,10 +181,12 @@ async def receive(
         # A sender resumes as soon as it sees a break, which may be before this stream does.
         return transfer.answer.done() or transfer.streams != stream
 
-    with (
-        stripes.receiving(transfer.key, header, stager, requests) as (chunks, is_striped),
-        interrupted_by(transfer.answer),
-    ):
+    # A single stream that resumes a striped push fills the gaps, and may then end early too.
+    is_striped = bool(header.transfer_id) or stager.num_received != stager.num_bytes
+    source: AbstractContextManager[AsyncIterator[pb.PushRequest]] = nullcontext(requests)
+    if is_striped:
+        source = stripes.merging(transfer.key, header, requests, lambda: stager.is_whole)
+    with source as chunks, interrupted_by(transfer.answer):
         async for request in chunks:
             if is_over():
                 break

@@ -151,14 +151,12 @@ class UpdateHistory:
         """Publishes a new version. A full update ends the history of its fragment."""
         fragment = update.fragment
         self.global_steps[fragment] = update.result.global_step
+        before = self._histories[fragment]
+        history = self._histories[fragment] = self._history(fragment, update.result, state)
         if update.base is None:
-            self._histories[fragment] = self._history(fragment, update.result, state)
             return
-        history = self._histories[fragment]
-        assert update.base == history.version, "updates follow one another"
-        history.version = update.result
-        history.state = state
-        history.full = Update.full(fragment, update.result, state.published)
+        assert update.base == before.version, "updates follow one another"
+        history.chain = before.chain
         history.chain.append(update)
         while len(history.chain) > 1 and not saves_bytes(history.chain):
             history.chain.popleft()

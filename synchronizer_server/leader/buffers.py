@@ -18,6 +18,7 @@ from collections.abc import Callable, Coroutine
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.wire import incarnation_from
 from decoupled_diloco.storage.buffer_sets import BufferMean, BufferSet, newly_non_finite
 from decoupled_diloco.telemetry.logs import ChangeLogger
@@ -126,10 +127,7 @@ class PublishedBuffers:
         """
         if (merge := self._merge) is None:
             return
-        try:
-            async with asyncio.timeout(min(wait_s, MAX_MERGE_WAIT_S)):
-                await merge.closed.wait()
-        except TimeoutError:
+        if not await is_set_within(merge.closed, min(wait_s, MAX_MERGE_WAIT_S)):
             await _shielded(self._give_up_on(merge))
 
     async def _give_up_on(self, merge: _Merge) -> None:

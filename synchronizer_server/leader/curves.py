@@ -13,13 +13,13 @@ No decision depends on them. They are not written on the store's runner, so no r
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from dataclasses import replace
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.rpc.curves import curves_to
+from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2 as pb
@@ -112,7 +112,9 @@ class RunCurves:
         if dropped and not self._has_dropped_names:
             self._has_dropped_names = True
             logger.warning("the curves have %d names, and leave out any further one", MAX_NAMES)
-        await self._saved_within(_CONFIRM_S)
+        self.save_soon()
+        if self._next_write is not None:
+            await is_set_within(self._next_write, _CONFIRM_S)
         return pb.RecordEvaluationResponse(dropped_names=dropped)
 
     def sketch(self) -> pb.Curves:
@@ -138,11 +140,6 @@ class RunCurves:
         if self._write_task is not None:
             await asyncio.wait([self._write_task], timeout=timeout_s)
 
-    async def _saved_within(self, timeout_s: float) -> None:
-        self.save_soon()
-        if self._next_write is not None:
-            await _wait(self._next_write, timeout_s)
-
     async def _save(self) -> None:
         while (this_write := self._next_write) is not None:
             curves = self._written = self.current
@@ -155,10 +152,4 @@ class RunCurves:
                 self._written = Curves()  # The next request then tries again.
             this_write.set()
             num_points = len(curves.losses) + sum(map(len, curves.evaluations.values()))
-            await _wait(self._is_term_ending, num_points / _POINTS_PER_S)
-
-
-async def _wait(event: asyncio.Event, timeout_s: float) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
+            await is_set_within(self._is_term_ending, num_points / _POINTS_PER_S)

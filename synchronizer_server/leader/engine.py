@@ -24,6 +24,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
+from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.telemetry.waits import PAUSED
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -233,13 +234,9 @@ class Engine:
             at = self._timer_at = self.core.next_deadline
             self._timer.clear()
             delay = None if at == math.inf else max(at - self.deps.clock(), 0.0)
-            try:
-                # Not wait_for, which in Python 3.11 may swallow a cancellation.
-                async with asyncio.timeout(delay):
-                    await self._timer.wait()
-            except TimeoutError:
-                if self.core.next_deadline <= at:  # else the deadline has moved
-                    self.handle(ev.Tick())
+            is_woken = await is_set_within(self._timer, delay)
+            if not is_woken and self.core.next_deadline <= at:  # else the deadline has moved
+                self.handle(ev.Tick())
 
     def spawn(self, work: Coroutine[object, object, object]) -> asyncio.Task[object]:
         """Starts a background task. An exception in it stops the engine."""

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
@@ -124,10 +125,7 @@ class RecoveryBuffer:
                 return
             else:
                 self._news.clear()
-                try:
-                    async with asyncio.timeout(keep_alive_s):
-                        await self._news.wait()
-                except TimeoutError:
+                if not await is_set_within(self._news, keep_alive_s):
                     yield pb.RecoverResponse(waiting=pb.Waiting())
 
     # -- the donor's side ------------------------------------------------------------------------

@@ -48,10 +48,11 @@ _PLAIN_STEPS: Final = (
 )
 
 
+@dataclasses.dataclass(eq=False)
 class RoundWork:
     """Runs the slow steps of rounds off the event loop, and reports the results to the core.
 
-    Args:
+    Attributes:
         deps: the engine's components.
         fragments: merges and commits.
         codecs: chooses the codecs of pushes and updates.
@@ -62,29 +63,19 @@ class RoundWork:
         handle: feeds an event to the core.
     """
 
-    def __init__(
-        self,
-        deps: Dependencies,
-        fragments: Fragments,
-        codecs: AutoCodecs,
-        *,
-        totals: Totals,
-        sites: Sites,
-        positions: DataPositions,
-        timings: Timings,
-        handle: Handle,
-    ) -> None:
-        self._deps = deps
-        self._totals = totals
-        self._sites = sites
-        self._positions = positions
+    deps: Dependencies
+    fragments: Fragments
+    codecs: AutoCodecs
+    totals: Totals
+    sites: Sites
+    positions: DataPositions
+    timings: Timings
+    handle: Handle
+
+    def __post_init__(self) -> None:
         self._sources_due_at = 0
-        self._timings = timings
-        self._fragments = fragments
-        self._handle = handle
         self._quiet_until = 0  # a series of damped rounds is logged once
         self._budget: FlatteningBudget | None = None
-        self.codecs = codecs
         self.frozen = FrozenPieces()
 
     def estimate_flattening(self, layout: Layout, settings: RunSettings) -> None:
@@ -93,31 +84,31 @@ class RoundWork:
         With very many matrices this takes seconds, during which the lease must be renewed.
         """
         if may_skip_flattening(settings):
-            shards = self._deps.shards
+            shards = self.deps.shards
             self._budget = FlatteningBudget(layout, settings, len(shards) if shards else 1)
 
     async def merge(self, effect: fx.MergeRound) -> None:
         """Computes the result of a full round."""
-        committer = self._deps.committer
+        committer = self.deps.committer
         step = effect.global_step
         target = effect.roll_back_to
-        self._timings.record_grace(self._deps.core.state.round(step))
-        began = self._deps.clock()
+        self.timings.record_grace(self.deps.core.state.round(step))
+        began = self.deps.clock()
         if target is not None:
-            merged = await self._fragments.roll_back(step, effect.fragment, target)
+            merged = await self.fragments.roll_back(step, effect.fragment, target)
         elif (stepped := await self._step(effect)) is not None:
             merged = stepped
         else:
             return  # the core was notified and collects the pushes again
         committer.hold(step, merged)
-        self._timings.merge.observe(self._deps.clock() - began)
-        self._handle(ev.RoundMerged(global_step=step, version=merged.update.result))
+        self.timings.merge.observe(self.deps.clock() - began)
+        self.handle(ev.RoundMerged(global_step=step, version=merged.update.result))
 
     async def _step(self, effect: fx.MergeRound) -> Merged | None:
         step = effect.global_step
         chosen = self.codecs.down(effect.fragment)
-        if chosen and self._deps.tape is not None:
-            self._deps.tape.encoded(step, None, chosen)
+        if chosen and self.deps.tape is not None:
+            self.deps.tape.encoded(step, None, chosen)
         order = PrepareRange(
             global_step=step,
             fragment=effect.fragment,
@@ -127,20 +118,20 @@ class RoundWork:
             frozen_pieces=(frozen := self._frozen_in(step)),
             skips_flattening=(skips := self._skips_flattening(effect)),
         )
-        if self._deps.tape is not None:
-            self._deps.tape.merging(step, frozen, skips_flattening=skips)
-        merged = await self._fragments.merge(order)
+        if self.deps.tape is not None:
+            self.deps.tape.merging(step, frozen, skips_flattening=skips)
+        merged = await self.fragments.merge(order)
         if merged is not None and self._budget is not None and not skips:
             self._budget.observe(effect.fragment, merged.flattening_s)
         return merged
 
     def _skips_flattening(self, effect: fx.MergeRound) -> bool:
         """Decides whether a round takes the plain step, and reports when that begins and ends."""
-        deps = self._deps
+        deps = self.deps
         if not may_skip_flattening(deps.settings):
             return False
         assert self._budget is not None, "it was estimated when the layout became known"
-        hub = self._fragments.hub
+        hub = self.fragments.hub
         before = self._budget.problem
         period_s = deps.core.state.pace.opening_interval_s()
         skips = self._budget.skips(effect.global_step, effect.fragment, hub, period_s)
@@ -151,15 +142,15 @@ class RoundWork:
 
     def _frozen_in(self, global_step: int) -> list[int]:
         """Returns the indices of the frozen pieces, which a round must not change."""
-        round_ = self._deps.core.state.round(global_step)
-        return [] if round_ is None else self.frozen.of(round_, self._deps.core.state.roster)
+        round_ = self.deps.core.state.round(global_step)
+        return [] if round_ is None else self.frozen.of(round_, self.deps.core.state.roster)
 
     def _damping(self, global_step: int) -> float:
         """Returns the factor of a round's merged gradient, and reports one below 1."""
-        round_ = self._deps.core.state.round(global_step)
+        round_ = self.deps.core.state.round(global_step)
         if round_ is None or round_.damping == 1:
             return 1.0
-        self._deps.journal.write("damped", global_step=global_step, factor=round_.damping)
+        self.deps.journal.write("damped", global_step=global_step, factor=round_.damping)
         if global_step > self._quiet_until:
             log = logger.info if round_.damping < 1 else logger.warning
             log(
@@ -168,7 +159,7 @@ class RoundWork:
                 global_step,
                 round_.damping,
             )
-        self._quiet_until = global_step + self._deps.core.state.num_fragments
+        self._quiet_until = global_step + self.deps.core.state.num_fragments
         return round_.damping
 
     async def persist(self, effect: fx.PersistRound) -> None:
@@ -178,36 +169,36 @@ class RoundWork:
             DilocoError: STORE_REMOVED if the store is gone and an in-sync standby can take over.
         """
         step = effect.summary.global_step
-        clock = self._deps.clock
+        clock = self.deps.clock
         reach(FaultPoint.BEFORE_PERSIST)
         began = clock()
-        write_tape = None if self._deps.tape is None else self._deps.tape.cut()
-        if (replicas := self._deps.replicas) is not None:
-            self._deps.committer.store.log_limit = replicas.leader.log_limit(step - 1)
+        write_tape = None if self.deps.tape is None else self.deps.tape.cut()
+        if (replicas := self.deps.replicas) is not None:
+            self.deps.committer.store.log_limit = replicas.leader.log_limit(step - 1)
         try:
-            with self._timings.writing(began):
-                persisted = await self._deps.committer.persist(effect.summary, write_tape)
+            with self.timings.writing(began):
+                persisted = await self.deps.committer.persist(effect.summary, write_tape)
         except DilocoError as error:
             if self._should_fail_over(error):
                 raise
-            self._handle(self._persist_failed(step, error))
+            self.handle(self._persist_failed(step, error))
             return
-        self._timings.store_failure = None
-        self._timings.persist.observe(clock() - began)
+        self.timings.store_failure = None
+        self.timings.persist.observe(clock() - began)
         reach(FaultPoint.AFTER_PERSIST)
         began = clock()
         await self._replicate(persisted)
-        self._timings.replicate.observe(clock() - began)
+        self.timings.replicate.observe(clock() - began)
         reach(FaultPoint.BEFORE_PUBLISH)
-        self._handle(ev.RoundPersisted(global_step=step))
+        self.handle(ev.RoundPersisted(global_step=step))
 
     async def _replicate(self, persisted: Persisted) -> None:
         """Waits until a persisted record may be published."""
-        replicas = self._deps.replicas
-        round_s = self._deps.core.state.pace.round_s()
+        replicas = self.deps.replicas
+        round_s = self.deps.core.state.pace.round_s()
         lacks_standby = replicas is not None and not await replicas.publishable(persisted, round_s)
-        await self._fragments.commit(persisted.record, lacks_standby=lacks_standby)
-        warn_of_laggards(self._deps)
+        await self.fragments.commit(persisted.record, lacks_standby=lacks_standby)
+        warn_of_laggards(self.deps)
 
     def _should_fail_over(self, error: DilocoError) -> bool:
         """Whether the store was removed and a standby can take over.
@@ -215,17 +206,15 @@ class RoundWork:
         Retrying does not bring a removed store back. Without a standby, the leader stays up because
         its memory holds the only copy.
         """
-        replicas = self._deps.replicas
+        replicas = self.deps.replicas
         removed = error.reason is Reason.STORE_REMOVED
         return removed and replicas is not None and replicas.core.has_successor
 
     def _persist_failed(self, global_step: int, error: DilocoError) -> ev.PersistFailed:
-        self._timings.store_failure = error.reason
+        self.timings.store_failure = error.reason
         subject = f"round {global_step}" if global_step else "the seed"
         logger.error("could not persist %s; merging is paused: %s", subject, error)
-        self._deps.journal.write(
-            "persist_failed", global_step=global_step, reason=str(error.reason)
-        )
+        self.deps.journal.write("persist_failed", global_step=global_step, reason=str(error.reason))
         return ev.PersistFailed(
             global_step=global_step,
             reason=error.reason,
@@ -236,39 +225,39 @@ class RoundWork:
     def publish(self, effect: fx.PublishRound) -> None:
         """Publishes a persisted round to the watchers, and records it in the journal."""
         summary = effect.summary
-        self._deps.committer.publish(summary)
+        self.deps.committer.publish(summary)
         reach(FaultPoint.AFTER_PUBLISH)
-        self._totals.record_round(summary)
-        self._timings.record_round(summary, effect.sync_s, self._deps.clock())
-        self._deps.journal.write(
+        self.totals.record_round(summary)
+        self.timings.record_round(summary, effect.sync_s, self.deps.clock())
+        self.deps.journal.write(
             "round",
             global_step=summary.global_step,
-            term=self._deps.core.state.term,
+            term=self.deps.core.state.term,
             fragment=summary.fragment,
-            digest=self._deps.committer.updates.version(summary.fragment).digest.hex(),
+            digest=self.deps.committer.updates.version(summary.fragment).digest.hex(),
             contributors=[c.learner_id for c in summary.contributions],
             live=list(summary.live),
             dropped={d.learner_id: d.reason for d in summary.dropped},
             weights=[c.weight for c in summary.contributions],
             tokens=sum(c.num_tokens for c in summary.contributions),
             grace_s=summary.grace_s,
-            run_tokens=self._deps.core.state.length.num_tokens,
+            run_tokens=self.deps.core.state.length.num_tokens,
             quorum_s=summary.quorum_s,
             sync_s=effect.sync_s,
             step_s=summary.step_s,
             measured_h=summary.measured_h,
             loss=self.loss_of(summary),
-            bytes_up=self._totals.bytes_up.total(),
-            bytes_down=self._totals.bytes_down.total(),
+            bytes_up=self.totals.bytes_up.total(),
+            bytes_down=self.totals.bytes_down.total(),
             **_data(summary),
-            **_site_totals(self._sites),
+            **_site_totals(self.sites),
             **({"rolled_back": summary.rolled_back} if summary.rolled_back else {}),
         )
         if summary.fragment == 0:
             self.journal_account()
         for bad in (x for x in summary.merged_data if isinstance(x, SetAside)):
             source = f" of {describe_source(bad.source)}" if isinstance(bad, NamedSetAside) else ""
-            self._deps.warnings.warn(
+            self.deps.warnings.warn(
                 Reason.DATA_SET_ASIDE,
                 "data",
                 f"positions {bad.start} to {bad.stop - 1} of epoch {bad.epoch}{source} are not "
@@ -279,21 +268,21 @@ class RoundWork:
 
     def journal_account(self, *, is_last: bool = False) -> None:
         """Writes the accounts of work and data for the report; once per sync, and at the end."""
-        state = self._deps.core.state
+        state = self.deps.core.state
         learners = {name: x.work for name, x in state.account.items()}
         named = {}
         is_due = is_last or state.committed >= self._sources_due_at
-        if is_due and (totals := count_by_source(state, self._positions.current())):
+        if is_due and (totals := count_by_source(state, self.positions.current())):
             self._sources_due_at = state.committed + len(totals) // _SOURCES_PER_ROUND
             named = describe_sources(totals, state.data)
-        self._deps.journal.write("account", term=state.term, learners=learners, **named)
+        self.deps.journal.write("account", term=state.term, learners=learners, **named)
 
     def loss_of(self, summary: fx.RoundSummary) -> float | None:
         """Returns the median of the contributors' latest losses, or None without any.
 
         The mean would be dominated by one learner with an extreme loss.
         """
-        roster = self._deps.core.state.roster
+        roster = self.deps.core.state.roster
         learners = [roster.find(c.learner_id) for c in summary.contributions]
         losses = [x.loss for x in learners if x is not None and x.loss is not None]
         median = statistics.median(losses) if losses else math.nan
@@ -302,28 +291,28 @@ class RoundWork:
     async def persist_seed(self) -> None:
         """Persists and replicates the seed. The core retries after a failure."""
         try:
-            with self._timings.writing(self._deps.clock()):
-                persisted = await self._deps.committer.persist_seed()
+            with self.timings.writing(self.deps.clock()):
+                persisted = await self.deps.committer.persist_seed()
         except DilocoError as error:
-            self._handle(self._persist_failed(0, error))
+            self.handle(self._persist_failed(0, error))
             return
-        self._timings.store_failure = None
+        self.timings.store_failure = None
         await self._replicate(persisted)
         # Only now: until an in-sync standby has the seed, it must be able to lead an unseeded run.
         await self.mark_seeded()
-        self._handle(ev.SeedPersisted(versions=persisted.record.versions))
+        self.handle(ev.SeedPersisted(versions=persisted.record.versions))
 
     async def mark_seeded(self) -> None:
         """Records in the membership that this run must never be seeded again."""
         try:
-            await self._deps.membership.mark_seeded(self._deps.core.state.term)
+            await self.deps.membership.mark_seeded(self.deps.core.state.term)
         except DilocoError as error:
             logger.warning("could not mark the run as seeded in the membership: %s", error)
 
     def publish_seed(self) -> None:
         """Publishes the seed to the watchers."""
-        self._deps.committer.publish_seed()
-        self._deps.journal.write("seeded")
+        self.deps.committer.publish_seed()
+        self.deps.journal.write("seeded")
         logger.info("the run is seeded")
 
 

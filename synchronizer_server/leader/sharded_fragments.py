@@ -307,7 +307,9 @@ class ShardedFragments(Fragments):
         group = self.connected()
         if transfer.answer.done():
             raise DilocoError(Reason.NOT_ASKED, "the push was left out")
-        push = self._expected[transfer] = group.expect(key, encodings, on_progress)
+        push = RangedPush(key, group.ranges(key.fragment), group.links, on_progress)
+        push.expect(encodings)
+        self._expected[transfer] = push
         for part, encoding, payload in zip(push.ranges, encodings, payloads, strict=False):
             await send_range(group.links[part.shard], key, encoding, payload)
         await push.validate()

@@ -17,6 +17,7 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -43,6 +44,7 @@ _MAX_REPEATS: Final = 2
 _SUBJECT: Final = "snapshot"
 
 
+@dataclass(eq=False)
 class SnapshotCoordinator:
     """Handles snapshot requests, and runs their storage work off the event loop.
 
@@ -62,25 +64,16 @@ class SnapshotCoordinator:
         complete_since: monotonic seconds at which it completed, or at which this term began.
     """
 
-    def __init__(
-        self,
-        deps: Dependencies,
-        fragments: Fragments,
-        *,
-        positions: Callable[[], Positions],
-        curves: Callable[[], Curves],
-        handle: Handle,
-        send_all: Callable[[pb.ReportResponse], None],
-        spawn: Spawn,
-    ) -> None:
-        self._deps = deps
-        self._fragments = fragments
-        self._positions = positions
-        self._positions_at_cut = positions()
-        self._curves = curves
-        self._handle = handle
-        self._send_all = send_all
-        self._spawn = spawn
+    deps: Dependencies
+    fragments: Fragments
+    positions: Callable[[], Positions]
+    curves: Callable[[], Curves]
+    handle: Handle
+    send_all: Callable[[pb.ReportResponse], None]
+    spawn: Spawn
+
+    def __post_init__(self) -> None:
+        self._positions_at_cut = self.positions()
         self._requests: OrderedDict[str, asyncio.Future[SnapshotName]] = OrderedDict()
         self._num_copied = 0
         self._pinned: asyncio.Future[None] | None = None
@@ -88,16 +81,16 @@ class SnapshotCoordinator:
         self._awaited: dict[str, Incarnation] = {}
         self.num_complete = self.num_failed = self._num_repeats = 0
         self.complete: SnapshotName | None = None
-        self.complete_since = deps.clock()
+        self.complete_since = self.deps.clock()
         self._last: fx.EndSnapshot | None = None
 
     def start(self) -> None:
         """Looks for earlier snapshots, in the background so that no failover waits for them."""
-        self._spawn(self._find_complete())
+        self.spawn(self._find_complete())
 
     async def _find_complete(self) -> None:
-        deps = self._deps
-        store = self._deps.committer.store
+        deps = self.deps
+        store = self.deps.committer.store
         submit = deps.committer.snapshot_runner.submit
         try:
             await submit(partial(store.snapshots.clean, deps.claim.term))
@@ -127,10 +120,10 @@ class SnapshotCoordinator:
         """
         future = self._requests.get(request_id)
         if future is None:
-            state = self._deps.core.state
+            state = self.deps.core.state
             if state.draining:
                 raise _no_more()
-            if self._deps.core.snapshots.is_at_rest and self._has_snapshot_of(state.committed):
+            if self.deps.core.snapshots.is_at_rest and self._has_snapshot_of(state.committed):
                 return self._name(state.committed)
             future = asyncio.get_running_loop().create_future()
             # Marks a failure as retrieved, in case the caller has disconnected.
@@ -140,28 +133,28 @@ class SnapshotCoordinator:
                 _, oldest = self._requests.popitem(last=False)
                 if not oldest.done():
                     oldest.set_exception(_too_many())
-            self._handle(ev.SnapshotWanted())
+            self.handle(ev.SnapshotWanted())
         return await asyncio.shield(future)
 
     def _has_snapshot_of(self, global_step: int) -> bool:
-        pending = self._deps.core.snapshots.pending
+        pending = self.deps.core.snapshots.pending
         is_pending = pending is not None and pending.global_step == global_step
         return is_pending or self.complete == self._name(global_step)
 
     def on_clock(self, learner_id: str, incarnation: Incarnation, clock: types_pb2.Clock) -> None:
         """Notifies the core if a learner's clock shows its checkpoint written or progressing."""
-        core = self._deps.core
+        core = self.deps.core
         pending = core.snapshots.pending
         if pending is None or clock.term != core.state.term:
             return
         if clock.snapshot == pending.global_step and learner_id in pending.awaited:
-            self._handle(
+            self.handle(
                 ev.SnapshotRecorded(
                     learner_id=learner_id, incarnation=incarnation, global_step=clock.snapshot
                 )
             )
         elif pending.is_advance(learner_id, progress := clock.checkpoint_progress):
-            self._handle(
+            self.handle(
                 ev.SnapshotProgressed(
                     learner_id=learner_id, incarnation=incarnation, progress=progress
                 )
@@ -175,7 +168,7 @@ class SnapshotCoordinator:
 
     def status(self) -> admin_pb2.SnapshotStatus:
         """Returns the status of the newest snapshots."""
-        pending = self._deps.core.snapshots.pending
+        pending = self.deps.core.snapshots.pending
         last = self._last
         return admin_pb2.SnapshotStatus(
             complete=str(self.complete or ""),
@@ -196,32 +189,32 @@ class SnapshotCoordinator:
             case fx.BeginSnapshot():
                 self._begin(effect)
             case fx.KeepSnapshot():
-                self._spawn(self._keep(effect))
+                self.spawn(self._keep(effect))
             case fx.EndSnapshot():
                 self._end(effect)
 
     def _name(self, global_step: int) -> SnapshotName:
-        return SnapshotName(self._deps.core.state.term, global_step)
+        return SnapshotName(self.deps.core.state.term, global_step)
 
     def _begin(self, effect: fx.BeginSnapshot) -> None:
         name = self._name(effect.global_step)
-        committer = self._deps.committer
+        committer = self.deps.committer
         self._versions = tuple(str(version) for version in committer.updates.versions())
-        live = self._deps.core.state.roster.live()
+        live = self.deps.core.state.roster.live()
         self._awaited = {x.learner_id: x.incarnation for x in live if x.records_parts}
         cut = committer.cut
         assert cut is not None, "a round has been published"
         assert cut.record.global_step == effect.global_step, "the next is not persisted yet"
         self._num_copied = 0
-        self._pinned = self._fragments.pin(cut, self._count_copy)
-        self._positions_at_cut = self._positions()
-        self._spawn(self._watch_pin(effect.global_step, self._pinned))
+        self._pinned = self.fragments.pin(cut, self._count_copy)
+        self._positions_at_cut = self.positions()
+        self.spawn(self._watch_pin(effect.global_step, self._pinned))
         self._notify(effect.global_step, over=False)
         for future in self._requests.values():
             if not future.done():
                 future.set_result(name)
         logger.info("snapshot %s begins with %s", name, ", ".join(effect.awaited) or "no learners")
-        self._deps.journal.write("snapshot_begun", snapshot=str(name), awaited=list(effect.awaited))
+        self.deps.journal.write("snapshot_begun", snapshot=str(name), awaited=list(effect.awaited))
 
     def _count_copy(self) -> None:
         self._num_copied += 1
@@ -235,19 +228,19 @@ class SnapshotCoordinator:
     async def _fail(self, global_step: int, error: DilocoError) -> None:
         """Fails a snapshot. If it found damaged files, repairs the store and requests another."""
         message = error.message
-        scrub = self._deps.scrub
+        scrub = self.deps.scrub
         if error.reason in DAMAGE and scrub is not None and self._num_repeats < _MAX_REPEATS:
             self._num_repeats += 1
             await scrub()
-            self._handle(ev.SnapshotWanted())
+            self.handle(ev.SnapshotWanted())
             message += "; the store has been checked, and another snapshot follows"
         else:
             self._num_repeats = 0
-        self._handle(ev.SnapshotFailed(global_step=global_step, message=message))
+        self.handle(ev.SnapshotFailed(global_step=global_step, message=message))
 
     async def _keep(self, effect: fx.KeepSnapshot) -> None:
-        settings = self._deps.settings
-        committer = self._deps.committer
+        settings = self.deps.settings
+        committer = self.deps.committer
         manifest = Manifest(
             name=self._name(effect.global_step),
             run_id=settings.run_id,
@@ -268,36 +261,36 @@ class SnapshotCoordinator:
                 await committer.snapshot_runner.submit(
                     partial(committer.store.keep_positions, self._positions_at_cut, manifest.name)
                 )
-            if curves := self._curves().until(effect.global_step):
+            if curves := self.curves().until(effect.global_step):
                 await committer.snapshot_runner.submit(
                     partial(committer.store.keep_curves, curves, manifest.name)
                 )
-            if self._deps.uploads is None:
+            if self.deps.uploads is None:
                 await committer.snapshot_runner.submit(
                     lambda: committer.store.snapshots.keep(manifest, keep)
                 )
             else:
-                await self._deps.uploads.upload(manifest, keep, self._count_copy)
+                await self.deps.uploads.upload(manifest, keep, self._count_copy)
                 await self._drop(manifest.name)
         except DilocoError as error:
             await self._fail(effect.global_step, error)
         else:
             self._num_repeats = 0
-            self._handle(ev.SnapshotKept(global_step=effect.global_step))
+            self.handle(ev.SnapshotKept(global_step=effect.global_step))
 
     def _end(self, effect: fx.EndSnapshot) -> None:
         name = self._name(effect.global_step)
         self._last = effect
         if effect.failure:
             self.num_failed += 1
-            self._fragments.unpin()
+            self.fragments.unpin()
             self._warn(f"snapshot {name} failed: {effect.failure}")
-            self._spawn(self._drop(name, self._deps.uploads))
+            self.spawn(self._drop(name, self.deps.uploads))
         else:
             self.complete = name
-            self.complete_since = self._deps.clock()
+            self.complete_since = self.deps.clock()
             self.num_complete += 1
-            self._deps.warnings.resolve(Reason.SNAPSHOT_FAILED, _SUBJECT)
+            self.deps.warnings.resolve(Reason.SNAPSHOT_FAILED, _SUBJECT)
             self._warn_of_missing(name, effect)
             out = "; ".join(f"{k}: {v}" for k, v in effect.left_out.items())
             logger.info(
@@ -307,7 +300,7 @@ class SnapshotCoordinator:
                 f"; left out {out}" if out else "",
             )
         self._notify(effect.global_step, over=True)
-        self._deps.journal.write(
+        self.deps.journal.write(
             "snapshot_failed" if effect.failure else "snapshot",
             snapshot=str(name),
             participants=list(effect.participants),
@@ -316,19 +309,19 @@ class SnapshotCoordinator:
         )
 
     def _warn(self, message: str) -> None:
-        self._deps.warnings.warn(Reason.SNAPSHOT_FAILED, _SUBJECT, message)
+        self.deps.warnings.warn(Reason.SNAPSHOT_FAILED, _SUBJECT, message)
 
     def _warn_of_missing(self, name: SnapshotName, effect: fx.EndSnapshot) -> None:
         """Warns of learners that kept training but did not deliver their checkpoints."""
         missing = [
             f"{x.learner_id} ({effect.left_out[x.learner_id]})"
-            for x in self._deps.core.state.roster.live()
+            for x in self.deps.core.state.roster.live()
             if x.learner_id in effect.left_out and self._awaited.get(x.learner_id) == x.incarnation
         ]
         if not missing:
-            self._deps.warnings.resolve(Reason.CHECKPOINT_FAILED, _SUBJECT)
+            self.deps.warnings.resolve(Reason.CHECKPOINT_FAILED, _SUBJECT)
             return
-        self._deps.warnings.warn(
+        self.deps.warnings.warn(
             Reason.CHECKPOINT_FAILED,
             _SUBJECT,
             f"snapshot {name} holds the model, but not the optimizer state of these learners; see "
@@ -337,7 +330,7 @@ class SnapshotCoordinator:
 
     async def _drop(self, name: SnapshotName, uploads: SnapshotUploads | None = None) -> None:
         """Removes a snapshot from the store, and with ``uploads`` from object storage too."""
-        committer = self._deps.committer
+        committer = self.deps.committer
         try:
             await committer.snapshot_runner.submit(lambda: committer.store.snapshots.drop(name))
             if uploads is not None:
@@ -347,7 +340,7 @@ class SnapshotCoordinator:
 
     def _notify(self, global_step: int, *, over: bool) -> None:
         notice = pb.SnapshotNotice(global_step=global_step, over=over)
-        self._send_all(pb.ReportResponse(snapshot=notice))
+        self.send_all(pb.ReportResponse(snapshot=notice))
 
 
 def _too_many() -> DilocoError:

@@ -10,14 +10,15 @@ import asyncio
 import itertools
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Hashable, Iterator
-from contextlib import aclosing, closing, contextmanager, suppress
+from contextlib import aclosing, closing, contextmanager
 from typing import Final, Generic, TypeVar
 
-from decoupled_diloco.codecs import Payload, Stager
+from decoupled_diloco.codecs import Payload
 from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.rpc.raw_chunks import Bulk, raw_message, raw_messages
+from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.stripes import (
     MAX_CONNECTIONS,
     MIN_STRIPED_BYTES,
@@ -70,9 +71,7 @@ class Rendezvous(Generic[T]):
             waiting = self._waiting.setdefault(key, set())
             waiting.add(offered)
             try:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(limit_s):
-                        await offered.wait()
+                await is_set_within(offered, limit_s)
             finally:
                 waiting.remove(offered)
                 if not waiting:
@@ -175,22 +174,6 @@ class WatchStripes(Dealer):
 
 class StripedPushes(Rendezvous[MergedPush]):
     """The striped pushes that a leader or a shard is receiving."""
-
-    @contextmanager
-    def receiving(
-        self,
-        key: Hashable,
-        header: pb.PushHeader,
-        stager: Stager,
-        requests: AsyncIterator[pb.PushRequest],
-    ) -> Iterator[tuple[AsyncIterator[pb.PushRequest], bool]]:
-        """Provides the messages of all streams of a push, and whether they come in any order."""
-        # A single stream that resumes a striped push fills the gaps, and may then end early too.
-        if not header.transfer_id and stager.num_received == stager.num_bytes:
-            yield requests, False
-            return
-        with self.merging(key, header, requests, lambda: stager.is_whole) as merged:
-            yield merged, True
 
     @contextmanager
     def merging(

@@ -31,29 +31,25 @@ from synchronizer_server.service.synchronizer import SynchronizerService
 _NO_SHARD: Final = "this process is a synchronizer; give the address of `diloco-synchronizer shard`"
 
 
+@dataclass(eq=False)
 class ReplicationService(rpc.ReplicationServiceServicer):
     """Serves standbys while this process leads.
 
-    Args:
+    Attributes:
         leader: returns the replication leader; None while this process does not lead.
         not_leading: builds the error for calls that arrive while it does not lead.
     """
 
-    def __init__(
-        self,
-        leader: Callable[[], ReplicationLeader | None],
-        not_leading: Callable[[], DilocoError],
-    ) -> None:
-        self._leader = leader
-        self._not_leading = not_leading
+    leader: Callable[[], ReplicationLeader | None]
+    not_leading: Callable[[], DilocoError]
 
     async def Replicate(
         self, request_iterator: AsyncIterator[pb.ReplicateRequest], context: Context
     ) -> AsyncIterator[pb.ReplicateResponse]:
         """Serves one standby."""
-        leader = self._leader()
+        leader = self.leader()
         if leader is None:
-            await refuse(context, self._not_leading())
+            await refuse(context, self.not_leading())
         async for message in answers(context, leader.replicate(request_iterator)):
             yield message
 

@@ -35,7 +35,6 @@ from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version, digest_of_slabs
-from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.kept import FragmentVersion
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.announcing import RangedPush
@@ -86,10 +85,6 @@ class DeferredSync:
 
     needs_standby: bool
     sync_record: Callable[[], Awaitable[None]]
-
-    def is_due(self, num_unsynced: int, *, lacks_standby: bool) -> bool:
-        """Whether to sync the round that follows ``num_unsynced`` rounds without a sync."""
-        return num_unsynced >= MAX_UNSYNCED_ROUNDS or (self.needs_standby and lacks_standby)
 
 
 class Shards:
@@ -390,17 +385,6 @@ class Group:
 
     # -- pushes -----------------------------------------------------------------------------------
 
-    def expect(
-        self,
-        key: PushKey,
-        encodings: Sequence[types_pb2.Encoding],
-        on_progress: Callable[[int], None],
-    ) -> RangedPush:
-        """Announces the ranges of a push. Then forget it, or `add` it, or call `prepare_seed`."""
-        push = RangedPush(key, self.ranges(key.fragment), self.links, on_progress)
-        push.expect(encodings)
-        return push
-
     def add(self, push: RangedPush, order: pb.AddRange) -> None:
         """Adds a validated push to the sum of its round; ``order`` has its weight and base."""
         self._fragments[push.key.global_step] = push.key.fragment
@@ -489,7 +473,8 @@ class Group:
         """
         if (deferred := self._deferred) is not None:
             count = self._num_unsynced
-            if count is not None and not deferred.is_due(count, lacks_standby=lacks_standby):
+            is_unsafe = deferred.needs_standby and lacks_standby
+            if count is not None and count < MAX_UNSYNCED_ROUNDS and not is_unsafe:
                 self._num_unsynced = count + 1
                 await self._load(versions, self._recorded, pb.LoadVersions(is_recorded=True), ())
                 return

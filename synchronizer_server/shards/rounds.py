@@ -26,7 +26,7 @@ from decoupled_diloco.storage.range_files import Position
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.events import PushKey
-from synchronizer_server.fragments.merger import Merged, Merger, ValidatedGradient
+from synchronizer_server.fragments.merger import Merged, Merger, ValidatedGradient, norms_of
 from synchronizer_server.merge.flattening import may_skip_flattening
 from synchronizer_server.merge.sums import Summands
 from synchronizer_server.runner import Runner
@@ -144,7 +144,7 @@ class Rounds:
                 answer = self._squares[global_step] = asyncio.Future()
                 squares = pb.Squares(global_step=global_step, values=own.tobytes())
                 self._send(pb.ControlResponse(squares=squares))
-                norms = _norms(wanted.units.norms, await answer)
+                norms = norms_of(wanted.units, await answer)
         result: T = step.value
         return result
 
@@ -237,11 +237,3 @@ def _summands(order: pb.AddRange, num_units: int) -> Summands:
     if len(order.summed_norms) != 8 * num_units or not all(0 < x < 1e100 for x in weights):
         raise malformed("the leader described a relay's sum with invalid weights or norms")
     return Summands(weights, np.frombuffer(order.summed_norms))
-
-
-def _norms(from_squares: Callable[[Doubles], Doubles], values: bytes) -> Doubles:
-    """Returns the norms for the squares that the leader sent. Raises DilocoError MALFORMED."""
-    try:
-        return from_squares(np.frombuffer(values))
-    except ValueError:
-        raise malformed("the leader sent the wrong number of squares") from None

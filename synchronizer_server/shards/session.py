@@ -7,7 +7,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
@@ -27,6 +27,7 @@ from decoupled_diloco.rpc.extra_connections import (
     ExtraConnections,
 )
 from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
+from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.stripes import (
     MIN_STRIPED_BYTES,
     STANDBY,
@@ -304,9 +305,7 @@ class Session(Obeying):
 
     async def wait_for_run(self) -> None:
         """Waits briefly until the run is described, since a range may overtake that command."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_DESCRIPTION_S):
-                await self._described_or_ended.wait()
+        await is_set_within(self._described_or_ended, _DESCRIPTION_S)
 
     async def bind(self) -> None:
         """Records that the shard's files belong to this synchronizer's store."""

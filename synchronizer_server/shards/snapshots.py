@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -35,10 +36,11 @@ _Command = Callable[[pb.SnapshotRange], pb.ControlRequest]
 _Relay = Callable[[int, Range], Awaitable[None]]
 
 
+@dataclass(eq=False)
 class SnapshotTransfer:
     """Copies one snapshot from or to the shards. Its methods raise DilocoError.
 
-    Args:
+    Attributes:
         group: the connection to the shards, which know the run.
         snapshot: the snapshot's range files.
         versions: its version of each fragment.
@@ -46,45 +48,38 @@ class SnapshotTransfer:
         on_copied: called after each range.
     """
 
-    def __init__(
-        self,
-        group: Group,
-        snapshot: SnapshotRanges,
-        versions: Sequence[Version],
-        runner: Runner,
-        on_copied: Callable[[], None] = lambda: None,
-    ) -> None:
-        self._group = group
-        self._snapshot = snapshot
-        self._versions = versions
-        self._runner = runner
-        self._on_copied = on_copied
-        self._folder = pb.SnapshotFolder(location=snapshot.location)
+    group: Group
+    snapshot: SnapshotRanges
+    versions: Sequence[Version]
+    runner: Runner
+    on_copied: Callable[[], None] = lambda: None
+
+    def __post_init__(self) -> None:
+        self._folder = pb.SnapshotFolder(location=self.snapshot.location)
         self._relaying = asyncio.Lock()
 
     async def save(self) -> None:
         """Writes every range into the snapshot. The shards must keep the versions meanwhile."""
-        self._folder.token = await self._runner.submit(self._snapshot.mark)
+        self._folder.token = await self.runner.submit(self.snapshot.mark)
         await self._copy_all(lambda x: pb.ControlRequest(save=x), self._relay_save)
-        await self._runner.submit(partial(self._snapshot.unmark, self._folder.token))
+        await self.runner.submit(partial(self.snapshot.unmark, self._folder.token))
 
     async def restore(self) -> None:
         """Stores every range in its shard, as a checkpoint."""
         await self._copy_all(lambda x: pb.ControlRequest(restore=x), self._relay_restore)
 
     async def _relay_save(self, fragment: int, part: Range) -> None:
-        file, content = await self._group.read_range(fragment, self._versions[fragment], part)
-        await self._runner.submit(partial(self._snapshot.write, file.name, [content]))
+        file, content = await self.group.read_range(fragment, self.versions[fragment], part)
+        await self.runner.submit(partial(self.snapshot.write, file.name, [content]))
 
     async def _relay_restore(self, fragment: int, part: Range) -> None:
-        group = self._group
-        version = self._versions[fragment]
-        read = partial(self._snapshot.read, group.layout, fragment, version, part)
-        state = await self._runner.submit(read)
-        await group.write_range(fragment, version, part, state, self._runner)
+        version = self.versions[fragment]
+        read = partial(self.snapshot.read, self.group.layout, fragment, version, part)
+        state = await self.runner.submit(read)
+        await self.group.write_range(fragment, version, part, state, self.runner)
 
     async def _copy_all(self, command: _Command, relay: _Relay) -> None:
-        tasks = [asyncio.create_task(self._copy(x, command, relay)) for x in self._group.links]
+        tasks = [asyncio.create_task(self._copy(x, command, relay)) for x in self.group.links]
         try:
             await asyncio.gather(*tasks)
         finally:
@@ -93,8 +88,8 @@ class SnapshotTransfer:
     async def _copy(self, link: ShardLink, command: _Command, relay: _Relay) -> None:
         remaining = {
             fragment: part
-            for fragment in range(len(self._versions))
-            for part in self._group.ranges(fragment)
+            for fragment in range(len(self.versions))
+            for part in self.group.ranges(fragment)
             if part.shard == link.view.number
         }
         try:
@@ -103,24 +98,24 @@ class SnapshotTransfer:
                 order = pb.SnapshotRange(
                     folder=self._folder,
                     fragment=fragment,
-                    version=version_to(self._versions[fragment]),
-                    num_shards=self._snapshot.num_shards,
+                    version=version_to(self.versions[fragment]),
+                    num_shards=self.snapshot.num_shards,
                 )
                 checked(await link.ask(command(order)))
                 del remaining[fragment]
-                self._on_copied()
+                self.on_copied()
         except DilocoError as error:
             link.check()
             logger.warning(
                 "shard %d cannot use %s itself, so its ranges pass through the synchronizer: %s",
                 link.view.number,
-                self._snapshot.folder,
+                self.snapshot.folder,
                 error.message,
             )
         for fragment, part in remaining.items():
             async with self._relaying:
                 await relay(fragment, part)
-            self._on_copied()
+            self.on_copied()
 
     async def _find(self, link: ShardLink) -> None:
         try:

@@ -7,6 +7,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -85,28 +86,21 @@ Check = Callable[[], Damage | None]
 """Reads some files, beside the commits. It blocks, and does not raise."""
 
 
+@dataclass(eq=False)
 class Scrubber:
     """Checks and repairs the store of a synchronizer or of a shard.
 
-    Args:
+    Attributes:
         checks: yields the checks of one pass. Each is drawn only just before it runs.
         reader: runs the checks, and nothing that a round waits for.
         writer: runs the repairs, in order with the store's other writes.
         report: receives the message of each finding, and an empty one after a pass without any.
     """
 
-    def __init__(
-        self,
-        checks: Callable[[], Iterable[Check]],
-        *,
-        reader: Runner,
-        writer: Runner,
-        report: Callable[[str], None],
-    ) -> None:
-        self._checks = checks
-        self._reader = reader
-        self._writer = writer
-        self._report = report
+    checks: Callable[[], Iterable[Check]]
+    reader: Runner
+    writer: Runner
+    report: Callable[[str], None]
 
     async def run(self) -> None:
         """Repeats slow passes until it is cancelled."""
@@ -126,22 +120,22 @@ class Scrubber:
     async def scrub(self, pause_factor: float = 0.0) -> None:
         """Makes one pass, by default at full speed."""
         is_intact = True
-        for check in self._checks():
+        for check in self.checks():
             began = time.monotonic()
-            damage = await self._reader.submit(check)
+            damage = await self.reader.submit(check)
             pause_s = min(pause_factor * (time.monotonic() - began), _MAX_PAUSE_S)
             if damage is not None and (message := await self._repair(damage)):
                 is_intact = False
                 logger.warning("%s", message)
-                self._report(message)
+                self.report(message)
             del check, damage  # They may hold a state that has been replaced.
             await asyncio.sleep(pause_s)
         if is_intact:
-            self._report("")
+            self.report("")
 
     async def _repair(self, damage: Damage) -> str:
         try:
-            if not await self._writer.submit(damage.repair):
+            if not await self.writer.submit(damage.repair):
                 return ""
         except DilocoError as error:
             return f"{damage.problem}. It could not be repaired yet: {error.message}"

@@ -26,7 +26,11 @@ from synchronizer_server.compat.stores import required_settings
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.envelope import decode_record
-from synchronizer_server.store.files import FileContents, read_if_exists, sync_path, write_atomic
+from synchronizer_server.store.files import (
+    FileContents,
+    read_if_exists,
+    write_durably,
+)
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.run_layout import is_lengthened, layout_from, read_run, recipe_values
 from synchronizer_server.tape.reader import Tape
@@ -71,7 +75,7 @@ def stored_settings(store: Path, tape_dir: Path | None = None) -> dict[str, Any]
         DilocoError: STORE_CORRUPT for a damaged file of settings, STORAGE_FAILED.
     """
     paths = StorePaths(store, group=0)
-    if not _has_records(paths):
+    if not paths.records():
         return {}
     data = read_if_exists(store / _FILE)
     if data is None:
@@ -115,7 +119,7 @@ def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = N
         DilocoError: RUN_MISMATCH for the store of another run; as `stored_settings`.
     """
     paths = StorePaths(store, group=0)
-    if not _has_records(paths):
+    if not paths.records():
         return
     description = read_run(paths, settings.run_id)
     stored = stored_settings(store, tape_dir)
@@ -156,8 +160,7 @@ def record_settings(store: Path, settings: RunSettings) -> FileContents:
     """
     data = json.dumps({name: getattr(settings, name) for name in STORED}, indent=2).encode()
     if data != read_if_exists(store / _FILE):
-        write_atomic(store / _FILE, data, sync=True)
-        sync_path(store)
+        write_durably(store / _FILE, data)
     return {store / _FILE: (data,)}
 
 
@@ -196,10 +199,6 @@ def _decode(data: bytes, path: Path) -> dict[str, Any]:
             path=path,
         ) from error
     return values
-
-
-def _has_records(paths: StorePaths) -> bool:
-    return presence.is_dir(paths.directory) and bool(paths.records())
 
 
 def newest_record(paths: StorePaths) -> RoundRecord | None:

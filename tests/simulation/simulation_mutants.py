@@ -353,9 +353,9 @@ SHARD_MUTANTS = (
     Mutant("a_failed_log_entry_counts_as_logged", f"{SHARDS}.store",
            "or self._failed_bytes\n            raise\n", "or self._failed_bytes\n"),
     Mutant("publish_before_the_shards_commit", f"{SERVER}.leader.round_work",
-           "await self._fragments.commit(persisted.record, lacks_standby=lacks_standby)",
+           "await self.fragments.commit(persisted.record, lacks_standby=lacks_standby)",
            "__import__('asyncio').ensure_future("
-           "self._fragments.commit(persisted.record, lacks_standby=lacks_standby))"),
+           "self.fragments.commit(persisted.record, lacks_standby=lacks_standby))"),
     Mutant("publish_although_a_shard_failed_to_commit", COORDINATOR,
            "                group.fail(error)\n", "                return group.fail(error)\n"),
     Mutant("a_push_is_answered_before_it_is_logged", f"{SERVER}.leader.pushes",

@@ -10,11 +10,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
+from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.identity import relay_id
 from decoupled_diloco.v1 import shard_pb2, types_pb2
@@ -204,9 +204,7 @@ async def _sum_all(engine: Engine, batch: Batch) -> None:
         most = (MAX_MESSAGE_BYTES - 1024) // (len(pushes[0].ranges.squares) + 64)
         if len(pushes) < len(batch.pushes) and now < due_at:
             batch.changed.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(due_at - now):
-                    await batch.changed.wait()
+            await is_set_within(batch.changed, due_at - now)
             due_at = due_at if batch.changed.is_set() else now
         elif min(len(pushes), most) < 2:
             engine.sites.release(pushes[0].transfer.key)  # A lone push needs no sum; send it as is.
