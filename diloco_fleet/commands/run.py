@@ -294,8 +294,9 @@ def _resume(
             Reason.CONFIG_INVALID, "--resume needs --name or --run-dir to find the run"
         )
     refuse_on_resume(flags)
-    files = existing_run(run_dir or RUNS_FOLDER / str(name))
-    refuse_running(files)
+    root = run_dir or RUNS_FOLDER / str(name)
+    refuse_running(RunFiles(root))
+    files = existing_run(root)
     _keep_command(files, flags)
     yield files, resolve_resumed(flags, os.environ, config, files.config)
 
