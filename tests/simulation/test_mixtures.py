@@ -169,7 +169,7 @@ def test_a_site_150_ms_away_does_not_wait_for_batches_of_8192(step_s):
         fleet.run_to(0.5)
         site.batch = 8192
         # The reserve grows with each step, and not with the rounds, so count in steps.
-        num_steps = len(fleet.steps) + 9
+        num_steps = len(fleet.steps) + 10
         assert fleet.scheduler.run(fleet.scheduler.now + 60, lambda: len(fleet.steps) >= num_steps)
         data = fleet.learners[0].learner.data
         num_waits = data.status.num_waits
