@@ -22,7 +22,7 @@ from decoupled_diloco.storage import presence
 from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.admin.target import NAMESPACE
 from diloco_fleet.chaos.injector import Injector, refuse_impossible
-from diloco_fleet.chaos.result import RESULT_NAME, Result, summary_lines, write_result
+from diloco_fleet.chaos.result import RESULT_NAME, summary_lines, write_result
 from diloco_fleet.chaos.runner import Interruption, Runtime, lock_fleet, run_scenario
 from diloco_fleet.chaos.scenario import Scenario
 from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED, load_scenario
@@ -215,11 +215,19 @@ def _run_all(
         # Validate every scenario before the first one begins.
         for scenario in loaded:
             _refuse(begin(scenario, 0))
-        verdicts = [
-            _run_one(begin(scenario, loaded[:index].count(scenario)), runtime, of=len(loaded))
-            for index, scenario in enumerate(loaded)
-            if not interruption.why
-        ]
+        verdicts = []
+        for index, scenario in enumerate(loaded):
+            if interruption.why:
+                break
+            experiment = begin(scenario, loaded[:index].count(scenario))
+            try:
+                verdicts.append(_run_one(experiment, runtime))
+            except DilocoError as error:
+                if len(loaded) == 1:
+                    raise
+                # An error in one of several scenarios does not stop the others.
+                runtime.echo(f"error: {error}")
+                verdicts.append(f"{error.reason}")
     for scenario, verdict in zip(loaded, verdicts, strict=False) if len(loaded) > 1 else ():
         runtime.echo(f"{scenario.name}: {verdict}")
     if interruption.why:
@@ -308,21 +316,8 @@ def _refuse(experiment: _Experiment) -> None:
         )
 
 
-def _run_one(experiment: _Experiment, runtime: Runtime, *, of: int) -> str:
-    """Runs one scenario and writes its result; returns its verdict.
-
-    If there are several scenarios, an error in one does not stop the others.
-    """
-    try:
-        return str(_run(experiment, runtime).verdict)
-    except DilocoError as error:
-        if of == 1:
-            raise
-        runtime.echo(f"error: {error}")
-        return f"{error.reason}"
-
-
-def _run(experiment: _Experiment, runtime: Runtime) -> Result:
+def _run_one(experiment: _Experiment, runtime: Runtime) -> str:
+    """Runs one scenario and writes its result; returns its verdict."""
     # Imported late, so that `diloco chaos list` does not import torch.
     from diloco_fleet.chaos.timeline import write_timeline
 
@@ -340,7 +335,7 @@ def _run(experiment: _Experiment, runtime: Runtime) -> Result:
         write_result(folder, result)
         write_timeline(folder, result, metrics)
         runtime.echo(f"result: {folder}")
-    return result
+    return str(result.verdict)
 
 
 def _make_injector(  # noqa: PLR0917 - each injector needs different arguments

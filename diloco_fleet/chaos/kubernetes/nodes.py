@@ -55,8 +55,9 @@ class Drains:
             labels = {CORDONED: self._cluster.namespace}
             patch = {"metadata": {"labels": labels}, "spec": {"unschedulable": True}}
             self._cluster.patch_node(name, patch)
-        keep(lambda: self._end(number))
-        self._waiting[number] = list(pods)
+        keep(lambda: self._waiting.pop(number, None))
+        # Both hold one list, which shrinks with each eviction.
+        self._waiting[number] = self._kept[number] = list(pods)
         self.retry_evictions()
 
     def retry_evictions(self) -> None:
@@ -65,8 +66,8 @@ class Drains:
         Raises:
             DilocoError: ENGINE_UNAVAILABLE.
         """
-        for number, pods in self._waiting.items():
-            self._waiting[number] = [pod for pod in pods if not self._evict(pod)]
+        for pods in self._waiting.values():
+            pods[:] = [pod for pod in pods if not self._evict(pod)]
 
     def _evict(self, pod: Object) -> bool:
         """Tries to evict a pod. Returns False if the eviction must be retried."""
@@ -85,9 +86,6 @@ class Drains:
         left = self._kept.pop(number, [])
         names = ", ".join(pod["metadata"]["name"] for pod in left)
         return f"a disruption budget blocked the eviction of {names}" if left else ""
-
-    def _end(self, number: int) -> None:
-        self._kept[number] = self._waiting.pop(number, [])
 
 
 def uncordon(cluster: Cluster, name: str) -> None:

@@ -130,7 +130,8 @@ class KubernetesPartitions:
             direction=action.fault.direction,
             duration_s=action.fault.duration_s or 0.0,
         )
-        keep(lambda: self._end(cut.number))
+        self._leaks[cut.number] = cut.leaks
+        keep(lambda: self._cuts.pop(cut.number, None))
         self._barrier.build(cut, keep)
 
     def maintain(self) -> None:
@@ -165,7 +166,3 @@ class KubernetesPartitions:
             f"{', '.join(sorted(leaks))} reached the leader despite the partition: "
             f"{self._barrier.leak_cause}"
         )
-
-    def _end(self, number: int) -> None:
-        if number in self._cuts:
-            self._leaks[number] = self._cuts.pop(number).leaks

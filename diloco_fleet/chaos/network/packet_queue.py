@@ -65,17 +65,6 @@ _U32: Final = struct.Struct("!I")
 
 
 @dataclass(frozen=True, slots=True)
-class Arrived:
-    """A packet is waiting for a verdict.
-
-    Attributes:
-        packet: its number, which increases within a queue modulo 2**32.
-    """
-
-    packet: int
-
-
-@dataclass(frozen=True, slots=True)
 class Answer:
     """The kernel answers a message.
 
@@ -125,8 +114,10 @@ def encode_accept_up_to(queue: int, packet: int) -> bytes:
     return _message(_VERDICT_UP_TO, queue, verdict)
 
 
-def decode(datagram: bytes) -> Iterator[Arrived | Answer]:
+def decode(datagram: bytes) -> Iterator[int | Answer]:
     """Decodes a datagram from the kernel, skipping unknown message types.
+
+    A packet that waits for a verdict is yielded as its number, which increases modulo 2**32.
 
     Raises:
         ValueError: the datagram is not valid netlink.
@@ -137,7 +128,7 @@ def decode(datagram: bytes) -> Iterator[Arrived | Answer]:
                 raise ValueError("an answer without a code")
             yield Answer(sequence=sequence, code=-_CODE.unpack_from(body)[0])
         elif kind == _SUBSYSTEM | _PACKET:
-            yield Arrived(packet=_packet_number(body))
+            yield _packet_number(body)
 
 
 def _messages(datagram: bytes) -> Iterator[tuple[int, int, bytes]]:
@@ -241,8 +232,8 @@ class PacketQueue:
             return []  # not the kernel
         packets = []
         for message in decode(datagram):
-            if isinstance(message, Arrived):
-                packets.append(message.packet)
+            if isinstance(message, int):
+                packets.append(message)
             elif message.code == 0:
                 self._answered = message.sequence
             elif message.code != errno.ENOENT:

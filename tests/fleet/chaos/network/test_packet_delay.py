@@ -20,7 +20,6 @@ from diloco_fleet.chaos.network import packet_delay
 from diloco_fleet.chaos.network.packet_delay import DelayLine, make_rules, remove_rules
 from diloco_fleet.chaos.network.packet_queue import (
     Answer,
-    Arrived,
     decode,
     encode_accept_up_to,
     encode_drop,
@@ -74,14 +73,14 @@ def test_packets_and_answers_are_read_in_their_order() -> None:
     mark = struct.pack("=HHI", 8, 3, 5)
     datagram = packet(7) + answer(3, 0) + packet((1 << 32) - 1, before=mark) + answer(0, 2)
     assert list(decode(datagram)) == [
-        Arrived(packet=7), Answer(sequence=3, code=0),
-        Arrived(packet=(1 << 32) - 1), Answer(sequence=0, code=2),
+        7, Answer(sequence=3, code=0),
+        (1 << 32) - 1, Answer(sequence=0, code=2),
     ]  # fmt: skip
 
 
 def test_a_message_of_another_kind_is_passed_over() -> None:
     other = struct.pack("=IHHII", 16, 1 << 8, 0, 0, 0)
-    assert list(decode(other + packet(1))) == [Arrived(packet=1)]
+    assert list(decode(other + packet(1))) == [1]
 
 
 @pytest.mark.parametrize(
