@@ -7,7 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from diloco_fleet.chaos.network.proxy import CutKind
+from diloco_fleet.chaos.network.proxy import ProxiedLink
+from diloco_fleet.chaos.process.wiring import Disturb
 from diloco_fleet.report.lineage import leaderships, lost_rounds
 from tests.support.fleet.harness import IN_FLIGHT, Lines, micro
 from tests.support.fleet.wired_fleet import WiredFleet
@@ -42,10 +43,11 @@ def states(fleet: WiredFleet, since: float) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("how", "noticed"), [(CutKind.BLACKHOLE, {"gone"}), (CutKind.RESET, {"disconnected", "gone"})]
+    ("how", "noticed"),
+    [(ProxiedLink.silence, {"gone"}), (ProxiedLink.reset, {"disconnected", "gone"})],
 )
 def test_a_learner_that_is_cut_off_trains_on_and_comes_back(
-    fleet: WiredFleet, how: CutKind, noticed: set[str]
+    fleet: WiredFleet, how: Disturb, noticed: set[str]
 ) -> None:
     fleet.wait_until(lambda: with_learner_1(fleet.rounds()), "learner-1 to contribute")
     cut = time.time()

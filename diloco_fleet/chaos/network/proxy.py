@@ -6,7 +6,7 @@
         link = proxies.link("learner-0", target="127.0.0.1:50051")
         ...                       # the learner is given link.address
         link.delay(0.05)          # 50 ms each way
-        link.cut(CutKind.BLACKHOLE)   # silence: nothing arrives, no connection breaks
+        link.silence()            # nothing arrives, no connection breaks
         link.heal()               # what was held arrives; nothing is lost
 
 All links of a `Proxies` share one thread with its own event loop, so the controlling code may
@@ -194,18 +194,6 @@ class Pipe:
             await self._moved.wait()
 
 
-class CutKind(StrEnum):
-    """How a link is cut."""
-
-    RESET = "reset"
-    """Resets all open and new connections, like a host whose process has exited."""
-    BLACKHOLE = "blackhole"
-    """Delivers nothing and breaks nothing, like a network that drops packets.
-
-    New connections are accepted but receive no data.
-    """
-
-
 class Way(StrEnum):
     """Direction of the bytes."""
 
@@ -240,24 +228,16 @@ class ProxiedLink:
         self.connections: set[asyncio.Task[None]] = set()
         self._serving = self._call(lambda: loop.create_task(self._serve()))
 
-    def cut(self, how: CutKind, way: Way | None = None) -> None:
-        """Cuts the link.
+    def reset(self) -> None:
+        """Resets all open and new connections, like a host whose process has exited."""
+        self._call(self._break_all)
 
-        Args:
-            how: reset or black hole.
-            way: the direction that is cut; None for both. A reset has no direction.
+    def silence(self, way: Way | None = None) -> None:
+        """Delivers nothing and breaks nothing, like a network that drops packets.
 
-        Raises:
-            UsageError: CONFIG_INVALID for a reset of one direction.
+        New connections are accepted but receive no data. Without a way, it affects both.
         """
-        if how is CutKind.RESET:
-            if way is not None:
-                raise UsageError(
-                    Reason.CONFIG_INVALID, "a reset breaks both directions; leave the way out"
-                )
-            self._call(self._break_all)
-        else:
-            self._change(way, held=True)
+        self._change(way, held=True)
 
     def heal(self) -> None:
         """Removes the cut, delay and rate limit. Held bytes are delivered."""

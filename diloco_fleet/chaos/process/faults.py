@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import product
+from operator import methodcaller
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -21,7 +22,7 @@ from decoupled_diloco.storage.snapshots import MANIFEST
 from decoupled_diloco.storage.store_format import RUN_FILE
 from diloco_fleet.chaos import pidfd
 from diloco_fleet.chaos.conductor import Arm, Begin
-from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink, Way
+from diloco_fleet.chaos.network.proxy import ProxiedLink
 from diloco_fleet.chaos.pidfd import Frozen
 from diloco_fleet.chaos.process import disks
 from diloco_fleet.chaos.process.point_faults import PointFaults
@@ -177,7 +178,7 @@ class ProcessFaults:
             if not routes:
                 raise DilocoError(Reason.FAULT_IMPOSSIBLE, _NO_LINK)
             for link, way in routes:
-                wiring.disturb(action.number, [link], partial(_silence, way))
+                wiring.disturb(action.number, [link], methodcaller("silence", way))
             return
         for name in action.groups[0]:
             wiring.disturb(action.number, wiring.links_of(name), lambda link: _apply(fault, link))
@@ -265,13 +266,9 @@ class ProcessFaults:
             ) from error
 
 
-def _silence(way: Way, link: ProxiedLink) -> None:
-    link.cut(CutKind.BLACKHOLE, way)
-
-
 def _apply(fault: Fault, link: ProxiedLink) -> None:
     if fault.fault is FaultKind.REDIS_LOSS:
-        link.cut(CutKind.RESET)
+        link.reset()
     elif fault.delay_s is not None:
         link.delay(fault.delay_s)
     elif fault.mbit_per_s is not None:

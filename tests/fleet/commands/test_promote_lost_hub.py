@@ -20,7 +20,7 @@ from torch import nn
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
-from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink, Proxies
+from diloco_fleet.chaos.network.proxy import ProxiedLink, Proxies
 from diloco_fleet.commands import promote
 from learner_client import Learner
 from synchronizer_server.core.election import TERM_GAP
@@ -152,7 +152,7 @@ class World:
 
     def cut(self) -> None:
         for link in self._links:
-            link.cut(CutKind.RESET)
+            link.reset()
 
     def heal(self) -> None:
         for link in self._links:

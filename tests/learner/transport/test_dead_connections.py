@@ -14,7 +14,7 @@ from decoupled_diloco.rpc import channel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
 from diloco_fleet.chaos.network import proxy
-from diloco_fleet.chaos.network.proxy import CutKind, Proxies
+from diloco_fleet.chaos.network.proxy import Proxies
 from learner_client.transport.grpc import GrpcTransport
 from tests.support.messages import raises
 
@@ -74,7 +74,7 @@ async def connected(num_chunks=0):
 async def seconds_to_notice_a_black_hole():
     async with connected() as (link, transport, reports, updates):
         await anext(updates)
-        link.cut(CutKind.BLACKHOLE)
+        link.silence()
         began = time.monotonic()
         with raises(Reason.UNAVAILABLE, "keepalive") as caught:
             await asyncio.wait_for(anext(reports), 40)
@@ -106,7 +106,7 @@ async def test_payloads_survive_a_link_that_takes_no_bytes_for_a_while(monkeypat
 
     async with connected(num_chunks) as (link, transport, _, updates):
         await anext(updates)
-        link.cut(CutKind.BLACKHOLE)
+        link.silence()
         asyncio.get_running_loop().call_later(1.5, link.heal)
         assert (await transport.push(push())).staged_bytes == num_chunks * len(CHUNK)
         assert [(await anext(updates)).chunk.data for _ in range(num_chunks)] == num_chunks * [

@@ -20,7 +20,7 @@ from decoupled_diloco.rpc.extra_connections import (
 )
 from decoupled_diloco.rpc.stripes import STRIPE_CHUNK_BYTES, Collector
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from diloco_fleet.chaos.network.proxy import CutKind, Proxies, Way
+from diloco_fleet.chaos.network.proxy import ProxiedLink, Proxies, Way
 from learner_client import Learner
 from learner_client.model.vector_file import FiledVector, values_of
 from learner_client.sync import striped_push, striped_watch
@@ -225,11 +225,11 @@ async def test_a_synchronizer_that_offers_no_stripes_gets_none(monkeypatch):
         assert len(rig.links) == 2
 
 
-@pytest.mark.parametrize("how", CutKind)
+@pytest.mark.parametrize("how", [ProxiedLink.reset, ProxiedLink.silence])
 @pytest.mark.asyncio
 async def test_a_push_survives_the_loss_of_an_extra_connection(how, monkeypatch):
     async with seeded() as rig:
-        if how is CutKind.BLACKHOLE:
+        if how is ProxiedLink.silence:
             monkeypatch.setattr(striped_push, "PATIENCE_S", 0.1)
         header, payload = await rig.pulled()
         lost, before = rig.links[2], rig.carried("up")[1]
@@ -238,13 +238,13 @@ async def test_a_push_survives_the_loss_of_an_extra_connection(how, monkeypatch)
         lost.limit(200_000, Way.UP)
         pushing = asyncio.create_task(rig.send(header, payload))
         await until(lambda: lost.ways[Way.UP].num_bytes > before + 1000)
-        lost.cut(how)
+        how(lost)
         assert (await pushing).outcome == ACCEPTED
         await rig.check_merged(header)
         assert extra.rest_left_s > 0
 
 
-@pytest.mark.parametrize("how", CutKind)
+@pytest.mark.parametrize("how", [ProxiedLink.reset, ProxiedLink.silence])
 @pytest.mark.asyncio
 async def test_an_update_survives_the_loss_of_an_extra_connection(how, monkeypatch):
     is_cut, take = asyncio.Event(), Collector.take
@@ -260,7 +260,7 @@ async def test_an_update_survives_the_loss_of_an_extra_connection(how, monkeypat
         lost.limit(200_000, Way.DOWN)
         watching_ = asyncio.create_task(rig.observer.catch_up())
         await until(lambda: lost.ways[Way.DOWN].num_bytes > 10_000)
-        lost.cut(how)
+        how(lost)
         is_cut.set()
         rig.check_held(await watching_)
 

@@ -13,7 +13,7 @@ from typing import Any, cast
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.docker.injector import DockerInjector
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
-from diloco_fleet.chaos.network.proxy import CutKind, Way
+from diloco_fleet.chaos.network.proxy import Way
 from diloco_fleet.chaos.process.faults import ProcessFaults
 from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.chaos.scenario import Fault, FaultKind
@@ -85,8 +85,11 @@ class FakeLink:
     def __init__(self, name: str) -> None:
         self.name, self.address, self.state = name, f"127.0.0.1:{9000 + len(name)}", set[str]()
 
-    def cut(self, how: CutKind, way: Way | None = None) -> None:
-        self.state.add(f"cut {how} {way or 'both ways'}")
+    def reset(self) -> None:
+        self.state.add("cut reset both ways")
+
+    def silence(self, way: Way | None = None) -> None:
+        self.state.add(f"cut blackhole {way or 'both ways'}")
 
     def delay(self, seconds: float) -> None:
         self.state.add(f"delay {seconds}")

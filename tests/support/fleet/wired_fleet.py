@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from benchmarks.harness.process import environment
-from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink, Proxies, Way
-from diloco_fleet.chaos.process.wiring import Wiring
+from diloco_fleet.chaos.network.proxy import ProxiedLink, Proxies, Way
+from diloco_fleet.chaos.process.wiring import Disturb, Wiring
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.plan import Plan, make_plan
 from diloco_fleet.local.prepare import with_corpus, write_run
@@ -94,15 +94,15 @@ class WiredFleet(FleetView):
     def _peers_of(self, process: str) -> set[str]:
         return {x for pair in self.wiring.links if process in pair for x in pair} - {process}
 
-    def cut(self, one: str, other: str, how: CutKind = CutKind.BLACKHOLE) -> None:
+    def cut(self, one: str, other: str, how: Disturb = ProxiedLink.silence) -> None:
         """Cuts two processes off from one another."""
         for link, _ in self._between(one, other):
-            link.cut(how)
+            how(link)
 
     def mute(self, one: str, other: str) -> None:
         """Blocks traffic from the first process to the other one, but not the reverse."""
         for link, connects in self._between(one, other):
-            link.cut(CutKind.BLACKHOLE, Way.UP if connects else Way.DOWN)
+            link.silence(Way.UP if connects else Way.DOWN)
 
     def isolate(self, process: str, *, but: set[str] | None = None) -> None:
         """Partitions a process from all others, or from all but some."""

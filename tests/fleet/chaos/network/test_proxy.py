@@ -17,7 +17,7 @@ import pytest
 
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import UsageError
-from diloco_fleet.chaos.network.proxy import BUFFER_BYTES, CutKind, ProxiedLink, Proxies, Way
+from diloco_fleet.chaos.network.proxy import BUFFER_BYTES, ProxiedLink, Proxies, Way
 from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.local.process import ProcessSpec
 
@@ -192,7 +192,7 @@ def test_a_slow_reader_holds_up_its_sender_and_nothing_piles_up(pair: Pair) -> N
 
 def test_a_cut_by_reset_breaks_what_is_there_and_what_comes(pair: Pair, server: Server) -> None:
     link, near, far = pair
-    link.cut(CutKind.RESET)
+    link.reset()
     assert is_reset(near)
     assert is_reset(far)
     assert is_refused(link)
@@ -209,7 +209,7 @@ def test_a_black_hole_holds_everything_and_loses_nothing(pair: Pair) -> None:
     link, near, far = pair
     near.sendall(b"before")
     assert receive(far, 6) == b"before"
-    link.cut(CutKind.BLACKHOLE)
+    link.silence()
     near.sendall(b"during")
     far.sendall(b"back")
     assert silent(far)
@@ -221,7 +221,7 @@ def test_a_black_hole_holds_everything_and_loses_nothing(pair: Pair) -> None:
 
 def test_a_black_hole_in_one_direction_lets_the_other_through(pair: Pair) -> None:
     link, near, far = pair
-    link.cut(CutKind.BLACKHOLE, Way.DOWN)
+    link.silence(Way.DOWN)
     near.sendall(b"up")
     assert receive(far, 2) == b"up"
     far.sendall(b"down")
@@ -232,7 +232,7 @@ def test_a_black_hole_in_one_direction_lets_the_other_through(pair: Pair) -> Non
 
 def test_close_behind_a_black_hole_arrives_only_after_healing(pair: Pair) -> None:
     link, near, far = pair
-    link.cut(CutKind.BLACKHOLE)
+    link.silence()
     far.close()
     assert silent(near)
     link.heal()
@@ -243,7 +243,7 @@ def test_new_connection_into_a_black_hole_receives_nothing(
     server: Server, proxies: Proxies
 ) -> None:
     link = proxies.link("test", server.address)
-    link.cut(CutKind.BLACKHOLE)
+    link.silence()
     near = connect(link)
     near.sendall(b"hello")
     assert silent(near)
@@ -294,7 +294,6 @@ def test_invalid_link_settings_are_refused(proxies: Proxies, server: Server) -> 
     for wrong in (
         lambda: link.delay(-1.0),
         lambda: link.limit(0.0),
-        lambda: link.cut(CutKind.RESET, Way.UP),
         lambda: proxies.link("test", "nowhere"),
     ):
         with pytest.raises(UsageError):
