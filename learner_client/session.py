@@ -199,7 +199,7 @@ class Session:
             raise UsageError(Reason.CONFIG_INVALID, f"num_tokens is {num_tokens}; at least 0")
         if self.exchange.connection.failure is not None:
             raise self.exchange.connection.failure
-        self.exchange.signals = signals
+        self.exchange.record_signals(signals)
         self.states.before_step()
         self._check_model()
         if has_diverged := self._components.divergence.needs_restore():

@@ -174,7 +174,7 @@ class SimulatedIsland:
     def _without_data(self) -> Iterator[None]:
         """Replaces all that reads or writes values, which gets shorter with more ranks."""
         replaced = {
-            "checkpoint.registry.private_copy": local_tensor,
+            "model.inner_state.private_copy": local_tensor,
             "checkpoint.rank_files.load_training_state": self._files.get,
             "checkpoint.registry.write_values": _nothing,
             "island.registry.digests_of": lambda x: [""] * len(x),

@@ -65,7 +65,7 @@ from learner_client.model.inner_state import InnerState, OptimizerState, check_f
 from learner_client.model.optimizers import has_own_state_dict, layers_of, wrapped_by
 from learner_client.model.parameters import plain_name
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
-from learner_client.model.subclasses import is_encoded, plain_copy, private_copy, write_values
+from learner_client.model.subclasses import is_encoded, plain_copy, write_values
 from learner_client.model.tensors import local_tensor, sample_of
 from learner_client.model.views import is_source, whole_name, whole_shape
 from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
@@ -317,11 +317,11 @@ class Registry:
             'saved; if it keeps more, also pass it as stateful={"optimizer": optimizer}'
             for name in self._unsaved
         }
-        model = copied(model, private_copy)
+        model = copied(model, is_private=True)
         if self._plain_optimizer is None:
             inner = noted(inner, notes_of(inner))
         else:
-            inner = copied(inner, private_copy)
+            inner = copied(inner, is_private=True)
         self._on_host = [weakref.ref(model), weakref.ref(inner)]
         return TrainingState(
             model=model,

@@ -26,7 +26,7 @@ from learner_client.model.placed import PlacedModel, placed
 from learner_client.model.placement import PlacementProvider
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
 from learner_client.model.slots import Forms, Stepped, kind_of
-from learner_client.model.subclasses import decoded, plain_copy, write_values
+from learner_client.model.subclasses import decoded, plain_copy, private_copy, write_values
 from learner_client.model.tensors import local_tensor
 from learner_client.model.views import View
 from learner_client.model.weight_copies import KNOWN_KEYS, WeightCopiesAdapter, adapted_copies
@@ -317,14 +317,15 @@ class OptimizerState:
         return Stepped(optimizer, optimizer.param_groups[0], view.stepped)
 
 
-def copied(
-    tensors: Mapping[str, torch.Tensor], copy: Callable[[torch.Tensor], torch.Tensor] = plain_copy
-) -> NotedTensors:
-    """Copies tensors, or this rank's shards of them, to the CPU. It keeps their notes."""
+def copied(tensors: Mapping[str, torch.Tensor], *, is_private: bool = False) -> NotedTensors:
+    """Copies tensors, or this rank's shards of them, to the CPU. It keeps their notes.
+
+    With ``is_private``, no script may get the copies; see `private_copy`.
+    """
     result = noted({}, notes_of(tensors))
     for name, tensor in tensors.items():
         note_progress()
-        result[name] = copy(tensor)
+        result[name] = private_copy(tensor) if is_private else plain_copy(tensor)
     return result
 
 

@@ -1,7 +1,7 @@
 """The fragments and reports that the training thread and the background thread share.
 
-One lock guards the fields that must change together. Each other field has one writing
-thread. The lock is held only for a few assignments, never during a tensor copy, a network call or
+`Exchange` changes only through its own methods. One lock guards the fields that must change
+together. The lock is held only for a few assignments, never during a tensor copy, a network call or
 a wait. A training step therefore never blocks on the network.
 
 A fragment passes through it as follows:
@@ -31,7 +31,7 @@ from decoupled_diloco.layout.in_flight import most_retained
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.tracing import Tracer
-from learner_client.compat.prefixes import NO_PREFIXES
+from learner_client.compat.prefixes import NO_PREFIXES, Prefixes
 from learner_client.core.connection import Change
 from learner_client.core.learner_core import AnswerDecline, LearnerCore, PullRequest, Stamp
 from learner_client.core.pending import PendingUpdates
@@ -129,6 +129,10 @@ class Exchange:
         return pushed
 
     # -- background thread -----------------------------------------------------------------
+
+    def adopt_prefixes(self, prefixes: Prefixes) -> None:
+        """Records the prefixes that precede the model's names in the run."""
+        self.prefixes = prefixes
 
     def begin(self, core: LearnerCore, layout: Layout, bases: Mapping[int, Published]) -> None:
         """Installs the layout and the bookkeeping after the first join."""
@@ -245,6 +249,10 @@ class Exchange:
             self.core.due.scheduled(global_step, fragments, is_lockstep=is_lockstep)
 
     # -- training thread, in this order ----------------------------------------------------
+
+    def record_signals(self, signals: Signals) -> None:
+        """Records this step's observations for the next reports."""
+        self.signals = signals
 
     def count_step(self, num_tokens: int) -> list[Update]:
         """Counts a step and takes the pending updates, in order."""

@@ -303,7 +303,7 @@ class Watcher:
             self._held.pop(int(fragment), None)
             self._candidates.drop(int(fragment))
             if error.reason is Reason.DIGEST_MISMATCH:
-                self._link.exchange.counts.num_digest_mismatches += 1
+                self._link.exchange.counts.on_digest_mismatch()
                 _LOG.error("%s: %s", learner_id, error)
             else:
                 _LOG.warning("%s: %s", learner_id, error)
@@ -443,7 +443,7 @@ class Watcher:
         self._held[index] = (result, vector)
         self._candidates.drop(index)
         self._maybe_outdated.discard(index)
-        exchange.counts.bytes_down += num_bytes
+        exchange.counts.count_bytes(down=num_bytes)
         self._link.snapshots.confirm({index: result})
         exchange.offer(
             Update(fragment=index, version=result, vector=vector, num_tokens=self._run_tokens)

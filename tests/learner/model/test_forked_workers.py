@@ -18,7 +18,6 @@ from learner_client import Learner, ModuleParameters, UsageError
 from learner_client.model import buffer_pool
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.inner_state import copied
-from learner_client.model.subclasses import private_copy
 from tests.support.learner.learner_kit import NAME, alone, flat, train
 from tests.support.learner.served_synchronizer import served
 
@@ -81,7 +80,7 @@ def test_a_worker_holds_no_restored_copy_and_no_checkpoint_in_flight(model):
     learner = alone(model)
     learner.load_state_dict(state)
     with learner:
-        copies = copied(model.state_dict(), private_copy)
+        copies = copied(model.state_dict(), is_private=True)
         buffers = [*copies.values(), *learner._session.exchange.bases.values()]
         assert in_worker(lambda: resident_share(buffers)) == 0
         assert resident_share(buffers) == 1
