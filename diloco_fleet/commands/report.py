@@ -128,7 +128,7 @@ def _open(run: str, flags: Mapping[str, object]) -> Iterator[_Source]:
 def _ask(client: StatusClient) -> tuple[Curves, bool]:
     """Returns the leader's curves. They are final once each evaluation is that of the last step."""
     status = client.status(lists_curves=True)
-    if status.role not in {"", "leading"}:
+    if status.role != "leading":
         raise DilocoError(Reason.UNAVAILABLE, "no synchronizer leads; give all their addresses")
     curves = curves_from(status.curves)
     steps = {curve[-1].global_step for curve in curves.evaluations.values()}
