@@ -195,8 +195,6 @@ def _likely_role(recorded: Count, start: Start, proven: Role) -> Finding:
     if own.stage != recorded.stage or own.step:
         return Finding(proven)
     if start.data not in (Data.NEW, Data.EARLIER):
-        if recorded.is_complete and start.may_repeat:  # As in a chain of jobs.
-            return Finding(Role.OTHER, _counts_again(recorded, "that one was complete"))
         return Finding(proven)
     if recorded.is_complete or (recorded.limit != own.limit and start.counts_epochs):
         return Finding(proven)

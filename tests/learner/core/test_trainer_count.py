@@ -36,7 +36,7 @@ def resumed(recorded, start):
         (14, replace(PLAN, limit=15, epoch_batches=10), {"counts_epochs": True}, (7, 1, 4)),
         (14, replace(PLAN, epoch_batches=10), {}, (14, 1, 4)),
         (30, PLAN, {}, (30, 3, 0)),
-        (30, PLAN, {"may_repeat": True}, (0, 0, 0)),
+        (30, PLAN, {"may_repeat": True}, (30, 3, 0)),
         (30, replace(PLAN, stage=1), {}, (0, 0, 0)),
     ],
     ids=[
@@ -98,7 +98,7 @@ SHARING = replace(THIRD, is_shifted=True).after(14)
         (THIRD.after(30), {"data": Data.UNSEEN}, (30, True)),
         (replace(THIRD, stage=40).after(14), {"data": Data.NEW}, (30, True)),
         (PLAN.after(14), {"data": Data.NEW}, (14, True)),
-        (PLAN.after(30), {"may_repeat": True}, (0, True)),
+        (PLAN.after(30), {"may_repeat": True}, (30, True)),
     ],
     ids=[
         *("from the top", "from its own stage", "from the next stage", "the next after one"),

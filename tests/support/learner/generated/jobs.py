@@ -46,8 +46,8 @@ class Job:
         self.recipe, self.folder, self.declares = recipe, folder, declares
         self.is_plain = hub is None
         self.library = plain.Library(self) if self.is_plain else _REAL
-        # Only today's code gets this variable. The oldest releases have no ``exit_on_sigterm``.
-        self.has_exit_option = "DILOCO_AUTOMATIC" in os.environ
+        # Only today's code gets this variable. The oldest releases lack some arguments.
+        self.has_todays_options = "DILOCO_AUTOMATIC" in os.environ
         self._hub, self._interruption = hub, interruption
         steps = [event["samples"] for event in read_log(folder) if "samples" in event]
         self.num_steps = len(steps)

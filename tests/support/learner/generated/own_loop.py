@@ -37,7 +37,7 @@ class Script:
         self.step, self.own_scheduler = 0, None
         options = self._schedule()
         self.scheduler = options.get("scheduler")
-        if "checkpoint" in self.recipe.ending and job.has_exit_option:
+        if "checkpoint" in self.recipe.ending and job.has_todays_options:
             options["exit_on_sigterm"] = False
         self.learner = job.library.Learner(
             self.model, self.optimizer, tokens_per_step=self.recipe.step_samples, **options

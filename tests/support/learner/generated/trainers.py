@@ -64,7 +64,7 @@ def limits_of(job, stage):
 
 
 def callback_for(job, index, real, plain, **options):
-    if job.declares:
+    if job.declares or (job.has_todays_options and job.recipe.progress == "one job each"):
         options["stage"] = index if len(job.recipe.plan) > 1 else None
     diloco = plain(job.library.Learner()) if job.is_plain else real(**options)
     job.watch(lambda: diloco.learner)
