@@ -211,14 +211,16 @@ def identify(
     if b"ssl" not in auth_context.get("transport_security_type", ()):
         return None
     named = _of_certificate(auth_context)
-    if tokens is not None:
-        shown = _of_token(metadata, tokens)
-        if named is not None and shown is not None and shown != (named.role, named.name):
+    if tokens is not None and (token := bearer_token(metadata)) is not None:
+        shown = tokens.owner(token)
+        if shown is None:
+            raise unauthenticated("the bearer token is unknown to this synchronizer")
+        if named is None:
+            return Identity(*shown, Proof.TOKEN)
+        if shown != (named.role, named.name):
             raise unauthenticated(
                 f"the certificate belongs to {named}, but the token belongs to another peer"
             )
-        if named is None and shown is not None:
-            return Identity(*shown, Proof.TOKEN)
     if named is None:
         raise unauthenticated(
             "the caller presented neither a certificate nor a token; give --tls-cert "
@@ -278,18 +280,6 @@ def _read(pem: bytes) -> tuple[tuple[str, ...], datetime]:
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
         raise unauthenticated(f"the names of the certificate cannot be read: {error}") from error
     return tuple(uris), parsed.not_valid_after_utc
-
-
-def _of_token(
-    metadata: Iterable[tuple[str, str | bytes]], tokens: TokenRegistry
-) -> tuple[Role, str] | None:
-    token = bearer_token(metadata)
-    if token is None:
-        return None
-    owner = tokens.owner(token)
-    if owner is None:
-        raise unauthenticated("the bearer token is unknown to this synchronizer")
-    return owner
 
 
 def unauthenticated(message: str) -> DilocoError:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Final
@@ -162,19 +162,14 @@ def check_all(conductor: Conductor, figures: Figures, sync_interval: int | None)
     if conductor.phase is not Phase.OVER or conductor.progress is None:
         return []
     found: dict[str, float | None] = {
-        "uptime": figures.uptime,
-        "goodput": figures.goodput,
-        "participation": figures.participation,
+        **asdict(figures),
         "measured_h": None
         if figures.measured_h is None or sync_interval is None
         else abs(figures.measured_h / sync_interval - 1.0),
-        "rounds_lost": figures.rounds_lost,
         "without_merging_s": conductor.longest_without_merging_s,
-        "leader_changes": figures.leader_changes,
         "expired": len(conductor.expired),
         "silent_s": conductor.longest_silence_s,
         "crashes": sum(conductor.crashes.values()),
-        "loss_spikes": figures.loss_spikes,
     }
     scenario = conductor.scenario
     return [

@@ -35,7 +35,6 @@ class Separation:
         number: the injection's number.
         one: the isolated group.
         other: the group that it cannot reach.
-        rest: the processes in neither group, which can reach both.
         direction: the traffic of ``one`` that is dropped.
         duration_s: the planned duration.
         began_s: start time on the samples' clock; None before the first sample.
@@ -45,7 +44,6 @@ class Separation:
     number: int
     one: frozenset[str]
     other: frozenset[str]
-    rest: frozenset[str]
     direction: Direction
     duration_s: float
     began_s: float | None = None
@@ -126,7 +124,6 @@ class KubernetesPartitions:
             number=action.number,
             one=one,
             other=other,
-            rest=self._fleet.names() - one - other,
             direction=action.fault.direction,
             duration_s=action.fault.duration_s or 0.0,
         )

@@ -96,7 +96,8 @@ class PolicyBarrier:
     def maintain(self) -> None:
         """See `Barrier.maintain`."""
         for number, cut in self._cuts.items():
-            self._mark(cut.rest, {_meets(number): str(number)})
+            neutral = self._fleet.names() - cut.one - cut.other
+            self._mark(neutral, {_meets(number): str(number)})
             self._mark(cut.one, {CUT: str(number)})
 
     def _mark(self, names: Iterable[str], labels: Mapping[str, str]) -> None:
