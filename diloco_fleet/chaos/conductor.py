@@ -257,9 +257,9 @@ class Conductor:
             done = record.began_s is not None or record.problem or injection.number in self._armed
             if done or self._now < injection.at_s:
                 continue
-            if injection.on and not fault.at_point:
+            if fault.on and not fault.at_point:
                 # Remember the event, so that a postponed injection does not need another one.
-                if injection.on in self._seen.events:
+                if fault.on in self._seen.events:
                     self._due.add(injection.number)
                 if injection.number not in self._due:
                     continue

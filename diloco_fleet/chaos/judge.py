@@ -262,9 +262,7 @@ def check_injection(record: Record, end_s: float) -> Check:
     if record.problem:
         return Check(name=name, wanted="happens and is healed", found=record.problem, holds=False)
     if record.began_s is None:
-        why = record.held or (
-            f"no {record.injection.on}" if record.injection.on else "the scenario ended"
-        )
+        why = record.held or (f"no {record.fault.on}" if record.fault.on else "the scenario ended")
         by_chance = record.fault.mtbf_s is not None
         return Check(name=name, wanted="happens", found=f"did not: {why}", holds=by_chance)
     short = _cut_short(record, end_s)

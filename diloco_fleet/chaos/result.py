@@ -106,7 +106,7 @@ def _injection_dict(record: Record) -> dict[str, Any]:
         "who": record.target_text,
         "direction": str(record.fault.direction),
         "planned_s": _rounded(record.injection.at_s),
-        "on": record.injection.on,
+        "on": record.fault.on,
         "targets": [list(group) for group in record.targets],
         "began_s": _rounded(record.began_s),
         "healed_s": _rounded(record.healed_s),

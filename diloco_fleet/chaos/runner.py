@@ -92,10 +92,9 @@ def run_scenario(
     end = runtime.wall()
     runtime.echo(f"not healed: {'; '.join(unhealed)}" if unhealed else "everything is healed")
     metrics = _settled(end, injector, runtime)
-    num_learners = sum(is_learner(name) for name in injector.names())
     figures = compute_figures(
         metrics,
-        num_learners=num_learners,
+        num_learners=sum(map(is_learner, injector.names())),
         begin=begin,
         end=end,
         restarts=sum(conductor.restarts.values()),

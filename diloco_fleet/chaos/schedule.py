@@ -15,16 +15,14 @@ class Injection:
     Attributes:
         number: position in the schedule, from 0.
         fault_index: index of the fault in the scenario.
-        at_s: time of the injection, in seconds since the fleet became steady. With ``on``, the time
-            at which it starts waiting for the trigger.
-        on: the triggering event or fault point; empty for a timed injection.
+        at_s: time of the injection, in seconds since the fleet became steady. With a trigger, the
+            time at which it starts waiting for that.
         pick: a number in [0, 1) that selects among the possible targets.
     """
 
     number: int
     fault_index: int
     at_s: float
-    on: str
     pick: float
 
 
@@ -38,7 +36,7 @@ def draw_schedule(scenario: Scenario, seed: int) -> tuple[Injection, ...]:
         scenario: the scenario whose faults are scheduled.
         seed: determines all times and targets.
     """
-    drawn: list[tuple[float, int, str, float]] = []
+    drawn: list[tuple[float, int, float]] = []
     for index, fault in enumerate(scenario.faults):
         chance = random.Random(f"{seed}/{index}")
         moments = list(fault.at_s)
@@ -49,8 +47,8 @@ def draw_schedule(scenario: Scenario, seed: int) -> tuple[Injection, ...]:
                 moment += chance.expovariate(1.0 / fault.mtbf_s)
         elif fault.on:
             moments = [fault.first_s]
-        drawn += [(moment, index, fault.on, chance.random()) for moment in moments]
+        drawn += [(moment, index, chance.random()) for moment in moments]
     return tuple(
-        Injection(number=number, fault_index=index, at_s=at_s, on=on, pick=pick)
-        for number, (at_s, index, on, pick) in enumerate(sorted(drawn))
+        Injection(number=number, fault_index=index, at_s=at_s, pick=pick)
+        for number, (at_s, index, pick) in enumerate(sorted(drawn))
     )

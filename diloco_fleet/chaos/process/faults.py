@@ -135,7 +135,8 @@ class ProcessFaults:
                     pidfd.send_signal(process, _SIGNALS[fault.fault])
         elif fault.fault is FaultKind.FREEZE:
             for name in names:
-                self._freeze(number, name)
+                # Its descendants stop too, such as the ranks of a torchrun job.
+                self._each_in_tree(name, lambda fd: self._undo.add(number, Frozen(fd).thaw))
         elif fault.fault is FaultKind.REDIS_EMPTY:
             self._empty_redis()
         elif fault.fault is FaultKind.DISK_FULL:
@@ -219,10 +220,6 @@ class ProcessFaults:
             raise DilocoError(
                 Reason.FAULT_IMPOSSIBLE, f"{name} belongs to another user: {error.strerror}"
             ) from error
-
-    def _freeze(self, number: int, name: str) -> None:
-        """Stops a process and its descendants, such as the ranks of a torchrun job."""
-        self._each_in_tree(name, lambda process: self._undo.add(number, Frozen(process).thaw))
 
     def _each_in_tree(self, name: str, act: Callable[[int], None]) -> None:
         """Calls ``act`` with the descriptor of a process, then with that of each descendant."""

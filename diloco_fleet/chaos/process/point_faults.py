@@ -58,7 +58,7 @@ class PointFaults:
         self._faults = [
             PointFault(
                 name=str(injection.number),
-                point=FaultPoint(injection.on),
+                point=FaultPoint(scenario.faults[injection.fault_index].on),
                 action=_ACTIONS[scenario.faults[injection.fault_index].fault],
                 after=folder / f"arm-{injection.number}",
             )

@@ -35,7 +35,7 @@ BEGIN = 1000.0
 
 
 def record(**more: object) -> Record:
-    injection = Injection(number=0, fault_index=0, at_s=2.0, on="", pick=0.0)
+    injection = Injection(number=0, fault_index=0, at_s=2.0, pick=0.0)
     return Record(injection=injection, fault=KILL, **more)  # type: ignore[arg-type]
 
 
@@ -166,7 +166,7 @@ def test_fault_that_was_cut_short_fails() -> None:
             began_s=began_s, healed_s=healed_s, merging_s=healed_s, recovered_s=healed_s + 2.0,
         )  # fmt: skip
         found.fault = Fault(fault=FaultKind.FREEZE, who="learner-1", at_s=(at_s,), duration_s=20.0)
-        found.injection = Injection(number=0, fault_index=0, at_s=at_s, on="", pick=0.0)
+        found.injection = Injection(number=0, fault_index=0, at_s=at_s, pick=0.0)
         return found
 
     late = check_injection(cut(5.0, 58.0, 60.0), 60.0)
