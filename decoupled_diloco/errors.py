@@ -311,7 +311,7 @@ class Reason(StrEnum):
     Remedy: Change the setting that the message names.
     """
     SCHEDULE_NOT_FITTED = "SCHEDULE_NOT_FITTED"
-    """A learning-rate schedule does not fit the run, or a guess has fitted it.
+    """A learning-rate schedule does not fit the run, or was fitted to it by inference.
 
     Remedy: Pass `scheduler_steps`. In a branch, set `branch_schedule`.
     """
@@ -322,7 +322,7 @@ class Reason(StrEnum):
     `stage`.
     """
     ENDING_GUESSED = "ENDING_GUESSED"
-    """After SIGTERM, a guess decided whether the code after the `with` block runs.
+    """After SIGTERM, a learner of 0.8.0 guessed whether the code after the `with` block runs.
 
     Remedy: Pass `exit_on_sigterm=False` if that code saves a checkpoint, and `True` if it saves a
     final model.

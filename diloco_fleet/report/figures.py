@@ -350,24 +350,13 @@ def compute_report(
     bytes_down = sum(block.bytes_down for block in metrics.term_totals)
     num_stepped = sum(x.num_tokens for x in _steps(metrics))
     layout = _layout(metrics)
-    num_fragments = max(layout[1], 1)
-    accounts = metrics.accounts("learners", dict[str, Work])
-    account = accounts[-1] if accounts else {}  # The newest covers the whole run.
-    settled = {name: work for name, work in sorted(account.items()) if work.settled}
-    if account:
-        tokens = _token_counts(account, num_fragments)
-    else:  # The journals of early releases have none.
-        tokens = Work(num_stepped, round(sum(entry.tokens for entry in rounds) / num_fragments))
     restarts = count_restarts(metrics)
     warnings = run_warnings(metrics, settings.get("run", {}).get("recipe", ""))
     return Report(
         run_id=run_id,
         outcome=outcome,
         **_evaluation_fields(metrics.evaluations),
-        tokens=tokens.trained,
-        tokens_merged=tokens.merged,
-        tokens_overwritten=tokens.overwritten,
-        tokens_discarded=tokens.discarded,
+        **_work_fields(metrics, rounds, num_stepped, max(layout[1], 1)),
         rounds=rounds[-1].global_step if rounds else 0,
         rounds_lost=count_lost_rounds(metrics),
         goodput=stepping.goodput if stepping else None,
@@ -397,9 +386,27 @@ def compute_report(
         has_learning_rates=any(x.rates for x in _steps(metrics)),
         sites=site_figures(metrics),
         sources=compute_source_figures(metrics),
-        work=_shares(_total(settled)) if settled else None,
-        work_by_learner={name: _shares(work) for name, work in settled.items()},
     )
+
+
+def _work_fields(
+    metrics: RunMetrics, rounds: Sequence[RoundBlock], num_stepped: int, num_fragments: int
+) -> dict[str, Any]:
+    accounts = metrics.accounts("learners", dict[str, Work])
+    account = accounts[-1] if accounts else {}  # The newest covers the whole run.
+    settled = {name: work for name, work in sorted(account.items()) if work.settled}
+    if account:
+        tokens = _token_counts(account, num_fragments)
+    else:  # The journals of early releases have none.
+        tokens = Work(num_stepped, round(sum(entry.tokens for entry in rounds) / num_fragments))
+    return {
+        "tokens": tokens.trained,
+        "tokens_merged": tokens.merged,
+        "tokens_overwritten": tokens.overwritten,
+        "tokens_discarded": tokens.discarded,
+        "work": _shares(_total(settled)) if settled else None,
+        "work_by_learner": {name: _shares(work) for name, work in settled.items()},
+    }
 
 
 def training_losses(metrics: RunMetrics) -> tuple[float | None, float | None]:

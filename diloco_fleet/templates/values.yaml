@@ -19,7 +19,6 @@ run:
   snapshot_every: 1000
 
 learner:
-  automatic: declared
   # Per pod; 0 processes means one per GPU. Several processes or pods need torchrun in the command.
   processes: $processes
   gpus: 0

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from learner_client.core.openings import OPENING_STEPS
-from learner_client.data.loaders.inspection import MAX_VALUES, checksum, thin_out, values_in
+from learner_client.data.contents import MAX_VALUES, checksum, thin_out, values_in
 from learner_client.model.devices import LateCopy, has_streams, is_capturing
 from learner_client.model.tensors import local_tensor
 from learner_client.private_names import Warn, log_warning, private_name

@@ -152,21 +152,18 @@ def write_corpus(
     plan = plan_corpus(sources, options)
     tasks = [*plan.train, *plan.held_out]
     used = _tokenizer_for(tasks, tokenizer) if sources else tokenizer
-    reading = Reading(
-        tokenizer=used, text_field=options.text_field, max_bad_fraction=options.max_bad_fraction
-    )
+    tolerated = options.max_bad_fraction
+    reading = Reading(tokenizer=used, text_field=options.text_field, max_bad_fraction=tolerated)
     names = tuple(map(without_credentials, sources)) or (_DEFAULT_SOURCE,)
     with parts_folder(destination, tasks) as scratch, new_corpus(destination) as building:
         parts = [] if sources else [_default_part(reading, scratch)]
         parts += run_tasks(tasks, reading, scratch, on_progress or (lambda *_: None))
-        _summarize(plan, parts, names, options.max_bad_fraction)
+        _summarize(plan, parts, names, tolerated)
         vocab_size = used.vocab_size if used else 1 + max(x.highest for x in parts)
         dtype = dtype_for(vocab_size)
         fraction = options.held_out_fraction
         sizes = assemble(plan, parts, scratch, building, dtype=dtype, fraction=fraction)
-        _check_length(*sizes, sequence_length)
-        if plan.shares:  # Refuses a weighted source that is too short, or else every learner would.
-            windows_by_source(ShardIndex.load(building), sequence_length)
+        _check_length(plan, building, *sizes, sequence_length)
         info = CorpusInfo(
             hash="",
             num_tokens=sizes[0],
@@ -252,7 +249,9 @@ def _summarize(plan: Plan, parts: list[Part], names: Sequence[str], max_bad: flo
         )
 
 
-def _check_length(num_tokens: int, num_held_out: int, sequence_length: int) -> None:
+def _check_length(
+    plan: Plan, building: Path, num_tokens: int, num_held_out: int, sequence_length: int
+) -> None:
     if num_tokens < sequence_length + 1:
         num_all = num_tokens + num_held_out
         raise UsageError(
@@ -262,6 +261,8 @@ def _check_length(num_tokens: int, num_held_out: int, sequence_length: int) -> N
             "give more text or lower sequence_length",
             num_tokens=num_all,
         )
+    if plan.shares:  # Refuses a weighted source that is too short, or else every learner would.
+        windows_by_source(ShardIndex.load(building), sequence_length)
 
 
 def describe(building: Path, info: CorpusInfo) -> CorpusInfo:

@@ -27,6 +27,7 @@ from learner_client.train.device import claim_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
 from learner_client.train.export import export_model
 from learner_client.train.exporter import run_exporter
+from learner_client.train.model import Model
 from learner_client.train.setup import Setup, setup_of
 from learner_client.train.stopping import StopRequest
 from learner_client.transport.run_info import wait_for_settings
@@ -171,21 +172,33 @@ def _evaluate_and_export(
                 break
     if last is None:
         return EXIT_TERMINATED
+    _export(model, setup, settings, metrics, global_step=last.global_step, losses=losses)
+    return EXIT_OK if settings.once or last.is_final else EXIT_TERMINATED
+
+
+def _export(
+    model: Model,
+    setup: Setup,
+    settings: EvaluatorSettings,
+    metrics: Journal,
+    *,
+    global_step: int,
+    losses: list[float],
+) -> None:
     folder = settings.run_dir / "model"
     metadata = {
         "run_id": setup.run.run_id,
-        "global_step": last.global_step,
+        "global_step": global_step,
         "evaluation_loss_before": losses[0],
         "evaluation_loss_after": losses[-1],
         "corpus_hash": setup.corpus.info.hash,
     }
     export_model(model, folder, tokenizer=setup.corpus.tokenizer(), metadata=metadata)
-    metrics.write("export", global_step=last.global_step, folder=str(folder))
+    metrics.write("export", global_step=global_step, folder=str(folder))
     logger.info("the model is in %s", folder)
     if isinstance(url := settings.upload_to, Url):
         upload_model(folder, url)
         logger.info("the model is also in %s", url)
-    return EXIT_OK if settings.once or last.is_final else EXIT_TERMINATED
 
 
 def _record(copy: PublishedCopy, result: EvaluationResult, metrics: Journal) -> None:

@@ -457,8 +457,17 @@ class RangeLog(RangeFiles):
             has_checkpoint = checkpoint in existing
             is_rebuildable = is_rebuildable or has_checkpoint
             entry = target.entry_at(position)
-            if entry not in existing or (num_retained <= 0 and has_checkpoint):
+            if num_retained <= 0 and (has_checkpoint or entry not in existing):
                 return
+            num_retained -= 1
+            if entry not in existing:
+                # A rollback, or a round that stops a frozen piece, has only a checkpoint, which
+                # names no base. A late push may still build on the version before it.
+                earlier = [file.position for file in existing if file.position < position]
+                if not earlier:
+                    return
+                position = max(earlier)
+                continue
             yield entry
             try:
                 position = self.base_of(entry)
@@ -467,7 +476,6 @@ class RangeLog(RangeFiles):
                 if is_rebuildable and error.reason in (Reason.STORE_CORRUPT, Reason.STORE_LOST):
                     return
                 raise
-            num_retained -= 1
 
     def discard(self, files: Iterable[RangeFile]) -> None:
         """Removes files at once, even if they are held."""

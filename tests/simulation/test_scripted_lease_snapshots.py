@@ -210,7 +210,7 @@ def test_samples_of_a_learner_left_out_of_a_snapshot_are_trained_by_the_others(
         Kill(learner=2), *resumed(0, 2), Join(learner=1), *ticks(22),
     )  # fmt: skip
     first = next(x for x in played.records if x.term > 1)
-    assert {x.learner_id for x in first.leases} <= {"learner-0", "learner-2"}
+    assert {x.learner_id for x in first.data.sources[0].leases} <= {"learner-0", "learner-2"}
     assert first.data.sources[0].num_returned > 0
     assert is_merged_once(played)
     assert played.records[-1].data.sources[0].epoch > 0

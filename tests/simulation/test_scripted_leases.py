@@ -170,13 +170,16 @@ def test_a_learner_that_dies_during_a_synchronizer_outage_keeps_its_leases_until
         Join(learner=0), Join(learner=1), *ticks(10, 0, 1), StopSynchronizer(), Kill(learner=1),
         *ticks(2, 0), StartSynchronizer(), *ticks(2, 0),
     )  # fmt: skip
-    assert {x.learner_id for x in watched.records[-1].leases} == {"learner-0", "learner-1"}
+    assert {x.learner_id for x in watched.records[-1].data.sources[0].leases} == {
+        "learner-0",
+        "learner-1",
+    }
     watched = Watched().play(
         Join(learner=0), Join(learner=1), *ticks(10, 0, 1), StopSynchronizer(), Kill(learner=1),
         *ticks(2, 0), StartSynchronizer(), *ticks(40, 0),
     )  # fmt: skip
     watched.check()
-    assert {x.learner_id for x in watched.records[-1].leases} == {"learner-0"}
+    assert {x.learner_id for x in watched.records[-1].data.sources[0].leases} == {"learner-0"}
     assert watched.records[-1].data.sources[0].num_returned > 0
 
 

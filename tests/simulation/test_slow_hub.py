@@ -150,7 +150,7 @@ def test_rounds_never_wait_for_a_standby_whose_link_is_too_narrow(num_shards):
 @pytest.mark.integration
 def test_shards_keep_a_bounded_log_for_an_absent_standby_and_remove_it_after_its_return():
     def count_entries():
-        files = leader.shards[0]._shard.store._all()
+        files = leader.shards[0]._shard.store.log.paths()
         return sum(x.is_entry and x.fragment == 0 for x in files)
 
     with even_fleet(2, 2, retained_updates=1) as (fleet, leader, standby):

@@ -27,6 +27,7 @@ from typing import Any, Generic, TypeVar
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
+from learner_client.data import contents
 from learner_client.data.cursor import empty_loader_error, epoch_of, loader_parts, set_epoch
 from learner_client.data.loaders import inspection, samples
 from learner_client.data.loaders.draws import GLOBAL, Draws, Generators
@@ -259,7 +260,7 @@ class Epochs(Generic[T]):
             first_indices = list(itertools.islice(indices, start.size))
         del indices, peeked, source  # Otherwise they would keep all skipped indices.
         if not first_indices or not (
-            is_forced or inspection.checksum(first_indices) == start.indices
+            is_forced or contents.checksum(first_indices) == start.indices
         ):
             if is_first_pass and not draws.states:  # A second pass may give other indices.
                 self._unused_pass = items
@@ -404,7 +405,7 @@ class Epochs(Generic[T]):
             shuffle_seed=shuffle_seed,
             draws=draws.states,
             size=len(indices),
-            indices=inspection.checksum(indices),
+            indices=contents.checksum(indices),
             share=self.share,
             length=self.length,
             batch_size=self.batch_size,

@@ -219,6 +219,11 @@ class Selection:
                 others = (path for family in families.values() for path in family)
                 self._skip(others, f"another kind of file than the data ({name})")
                 return chosen
+        # Notes and records of similar size are a collection of loose documents. A much smaller
+        # kind may be data or a description of the other, which only the user can tell.
+        smaller, larger = sorted(map(self._size, families.values()))[-2:]
+        if families.keys() == {Format.TEXT, Format.JSON} and larger <= _OUTWEIGHS * smaller:
+            return paths
         choices = [f"{self._patterns(family)} for {name}" for name, family in families.items()]
         raise UsageError(
             Reason.CONFIG_CONFLICT,

@@ -56,7 +56,6 @@ def test_the_settings_of_diloco_init_reach_the_containers(tmp_path, monkeypatch)
     prepare, learner = (config["services"][name] for name in ("prepare", "learner"))
     assert (config["name"], learner["image"]) == ("my-project", "my-project:dev")
     assert shlex.split(learner["environment"]["DILOCO_COMMAND"])[1:] == ["train.py", *arguments]
-    assert learner["environment"]["DILOCO_AUTOMATIC"] == "declared"
     assert prepare["command"] == ["--data-mode=leases"]
     run = (prepare["environment"][f"DILOCO_{x}"] for x in ("TOTAL_TOKENS", "SNAPSHOT_EVERY"))
     assert list(run) == ["20B", "1000"]

@@ -50,11 +50,11 @@ def test_all_files_state_the_same_recommended_run():
     run, fleet = resolved.run.value, resolved.fleet.value
     assert (run.recipe, run.outer_optimizer, run.data_mode) == ("fast", "isoloco-dense", "leases")
     assert (run.total_tokens, run.total_global_steps, run.snapshot_every) == (10**8, 0, 1000)
-    assert (fleet.command, fleet.automatic) == (("python", "train.py"), "declared")
+    assert fleet.command == ("python", "train.py")
 
     stated = tomllib.loads(Path("run.toml").read_text())["run"]
     values = yaml.safe_load(Path("values.yaml").read_text())
-    assert (values["run"], values["learner"]["automatic"]) == (stated, "declared")
+    assert values["run"] == stated
     # A run that names its recipe is not warned about pretrained weights.
     assert "recipe" not in stated
     assert "DILOCO_RECIPE" not in compose_settings()
@@ -141,7 +141,7 @@ def test_the_chart_gives_the_learners_the_command(flags, program, ranks):
     assert len(learners) == 2
     variables = {x["name"]: x.get("value") for env in walk(learners[0].spec, "env") for x in env}
     assert shlex.split(variables["DILOCO_COMMAND"]) == [program, "train.py", *AWKWARD]
-    assert (variables["PET_NPROC_PER_NODE"], variables["DILOCO_AUTOMATIC"]) == (ranks, "declared")
+    assert variables["PET_NPROC_PER_NODE"] == ranks
 
 
 @pytest.mark.integration

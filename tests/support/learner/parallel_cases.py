@@ -212,7 +212,7 @@ def cut_off(rank: int) -> None:
         raise DilocoError(Reason.UNAVAILABLE, "no route")
 
     if dist.get_rank() == rank:
-        for method in ("push", "watch", "recover"):
+        for method in ("push", "watch", "fetch_range", "offer_stripes", "recover"):
             patches.enter_context(mock.patch.object(GrpcTransport, method, refuse))
 
 

@@ -41,7 +41,7 @@ async def first_pieces(fleet):
 
 
 @pytest.mark.parametrize("optimizer", [pytest.param("nesterov", marks=pytest.mark.release), "cgad"])
-async def test_frozen_piece_stops_and_resumes_alike_on_shards(tmp_path, optimizer):
+async def test_frozen_piece_stops_and_resumes_alike_on_shards(tmp_path, caplog, optimizer):
     """The pushes have values in that piece, as with error feedback."""
     run, results = settings_for(codec_down="int4", **outer_settings(optimizer)), []
     for num_shards in (1, 3):
@@ -59,6 +59,7 @@ async def test_frozen_piece_stops_and_resumes_alike_on_shards(tmp_path, optimize
             assert np.mean(await first_pieces(fleet) != before) > 0.5
             results.append(fleet.digests())
     assert results[0] == results[1]
+    assert "without being rebased" not in caplog.text
 
 
 async def test_no_bit_changes_while_one_learner_trains_the_piece(tmp_path):

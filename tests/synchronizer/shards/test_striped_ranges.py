@@ -17,7 +17,7 @@ from decoupled_diloco.rpc.stripes import (
     STRIPE_CHUNK_BYTES,
     Collector,
 )
-from decoupled_diloco.v1.synchronizer_pb2 import StripeOffer, UpdateHeader
+from decoupled_diloco.v1.synchronizer_pb2 import OfferStripesResponse, StripeOffer, UpdateHeader
 from decoupled_diloco.values.versions import SLAB, DigestKind, copy_digest
 from diloco_fleet.chaos.network.proxy import Proxies, Way
 from learner_client.sync.routes import Routes
@@ -117,7 +117,9 @@ async def test_ranges_through_the_leader_are_striped_if_it_offers_that(
         raise DilocoError(Reason.UNAVAILABLE, f"{address} is hidden")
 
     offer = StripeOffer(max_connections=8, for_any_stream=is_offered)
-    monkeypatch.setattr("synchronizer_server.leader.watching.OFFER", offer)
+    monkeypatch.setattr(
+        "synchronizer_server.leader.watching.OFFER", OfferStripesResponse(stripe_offer=offer)
+    )
     with Proxies() as proxies:
         async with shard_kit.scripted(tmp_path, 2, RUN) as fleet:
             leader = GrpcTransport(fleet.replica.address, opener=opener, connections=3)
