@@ -41,10 +41,10 @@ from learner_client.options import LearnerOptions
 from learner_client.services import termination
 from learner_client.services.batches import Batches, LoopBatches
 from learner_client.services.ending import Ending
+from learner_client.services.fingerprints import SameBatches
 from learner_client.services.frozen_changes import FrozenChanges
 from learner_client.services.hooks import StepHooks
 from learner_client.services.replaced_weights import ReplacedWeights
-from learner_client.services.same_batches import SameBatches
 from learner_client.services.schedule import GlobalSchedule, describe_short_steps
 from learner_client.services.script import LoopProbe, Script, ScriptWarning
 from learner_client.services.trainer_record import TrainerRecord

@@ -6,7 +6,8 @@ import contextlib
 import dataclasses
 import os
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 from decoupled_diloco import fault_points
@@ -16,14 +17,17 @@ from learner_client.checkpoint.finder import RunFacts
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.snapshots import SnapshotExchange
 from learner_client.checkpoint.training_state import TrainingState
+from learner_client.core.connection import Change
+from learner_client.core.leadership import Move
 from learner_client.data.leased_data import LeasedData
 from learner_client.model.module_buffers import buffers_of
 from learner_client.model.observers import WeightObserver
 from learner_client.model.parameters import KnowsModel, Parameters, module_parameters_in
 from learner_client.model.saved_forms import export_names_of
-from learner_client.monitoring.metrics import LearnerCollector
-from learner_client.monitoring.monitor import Monitor
+from learner_client.monitoring.journal import LearnerJournal
+from learner_client.monitoring.metrics import LearnerCollector, serve_metrics
 from learner_client.monitoring.overhead import OverheadMeter
+from learner_client.monitoring.progress import ProgressLines
 from learner_client.options import LearnerOptions
 from learner_client.state.exchange import Exchange
 from learner_client.step.boundary import Boundary, DivergenceGuard
@@ -34,6 +38,40 @@ from learner_client.sync.local import LocalRun
 from learner_client.sync.state_manager import StateManager, StateOptions
 from learner_client.sync.worker import Worker
 from learner_client.transport.leaders import LeaderSearch
+
+
+class Monitor:
+    """Holds the monitoring arguments of a ``Learner``. See there for their meaning.
+
+    Attributes:
+        journal: the journal. One given as a path records nothing until `running` opens it.
+        progress: the lines that show a site's progress.
+    """
+
+    def __init__(
+        self, journal: str | Path | LearnerJournal | None, metrics_address: str | None
+    ) -> None:
+        self.journal = journal if isinstance(journal, LearnerJournal) else LearnerJournal(None)
+        self.progress = ProgressLines()
+        self._path = Path(journal) if isinstance(journal, str | Path) else None
+        self._metrics_address = metrics_address
+
+    @contextlib.contextmanager
+    def running(self, metrics: LearnerCollector, *, insecure: bool) -> Iterator[None]:
+        """Keeps the journal open and serves the metrics; raises as ``serve_metrics``."""
+        with contextlib.ExitStack() as opened:
+            if self._path is not None:
+                self.journal = opened.enter_context(contextlib.closing(LearnerJournal(self._path)))
+            with serve_metrics(self._metrics_address, metrics, insecure=insecure):
+                yield
+
+    def on_change(self, change: Change) -> None:
+        """Forwards a state change to the journal that is open now."""
+        self.journal.on_change(change)
+
+    def on_move(self, move: Move) -> None:
+        """Forwards a switch of synchronizers to the journal that is open now."""
+        self.journal.on_move(move)
 
 
 class ProcessState(NamedTuple):

@@ -62,7 +62,7 @@ from synchronizer_server.node.shard import ShardProcess
 from synchronizer_server.node.snapshot_folder import WAIT_S, SnapshotFolder
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner, ThreadRunner
-from synchronizer_server.service.reflection import add_reflection
+from synchronizer_server.service.health import add_reflection
 from synchronizer_server.service.switchboard import (
     ReplicationService,
     Switchboard,

@@ -10,11 +10,15 @@ from rich.console import Console
 from rich.live import Live
 
 from decoupled_diloco.text import printable
-from diloco_fleet.view.live import Scene, render
-from diloco_fleet.view.plain_lines import note_lines, progress_line
+from diloco_fleet.admin.status import duration, loss_text, wait_text
+from diloco_fleet.view.curve_lines import rank_evaluations
+from diloco_fleet.view.learner_table import HAS_LEFT
+from diloco_fleet.view.live import Scene, leadership_lines, render, shown_phase, tokens_text
 
 TABLE_INTERVAL_S: Final = 0.5
 LINE_INTERVAL_S: Final = 10.0
+
+_WIDTH: Final = 100 - len("00:00:00 ")
 
 
 class TableScreen:
@@ -87,3 +91,70 @@ def open_screen(console: Console, write: Callable[[str], None]) -> Screen:
     if console.is_terminal and not console.is_dumb_terminal:
         return TableScreen(console)
     return LineScreen(write)
+
+
+# Describes a fleet for a log, as one line of progress and notes on lines of their own.
+
+
+def progress_line(scene: Scene) -> str:
+    """Returns the progress. The speed and then the time left give way to keep it on one line."""
+    status = scene.status
+    if status is None:
+        return f"{shown_phase(scene)}: waiting for the synchronizer to answer"
+    if status.state in ("starting", "seeding"):
+        return "starting: waiting for the first learner to send its model"
+    total = f"/{status.total_global_steps}" if status.total_global_steps else ""
+    live = [x for x in status.learners if x.state == "live"]
+    # When all have finished, their last losses stay.
+    shown = [x for x in live if not x.quarantine and not x.stalled_seconds] or status.learners
+    losses = [x.recent_loss for x in shown if x.HasField("loss")]
+    num_warnings = sum(not x.resolved for x in status.warnings)
+    time_left = "" if scene.eta_s is None else f"about {duration(scene.eta_s)} to go"
+    speed = f"tokens/s {sum(x.tokens_per_second for x in live):,.0f}" if live else ""
+    have_left = status.learners and all(x.state in HAS_LEFT for x in status.learners)
+    parts = [
+        f"global step {status.global_step}{total}",
+        tokens_text(status),
+        time_left,
+        "all learners have left" if have_left else f"live {len(live)}/{len(status.learners)}",
+        f"warnings {num_warnings}" if num_warnings else "",
+        f"loss {loss_text(sum(losses) / len(losses))}" if losses else "",
+        speed,
+    ]
+    for optional in (speed, time_left):
+        if len(_join(parts)) > _WIDTH:
+            parts.remove(optional)
+    return _join(parts)
+
+
+def note_lines(scene: Scene) -> list[str]:
+    """Returns the newest evaluation, the state of the hub, and whatever holds the run up."""
+    status = scene.status
+    if status is None:
+        return []
+    lines = [
+        f"{title} {points[-1].value:.5g} at global step {points[-1].global_step}"
+        for title, points in rank_evaluations(status.curves)[:1]
+    ]
+    lines += leadership_lines(scene.synchronizers)[:1]
+    if status.shards:
+        lines.append(f"shards {sum(x.connected for x in status.shards)}/{len(status.shards)}")
+    if status.sites:
+        lines.append(f"sites relayed {sum(x.relayed for x in status.sites)}/{len(status.sites)}")
+    live = [x for x in status.learners if x.state == "live"]
+    if stalled := [x.learner_id for x in live if x.stalled_seconds]:
+        lines.append(f"stalled: {', '.join(stalled)}")
+    if quarantined := [x.learner_id for x in live if x.quarantine]:
+        lines.append(f"in quarantine: {', '.join(quarantined)}")
+    if scene.missed:
+        lines.append(f"synchronizer unreachable for {duration(scene.away_s)}")
+    elif status.health.state == "stalled":
+        lines.append(f"not merging: {status.health.message}")
+    # The progress line already tells of the wait for the first learner.
+    waits = (x for x in status.waits if (x.subject, x.reason) != ("seed", "learners"))
+    lines += [wait_text(x) for x in waits if x.seconds >= 1.0]
+    return [printable(line) for line in lines]
+
+
+def _join(parts: list[str]) -> str:
+    return " | ".join(filter(None, parts))

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import random
 import re
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -29,7 +30,6 @@ from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url, path_or_url
 from learner_client.checkpoint import locations
 from learner_client.checkpoint.compat import upgrade_tensors
-from learner_client.checkpoint.files import write_slices
 from learner_client.checkpoint.outline import Tensors, json_from
 from learner_client.checkpoint.saved_state import check_saved_state
 from learner_client.core.origin import Origin
@@ -60,6 +60,9 @@ _PARTS: Final = ("model", "inner", "learner", "rng", "data", "extra")
 _SLICE_BYTES: Final = 4 << 20
 
 _MT19937_WORDS: Final = 624
+
+_READ_BYTES = 1 << 20
+_UNSYNCED_BYTES = 256 << 20
 
 
 class SavedLearner(Protocol):
@@ -384,3 +387,30 @@ def _load_rng(rng: Tensors, python: Any, numpy: Any, pytorch: torch.Generator) -
 def _by_key(order: DeviceOrder) -> dict[str, torch.device]:
     """Returns each device under its key in a file, such as ``cuda`` and ``cuda.1``."""
     return {f"{x.type}.{i}" if i else x.type: x for i, x in enumerate(order.devices)}
+
+
+# Writes and hashes large files slice by slice.
+
+
+def write_slices(path: Path, slices: Iterable[memoryview]) -> None:
+    """Writes a file and notes progress after each slice.
+
+    It syncs as it goes, since one long sync at the end would look like a hanging disk.
+    """
+    with path.open("wb") as file:
+        num_unsynced = 0
+        for view in slices:
+            num_unsynced += file.write(view)
+            if num_unsynced >= _UNSYNCED_BYTES:
+                os.fsync(file.fileno())
+                num_unsynced = 0
+            note_progress()
+
+
+def sha256_of(path: Path) -> str:
+    """Returns the SHA-256 of a file's bytes, in hexadecimal."""
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while chunk := file.read(_READ_BYTES):
+            digest.update(chunk)
+    return digest.hexdigest()

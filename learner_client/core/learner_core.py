@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from typing import Generic, TypeVar
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.counts import MOST_STEPS
@@ -13,6 +14,33 @@ from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Version
 from learner_client.core.counters import Counters, Totals
 from learner_client.core.reports import StepReport, merge_reports
+
+T = TypeVar("T")
+
+
+class PendingUpdates(Generic[T]):
+    """Updates in order of arrival, at most one per fragment.
+
+    An update holds its whole fragment, so a newer one replaces the older one and moves to the
+    end. This bounds memory however long a step takes.
+    """
+
+    def __init__(self) -> None:
+        self._items: dict[int, T] = {}
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def offer(self, fragment: int, item: T) -> None:
+        """Adds an update of ``fragment``."""
+        self._items.pop(fragment, None)
+        self._items[fragment] = item
+
+    def take(self) -> list[T]:
+        """Removes and returns all updates, in the order in which they are to be applied."""
+        items = list(self._items.values())
+        self._items.clear()
+        return items
 
 
 @lru_cache(maxsize=2)  # All learners of a simulated fleet get the same schedule.

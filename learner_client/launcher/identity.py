@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
+import fcntl
+import glob
+import os
 import re
 import secrets
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.security.identity import Role, named_by
 from learner_client.config.settings import LearnerSettings
 from learner_client.launcher.attempt import Attempt
-from learner_client.launcher.tls_pool import take, with_certificate
 
 _MAX_BYTES: Final = 256
 
@@ -22,6 +24,11 @@ _JOURNALS: Final = f"learner-{'[0-9a-f]' * 2 * _RANDOM_BYTES}.jsonl"
 """The journals of generated ids. They name the learners that ran before the pool existed."""
 _NUM_NEW_IDS: Final = 3
 """A learner that starts at the same moment may lock a new folder before its creator does."""
+
+_FILES: Final = {"tls_cert": "tls.crt", "tls_key": "tls.key", "tls_ca": "ca.crt"}
+
+_taken: Final[list[int]] = []
+"""Descriptors of the locked folders. They stay open, because closing one releases its lock."""
 
 
 def identified(settings: LearnerSettings) -> LearnerSettings:
@@ -153,3 +160,71 @@ def take_id(pool: Path, run_dir: Path, site: str, kept: str) -> str:
         f"learner_id_pool {pool} cannot be locked; put it on a local file system, or give each "
         "learner a learner_id",
     )
+
+
+# Assigns certificates from a pool to identically started learners, as under ``--scale``.
+#
+# A learner locks its certificate's folder until the process ends, however it ends. The files in the
+# folder may be replaced in the meantime.
+
+
+def with_certificate(settings: LearnerSettings) -> LearnerSettings:
+    """Returns the settings with the files of a free certificate from ``tls_pool``.
+
+    The certificate named by the learner's id file is preferred if it is free.
+
+    Raises:
+        UsageError: CONFIG_INVALID if none is free, CONFIG_CONFLICT if TLS files or an id are also
+            given.
+        DilocoError: STORAGE_FAILED if the id file cannot be accessed.
+    """
+    if not settings.tls_pool:
+        return settings
+    given = [name for name in _FILES if getattr(settings, name) is not None]
+    if given or settings.learner_id:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"tls_pool gives a learner its certificate and its id; leave "
+            f"{' and '.join(given) or 'learner_id'} out",
+        )
+    kept = settings.learner_id_file
+    before = ""
+    if kept is not None and kept.exists():
+        with storage_errors(kept, "reading"):
+            before = kept.read_text(errors="replace").strip()
+    folders = [Path(found) for found in sorted(glob.glob(settings.tls_pool), key=_by_number)]
+    folders.sort(key=lambda folder: folder.name != before)
+    for folder in folders:
+        if (folder / _FILES["tls_cert"]).exists() and take(folder):
+            if kept is not None and folder.name != before:
+                with storage_errors(kept, "removing"):
+                    kept.unlink(missing_ok=True)
+            paths: dict[str, Any] = {name: folder / file for name, file in _FILES.items()}
+            return dataclasses.replace(settings, **paths)
+    raise UsageError(
+        Reason.CONFIG_INVALID,
+        f"tls_pool {settings.tls_pool}: all of its {len(folders)} certificates are taken by other "
+        "learners, or cannot be read; issue more, such as with `diloco certs fleet`",
+    )
+
+
+def _by_number(path: str) -> tuple[int, str]:
+    """A sort key that puts ``learner-10`` after ``learner-9``."""
+    return len(path), path
+
+
+def take(folder: Path) -> bool:
+    """Locks a folder. Returns False if it is locked, unreadable or was removed meanwhile."""
+    try:
+        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    except OSError:
+        return False
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if os.path.samestat(os.fstat(descriptor), folder.stat()):
+            _taken.append(descriptor)
+            return True
+    except OSError:
+        pass
+    os.close(descriptor)
+    return False

@@ -33,8 +33,13 @@ from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.tracing import Tracer
 from learner_client.compat.prefixes import NO_PREFIXES, Prefixes
 from learner_client.core.connection import Change
-from learner_client.core.learner_core import AnswerDecline, LearnerCore, PullRequest, Stamp
-from learner_client.core.pending import PendingUpdates
+from learner_client.core.learner_core import (
+    AnswerDecline,
+    LearnerCore,
+    PendingUpdates,
+    PullRequest,
+    Stamp,
+)
 from learner_client.core.reports import Signals, StepReport
 from learner_client.data.leases.values import LeaseProgress
 from learner_client.model.captures import Capture, PushWork

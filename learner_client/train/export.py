@@ -24,7 +24,7 @@ from torch import Tensor
 from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import storage_errors, write_atomically, write_file
-from learner_client.checkpoint.files import sha256_of
+from learner_client.checkpoint.training_state import sha256_of
 from learner_client.model.safetensors_io import LazyTensor, iter_file
 from learner_client.published.export import MODEL_FILE, write_files
 from learner_client.train.architecture import CONFIG_FILE, GENERATION_FILE, Architecture

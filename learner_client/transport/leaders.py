@@ -11,7 +11,7 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.channel import check_target
@@ -25,7 +25,6 @@ from learner_client.core.retry import REJOIN, is_fatal
 from learner_client.transport.base import Transport
 from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.runtime import Runtime
-from learner_client.transport.switching import SwitchingTransport
 from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger("learner_client")
@@ -42,6 +41,55 @@ _CREDENTIAL_ERRORS: Final = frozenset(
 """Errors about this process's credentials. They are reported in preference to "no leader"."""
 
 _MAX_DIGITS: Final = 18
+
+
+class SwitchingTransport:
+    """A ``Transport`` that connects on its first call and disconnects when it is redirected.
+
+    Args:
+        connect: opens the transport to an address, within the event loop.
+        address: the initial address.
+
+    Attributes:
+        open: opens a separate transport to an address. The caller must close it.
+        address: the current address.
+    """
+
+    def __init__(self, connect: Callable[[str], Transport], address: str) -> None:
+        self.open = connect
+        self.address = address
+        self._calls: Transport | None = None
+
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - any member of a transport
+        """Returns a member of the current transport. Do not keep it across a switch."""
+        return getattr(self.current(), name)
+
+    def current(self) -> Transport:
+        """Returns the transport to the current address, and opens it if need be."""
+        if self._calls is None:
+            self._calls = self.open(self.address)
+        return self._calls
+
+    async def switch(self, address: str, calls: Transport) -> None:
+        """Redirects future calls. Calls in flight end with ``UNAVAILABLE``.
+
+        Args:
+            address: the new address.
+            calls: an open transport to that address. This object takes ownership of it.
+        """
+        left = self._calls
+        self._calls = calls
+        self.address = address
+        if left is not None:
+            await left.aclose()
+
+    async def aclose(self) -> None:
+        """See ``Transport``."""
+        left = self._calls
+        self._calls = None
+        if left is not None:
+            await left.aclose()
+
 
 # Follows synchronizers that are loading their stores, so that a join waits for them.
 

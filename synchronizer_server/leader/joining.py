@@ -54,9 +54,15 @@ from synchronizer_server.leader.data_leases import (
 )
 from synchronizer_server.leader.data_shards import assign_shard, steps_on
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.fingerprints import Fingerprints, describe_fingerprints, stated_by
 from synchronizer_server.leader.first_layout import RoomCheck, first_layout
-from synchronizer_server.leader.frozen import FrozenWeights, describe_frozen, shared_specs
+from synchronizer_server.leader.frozen import (
+    Fingerprints,
+    FrozenWeights,
+    describe_fingerprints,
+    describe_frozen,
+    shared_specs,
+    stated_by,
+)
 from synchronizer_server.leader.health.monitor import HealthMonitor
 from synchronizer_server.leader.heartbeats import record_departure
 from synchronizer_server.leader.incarnations import require_current

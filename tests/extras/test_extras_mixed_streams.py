@@ -10,7 +10,7 @@ import torch
 
 from learner_client import Learner, RunSettings
 from learner_client.integrations import loading
-from learner_client.integrations.stream_contents import contents_of
+from learner_client.integrations.loading import contents_of
 
 
 @pytest.fixture

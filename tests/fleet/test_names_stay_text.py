@@ -16,7 +16,7 @@ from diloco_fleet.report.plots import draw_losses, save_figure
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.report.text import markdown, summary_lines
 from diloco_fleet.view.live import Scene, render
-from diloco_fleet.view.plain_lines import note_lines
+from diloco_fleet.view.screen import note_lines
 
 NAMES = (
     "rack[/b]", "node[a1]", "eu:cloud:1", "lr$LR_$SEED", "<img/src=x>", "`<b>`", "a|b", "_a_*b*",

@@ -9,7 +9,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin import operator_client, snapshots
-from diloco_fleet.local import stages
+from diloco_fleet.local import supervisor
 
 
 @pytest.mark.parametrize(("timeout_s", "ends_at"), [(None, 2600), (600.0, 600)])
@@ -36,11 +36,11 @@ def test_process_is_killed_only_once_its_large_files_stand_still(
 ):
     signals = []
     process = SimpleNamespace(name="shard-0", pid=1, ended=False, stop=signals.append)
-    stage = stages.Stage(
-        lambda: [process], stages.terminate_then_kill(30), awaits_files=awaits_files, show=print
+    stage = supervisor.Stage(
+        lambda: [process], supervisor.terminate_then_kill(30), awaits_files=awaits_files, show=print
     )
     for now in itertools.count():
-        monkeypatch.setattr(stages, "file_bytes", lambda _, now=now: min(now, 90) * 10**8)
+        monkeypatch.setattr(supervisor, "file_bytes", lambda _, now=now: min(now, 90) * 10**8)
         stage(now)
         if signal.SIGKILL in signals:
             break

@@ -7,7 +7,7 @@ import pytest
 from decoupled_diloco.storage.run_identity import Parent
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client import DilocoError, Learner, Reason, UsageError
-from synchronizer_server.leader.fingerprints import Fingerprints
+from synchronizer_server.leader.frozen import Fingerprints
 from tests.support.learner.learner_kit import make_model, make_settings
 from tests.support.synchronizer.fake_learner import FakeLearner, refusal, serving
 from tests.support.synchronizer.store_in_memory import StoreInMemory

@@ -21,7 +21,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, types_pb2
 from diloco_fleet.admin.status import Layout, Seen, StatusClient, StatusPoller, find_leader, newest
 from diloco_fleet.view.live import render
-from diloco_fleet.view.plain_lines import note_lines
+from diloco_fleet.view.screen import note_lines
 from tests.support.fleet.command_line import diloco
 from tests.support.fleet.scenes import scene, status
 from tests.support.messages import mentions

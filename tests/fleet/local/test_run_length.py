@@ -11,7 +11,7 @@ from decoupled_diloco.v1.admin_pb2 import GetStatusResponse
 from diloco_fleet.commands import plan
 from diloco_fleet.local.settings import resolve
 from diloco_fleet.view.live import Eta, Scene
-from diloco_fleet.view.plain_lines import progress_line
+from diloco_fleet.view.screen import progress_line
 
 
 def resolved(environ=None, file=None, stored=None, **flags):

@@ -10,7 +10,7 @@ from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.report.figures import SiteFigures, site_figures
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.report.text import markdown, summary_lines
-from diloco_fleet.view.plain_lines import note_lines
+from diloco_fleet.view.screen import note_lines
 from tests.support.fleet.journals import report_from, warning
 from tests.support.fleet.scenes import drawn, scene, status
 

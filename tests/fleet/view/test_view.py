@@ -14,8 +14,7 @@ from diloco_fleet.admin.status import Layout, duration
 from diloco_fleet.view.director import describe_layout
 from diloco_fleet.view.learner_table import LearnerTable, size
 from diloco_fleet.view.live import Eta, render
-from diloco_fleet.view.plain_lines import note_lines, progress_line
-from diloco_fleet.view.screen import LineScreen, TableScreen, open_screen
+from diloco_fleet.view.screen import LineScreen, TableScreen, note_lines, open_screen, progress_line
 from tests.support.fleet.scenes import drawn, scene, status
 
 

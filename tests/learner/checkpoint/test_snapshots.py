@@ -14,11 +14,14 @@ from decoupled_diloco.errors import UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName, part_name
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Learner
-from learner_client.checkpoint.files import write_slices
 from learner_client.checkpoint.outline import json_tensor
 from learner_client.checkpoint.saved_state import ResumePoint, saved_state_from
 from learner_client.checkpoint.snapshots import SnapshotDirectory
-from learner_client.checkpoint.training_state import TrainingState, load_training_state
+from learner_client.checkpoint.training_state import (
+    TrainingState,
+    load_training_state,
+    write_slices,
+)
 from learner_client.model.inner_state import OptimizerState
 from tests.support.learner.learner_kit import (
     NAME,

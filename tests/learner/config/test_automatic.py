@@ -9,7 +9,7 @@ from torch import nn
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.config.automatic import BEHAVIORS, CHECKS, GUESSES, SERVICES, describe, select
 from learner_client.options import LearnerOptions
-from learner_client.services.same_batches import SameBatches
+from learner_client.services.fingerprints import SameBatches
 from learner_client.services.termination import Termination
 from tests.support.learner.bare_script import bare_script
 

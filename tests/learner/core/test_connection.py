@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError, Reason
 from learner_client.core.connection import TRANSITIONS, Connection, Event, State
-from learner_client.core.pending import PendingUpdates
+from learner_client.core.learner_core import PendingUpdates
 from learner_client.core.reports import StepReport, merge_reports
 from learner_client.core.retry import Backoff, is_fatal
 

@@ -11,7 +11,7 @@ import pytest
 
 from decoupled_diloco.errors import Reason
 from learner_client.config.settings import LearnerSettings
-from learner_client.launcher import tls_pool
+from learner_client.launcher import identity
 from learner_client.launcher.identity import identified
 from tests.support.messages import raises
 from tests.support.tls_files import certified
@@ -44,8 +44,8 @@ class Project:
         os.utime(journal, (at, at))
 
     def stop(self) -> None:
-        while tls_pool._taken:
-            os.close(tls_pool._taken.pop())
+        while identity._taken:
+            os.close(identity._taken.pop())
 
     def down(self) -> None:
         self.stop()
@@ -115,6 +115,6 @@ def test_a_pool_that_cannot_be_locked_is_named(
     def refuse(*_: object) -> None:
         raise OSError
 
-    monkeypatch.setattr(tls_pool.fcntl, "flock", refuse)
+    monkeypatch.setattr(identity.fcntl, "flock", refuse)
     with raises(Reason.STORAGE_FAILED, "cannot be locked", "learner_id"):
         project.start("a1")

@@ -11,7 +11,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.identity import Role
 from learner_client.config.settings import LearnerSettings
-from learner_client.launcher import tls_pool
+from learner_client.launcher import identity
 from learner_client.launcher.identity import identified
 from tests.support.messages import raises
 from tests.support.tls_files import Authority, certified
@@ -81,7 +81,7 @@ def pool(root: Path, number: int) -> str:
 
 def ends(number: int = 0) -> None:
     """Simulates the exit of the process with that number by closing its descriptor."""
-    os.close(tls_pool._taken.pop(number))
+    os.close(identity._taken.pop(number))
 
 
 def test_learners_that_are_started_alike_share_the_certificates_of_a_pool(tmp_path):
@@ -114,7 +114,7 @@ def test_learners_that_are_started_alike_share_the_certificates_of_a_pool(tmp_pa
 @pytest.mark.parametrize("how", ["removed", "replaced"])
 def test_a_folder_that_goes_while_it_is_taken_is_not_taken(tmp_path, monkeypatch, how):
     """A learner that starts just then must not keep or lock a removed folder."""
-    pattern, lock = pool(tmp_path, 2), tls_pool.fcntl.flock
+    pattern, lock = pool(tmp_path, 2), identity.fcntl.flock
     first = Path(pattern).parent / "a-0"
 
     def slow(descriptor: int, operation: int) -> None:
@@ -124,7 +124,7 @@ def test_a_folder_that_goes_while_it_is_taken_is_not_taken(tmp_path, monkeypatch
             shutil.copytree(first.with_name("a-1"), first)
         lock(descriptor, operation)
 
-    monkeypatch.setattr(tls_pool.fcntl, "flock", slow)
+    monkeypatch.setattr(identity.fcntl, "flock", slow)
     assert identified(LearnerSettings(tls_pool=pattern)).learner_id == "a-1"
     ends()
 
@@ -137,7 +137,7 @@ def test_a_folder_that_went_before_it_is_opened_is_passed_over(tmp_path, monkeyp
             raise FileNotFoundError(path)
         return opened(path, *flags)
 
-    monkeypatch.setattr(tls_pool.os, "open", gone)
+    monkeypatch.setattr(identity.os, "open", gone)
     assert identified(LearnerSettings(tls_pool=pattern)).learner_id == "a-1"
     ends()
 

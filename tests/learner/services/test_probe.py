@@ -15,7 +15,7 @@ from torch import nn
 from learner_client.core.openings import OPENING_STEPS
 from learner_client.model.devices import LateCopy
 from learner_client.services import fingerprints
-from learner_client.services.same_batches import SameBatches
+from learner_client.services.fingerprints import SameBatches
 from tests.support.learner.bare_script import bare_script
 
 
