@@ -521,8 +521,8 @@ def is_fleet_sampler(batches: object) -> TypeGuard[FleetBatchSampler]:
 
 # Tells streams of ``datasets`` apart by their files, without reading them.
 #
-# The run stores the number of trained samples under this checksum, so its value must never change. A
-# *shard* is here what ``datasets`` calls so, usually a file.
+# The run stores the number of trained samples under this checksum, so its value must never change.
+# A *shard* is here what ``datasets`` calls so, usually a file.
 
 
 def contents_of(source: datasets.IterableDataset) -> int:

@@ -462,11 +462,11 @@ class RangeLog(RangeFiles):
             num_retained -= 1
             if entry not in existing:
                 # A rollback, or a round that stops a frozen piece, has only a checkpoint, which
-                # names no base. A late push may still build on the version before it.
+                # names no base. A late push may still build on the version before it. That is kept
+                # only if it was logged, so that whole copies of the state do not pile up.
                 earlier = [file.position for file in existing if file.position < position]
-                if not earlier:
+                if not earlier or target.entry_at(position := max(earlier)) not in existing:
                     return
-                position = max(earlier)
                 continue
             yield entry
             try:

@@ -382,7 +382,7 @@ SHARD_MUTANTS = (
     Mutant("a_shard_prunes_retained_versions", RANGES,
            "prune(target, self.num_retained,", "prune(target, 0,"),
     Mutant("a_shard_prunes_a_log_without_a_checkpoint", LOGS,
-           "(num_retained <= 0 and has_checkpoint)", "num_retained <= 0"),
+           "num_retained <= 0 and (has_checkpoint or entry not in existing)", "num_retained <= 0"),
     Mutant("a_shard_prunes_a_logged_round", LOGS,
            "unneeded if file.position < committed.position)", "unneeded)"),
     Mutant("a_standby_stores_a_record_before_its_shards",

@@ -220,9 +220,10 @@ class Selection:
                 self._skip(others, f"another kind of file than the data ({name})")
                 return chosen
         # Notes and records of similar size are a collection of loose documents. A much smaller
-        # kind may be data or a description of the other, which only the user can tell.
+        # kind, or a ``.json``, may only describe the other, which only the user can tell.
         smaller, larger = sorted(map(self._size, families.values()))[-2:]
-        if families.keys() == {Format.TEXT, Format.JSON} and larger <= _OUTWEIGHS * smaller:
+        is_loose = families.keys() == {Format.TEXT, Format.JSON} and larger <= _OUTWEIGHS * smaller
+        if is_loose and all(self._files[path].suffix != ".json" for path in paths):
             return paths
         choices = [f"{self._patterns(family)} for {name}" for name, family in families.items()]
         raise UsageError(

@@ -116,7 +116,7 @@ async def test_ranges_through_the_leader_are_striped_if_it_offers_that(
     def hidden(address):
         raise DilocoError(Reason.UNAVAILABLE, f"{address} is hidden")
 
-    offer = StripeOffer(max_connections=8, for_any_stream=is_offered)
+    offer = StripeOffer(max_connections=8 if is_offered else 1)
     monkeypatch.setattr(
         "synchronizer_server.leader.watching.OFFER", OfferStripesResponse(stripe_offer=offer)
     )
