@@ -19,15 +19,15 @@ from tests.support.learner.learner_kit import alone, descend, make_model
 pytestmark = QUIET
 
 CHAINED = {"save_strategy": "no", "lr_scheduler_type": "constant"}
-"""Each start trains ``max_steps`` more. With a decay, the later ones would have a rate of 0."""
+"""Each stage trains ``max_steps`` more. With a decay, the later ones would have a rate of 0."""
 
 
 @pytest.mark.parametrize("library", [huggingface, lightning], ids=["huggingface", "lightning"])
 def test_a_restarted_trainer_keeps_its_optimizer_state(library, serve, tmp_path, monkeypatch):
     monkeypatch.setenv("DILOCO_CHECKPOINTS", str(tmp_path / "checkpoints"))
     run = serve()
-    for num_steps in (3, 6):
-        diloco = library.DilocoCallback(address=run.address, learner_id="a")
+    for stage, num_steps in enumerate((3, 6)):
+        diloco = library.DilocoCallback(address=run.address, learner_id="a", stage=stage)
         if library is huggingface:
             (trainer := hf_trainer(tmp_path, diloco, max_steps=3, **CHAINED)).train()
             optimizer = trainer.optimizer
@@ -70,8 +70,8 @@ def test_quantized_state_is_restored_and_trains_on(tmp_path):
     assert type(optimizer.state[model[0].weight]["exp_avg"]) is not torch.Tensor
 
 
-def hf_batches(folder, num_steps, **arguments):
-    diloco, seen = local(huggingface, 0, checkpoints=folder), []
+def hf_batches(folder, num_steps, stage=0, **arguments):
+    diloco, seen = local(huggingface, 0, checkpoints=folder, stage=stage), []
     trainer = hf_trainer(folder, diloco, max_steps=num_steps, **CHAINED, **arguments)
     trainer.model.register_forward_pre_hook(
         lambda _, __, batch: seen.append(batch["input_ids"].tolist()), with_kwargs=True
@@ -80,8 +80,8 @@ def hf_batches(folder, num_steps, **arguments):
     return seen
 
 
-def pl_batches(folder, num_steps, *, is_fleet_sampler=False, num_workers=0, **arguments):
-    diloco, seen = local(lightning, 0, checkpoints=folder), []
+def pl_batches(folder, num_steps, stage=0, *, is_fleet_sampler=False, num_workers=0, **arguments):
+    diloco, seen = local(lightning, 0, checkpoints=folder, stage=stage), []
     module = Module(diloco)
     module.model.register_forward_pre_hook(lambda _, batch: seen.append(batch[0].tolist()))
     sampler = DistributedSampler(range(48), num_replicas=1, rank=0)
@@ -106,7 +106,9 @@ def pl_batches(folder, num_steps, *, is_fleet_sampler=False, num_workers=0, **ar
 )
 def test_a_restarted_trainer_continues_its_data(train, options, tmp_path, caplog):
     """An epoch has 8 steps, so the restarts fall within the first two and after the second."""
-    parts = [x for steps in (3, 10, 3, 2) for x in train(tmp_path / "parts", steps, **options)]
+    parts = []
+    for stage, num_steps in enumerate((3, 10, 3, 2)):
+        parts += train(tmp_path / "parts", num_steps, stage, **options)
     assert len(parts) == 54
     assert parts == train(tmp_path / "whole", 18, **options)
     assert "DATA_NOT_RESUMED" not in caplog.text
@@ -114,7 +116,7 @@ def test_a_restarted_trainer_continues_its_data(train, options, tmp_path, caplog
 
 
 def test_a_loader_that_must_not_skip_starts_again(tmp_path):
-    first, second = (hf_batches(tmp_path, 2, ignore_data_skip=True) for _ in range(2))
+    first, second = (hf_batches(tmp_path, 2, stage, ignore_data_skip=True) for stage in range(2))
     assert first == second
 
 

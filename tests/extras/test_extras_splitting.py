@@ -81,7 +81,7 @@ def test_data_that_cannot_be_split_is_refused(loader):
 
 
 def train_hugging_face(diloco, folder, seen: list[int], num_steps: int) -> None:
-    # Without a decay, each start trains this much more.
+    # Without a decay, each stage trains this much more.
     length = {"max_steps": -1, "num_train_epochs": num_steps / 4}
     trainer = hf_trainer(folder, diloco, lr_scheduler_type="constant", **length)
     rows = [{"input_ids": [i] * 8, "attention_mask": [1] * 8} for i in range(48)]
@@ -106,9 +106,9 @@ def train_lightning(diloco, _, seen: list[int], num_steps: int) -> None:
 def test_an_epoch_is_one_share_and_continues_after_a_restart(library, train, serve, tmp_path):
     run = serve(num_learners=2, quorum=2)
     seen = {"a": [], "b": []}
-    for name, num_steps in (("a", 4), ("b", 1), ("b", 3)):
+    for name, stage, num_steps in (("a", 0, 4), ("b", 0, 1), ("b", 1, 3)):
         diloco = library.DilocoCallback(
-            address=run.address, learner_id=name, split_data=True, recover="params"
+            address=run.address, learner_id=name, split_data=True, recover="params", stage=stage
         )
         train(diloco, tmp_path, seen[name], num_steps)
         run.left(name)
