@@ -34,7 +34,7 @@ from diloco_fleet.view.live import is_failing, shard_text
 from synchronizer_server.capacity import costs
 
 if TYPE_CHECKING:
-    from diloco_fleet.doctor.machine import Factory
+    from diloco_fleet.doctor.model import Factory
 
 MOST_SKEW_S: Final = 2.0
 _TRIPS_PER_ROUND: Final = 2
@@ -223,12 +223,12 @@ class _Examination:
             yield from (skipped(x, "for learners only") for x in (Check.DATA, Check.LAYOUT))
             return
         # Imported late, because it imports torch, which a synchronizer's machine may lack.
-        from diloco_fleet.doctor import machine
+        from diloco_fleet.doctor import model
 
-        finding, shipped = machine.check_data(run, candidate.run_dir / "data")
+        finding, shipped = model.check_data(run, candidate.run_dir / "data")
         yield finding
         if factory := candidate.factory or shipped:
-            finding, own = machine.check_layout(factory, candidate.embedding_names, run, leader.run)
+            finding, own = model.check_layout(factory, candidate.embedding_names, run, leader.run)
             self.layout = self.layout or own
             yield finding
         elif not run.trainer_json:
