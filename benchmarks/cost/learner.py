@@ -17,12 +17,12 @@ from typing import Final, NoReturn
 
 import torch
 
-from benchmarks.harness.released import private_keyword
 from benchmarks.peers.job import LIMIT_S, TENSORS, Job
 from benchmarks.peers.with_ours import Stepper
 from benchmarks.peers.worker import MOVE, Answer, seconds_of, synchronisations
 from benchmarks.speed.stand_in import StandIn
 from learner_client import Learner
+from learner_client.options import LearnerOptions
 
 READY: Final = "ready"
 """Is answered once the model exists."""
@@ -33,6 +33,8 @@ NEXT: Final = "next"
 TRAIN: Final = "train"
 """Steps until the process is killed, and is never answered."""
 
+_CONNECT: Final = "_connect" if hasattr(LearnerOptions, "_connect") else "connect"
+"""This module also runs on release 0.8.0, in which the argument is public."""
 _STEP_S: Final = 0.05
 _STRIDE: Final = 24
 
@@ -70,7 +72,7 @@ class Follower:
             address=self._addresses,
             learner_id=f"learner-{self._job.rank}",
             join_timeout_s=LIMIT_S,
-            **private_keyword(Learner, "connect", self._stepper.connect),
+            **{_CONNECT: self._stepper.connect},
         )
         seconds = seconds_of(self._learner.__enter__)
         settings = self._learner.settings

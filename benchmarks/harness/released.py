@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import inspect
 import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from unittest import mock
 
 import click
@@ -73,8 +72,3 @@ def import_variables(source: Path) -> dict[str, str]:
     """
     path = os.pathsep.join(map(str, [source, source / "protos", ROOT]))
     return {"PYTHONPATH": path, "PYTHONSAFEPATH": "1"}
-
-
-def private_keyword(function: Callable[..., object], name: str, value: object) -> dict[str, Any]:
-    """Returns a private argument under the name that this source knows. In 0.8.0 it is public."""
-    return {f"_{name}" if f"_{name}" in inspect.signature(function).parameters else name: value}

@@ -146,7 +146,7 @@ class LeasingFleet:
 
 
 def _seal(record: RoundRecord) -> bytes:
-    return encode_record(Envelope(record=record, logs=(), durability="disk", forced=True))
+    return encode_record(Envelope(record=record, durability="disk", forced=True))
 
 
 def _make_data() -> LeasedData:

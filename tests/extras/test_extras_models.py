@@ -17,7 +17,7 @@ from tokenizers.pre_tokenizers import ByteLevel
 
 from decoupled_diloco.errors import UsageError
 from diloco_fleet.cli import diloco
-from diloco_fleet.doctor.machine import _shapes_only
+from diloco_fleet.doctor.model import _shapes_only
 from diloco_fleet.local.prepare import with_corpus, write_run
 from diloco_fleet.local.settings import resolve
 from diloco_fleet.run_files import RunFiles
