@@ -73,7 +73,10 @@ def unary(
     """Turns a servicer's method that raises errors into an RPC with one response."""
 
     async def serve(service: S, request: R, context: Context) -> T:
-        return await answer(context, handle(service, request))
+        try:
+            return await handle(service, request)
+        except Exception as error:
+            await refuse(context, error)
 
     return serve
 
@@ -84,7 +87,10 @@ def streaming(
     """Like `unary`, for a stream of responses."""
 
     async def serve(service: S, request: R, context: Context) -> AsyncIterator[T]:
-        async for message in answers(context, handle(service, request)):
-            yield message
+        try:
+            async for message in handle(service, request):
+                yield message
+        except Exception as error:
+            await refuse(context, error)
 
     return serve

@@ -68,6 +68,10 @@ class Holder:
         self.in_use = max(self.in_use, lease_id)
         return True
 
+    def count_open(self) -> int:
+        """Returns the number of its samples that are not merged. Every round asks for it."""
+        return sum([lease.stop - lease.merged_to for lease in self.leases.values()])
+
     def count_before(self, lease_id: int, position: int) -> int:
         """Returns the number of open samples before a position in a lease."""
         return sum(x.find_stop(lease_id, position) - x.merged_to for x in self._up_to(lease_id))

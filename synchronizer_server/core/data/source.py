@@ -453,8 +453,7 @@ class SourceLeases:
             place = places.find(self.source.name)
             if place and learner_id in self.holders and place[0] < self._next_lease_id:
                 merged += self.holders[learner_id].count_before(*place)
-        leases = (x for holder in self.holders.values() for x in holder.leases.values())
-        num_open = sum(x.stop - x.merged_to for x in leases)
+        num_open = sum(holder.count_open() for holder in self.holders.values())
         return DataTotals(
             length=self.source.length,
             issued=self._num_issued,
