@@ -93,7 +93,7 @@ class Security:
         self._expiry = ExpiryWatch()
 
     def _parse(self, contents: Sequence[bytes]) -> Material:
-        """Takes the contents of those of certificate, key and authorities that are given."""
+        """Takes the contents of the certificate, key and authority files, where they are given."""
         left = list(contents)
         pair = None
         certificate = None

@@ -180,7 +180,7 @@ class SourceFigures:
         name: empty for the default source.
         merged: samples that are merged, skipped by a restore or set aside; with fixed shards,
             all that were trained.
-        share: their share of those of all sources.
+        share: their share of the samples of all sources.
         epochs: their number in epochs; None for endless data.
         returned: samples that were given back.
     """
