@@ -18,7 +18,7 @@ from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
 from synchronizer_server.fragments.fetches import messages_of
 from synchronizer_server.fragments.staging import most_pushes, read_header, stream_kind
 from synchronizer_server.fragments.updates import Update
-from synchronizer_server.rpc.answers import Context, answers, refuse, streaming, unary
+from synchronizer_server.rpc.answers import Context, refuse, streaming, unary
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.lanes import Lanes
 from synchronizer_server.rpc.limits import MAX_STRIPES, StreamLimits
@@ -140,7 +140,7 @@ class RangeService(rpc.SynchronizerServiceServicer):
         """Serves a caller of release 0.8.0. Only the leader has watchers."""
         if not request.HasField("fetch"):
             await refuse(context, _not_leading())
-        async for message in answers(context, watch.serve(self, request, context)):
+        async for message in watch.serve(self, request, context):
             yield message
 
     async def OfferStripes(

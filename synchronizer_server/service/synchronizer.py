@@ -198,11 +198,12 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
         self, request: pb.WatchRequest, context: Context
     ) -> AsyncIterator[pb.WatchResponse]:
         """Serves one watcher."""
+        messages: AsyncIterator[pb.WatchResponse]
         if request.HasField("fetch"):
             messages = watch.serve(self, request, context)
         else:
-            messages = watching.watch(self._engine, request)
-        async for message in answers(context, messages):
+            messages = answers(context, watching.watch(self._engine, request))
+        async for message in messages:
             yield message
 
     Report = _on_engine(streaming, report)

@@ -7,6 +7,7 @@ import grpc
 import pytest
 
 from decoupled_diloco.compat import watch
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.transport.grpc import GrpcTransport
@@ -94,3 +95,14 @@ async def test_a_server_without_the_calls_is_asked_through_watch(tmp_path):
     assert offer.stripe_offer.max_connections > 1
     assert versions
     assert payload
+
+
+async def test_a_refusal_inside_watch_keeps_its_reason_and_logs_no_error(tmp_path, caplog):
+    async with scripted(tmp_path, 2) as fleet:
+        request = pb.WatchRequest(watcher_id="a", fetch={}, range={"fragment": 999})
+        for address in (fleet.replica.address, fleet.replica.addresses[0]):
+            async with aclosing(GrpcTransport(address)) as transport:
+                with pytest.raises(DilocoError) as caught:
+                    await payload_of(transport.watch(request))
+            assert caught.value.reason is Reason.UNKNOWN_FRAGMENT
+    assert "an RPC failed" not in caplog.text

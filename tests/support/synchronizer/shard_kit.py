@@ -349,3 +349,8 @@ async def resumed(path, num_shards, num_rounds, run=None, **settings):
 def exported(source):
     model = Model()
     return load_published(model, source), [x.detach().numpy().tobytes() for x in model.weights]
+
+
+def election_of(replica):
+    node = replica.server.node
+    return node and node._election.leadership.core

@@ -16,7 +16,14 @@ from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.paths import StorePaths
 from tests.support.synchronizer.fake_learner import KEY
 from tests.support.synchronizer.redis_server import running_redis
-from tests.support.synchronizer.shard_kit import exported, resumed, running, scripted, settings_for
+from tests.support.synchronizer.shard_kit import (
+    election_of,
+    exported,
+    resumed,
+    running,
+    scripted,
+    settings_for,
+)
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration, pytest.mark.redis]
 
@@ -34,11 +41,6 @@ def with_peer(tmp_path):
             "redis": f"redis://{redis.address}",
             "key_file": key,
         }
-
-
-def election_of(replica):
-    node = replica.server.node
-    return node and node._election.leadership.core
 
 
 @contextlib.asynccontextmanager

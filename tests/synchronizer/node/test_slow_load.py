@@ -13,7 +13,7 @@ from decoupled_diloco.health import check_serving
 from decoupled_diloco.rpc.rotating import RotatingConnection
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.storage.cuts import StoredCut
-from decoupled_diloco.v1.admin_pb2 import GetStatusRequest
+from decoupled_diloco.v1.admin_pb2 import GetStatusRequest, PromoteRequest
 from diloco_fleet.local.plan import free_ports
 from synchronizer_server.store.range_log import RangeLog
 from tests.support.synchronizer import shard_kit
@@ -49,7 +49,7 @@ async def loading(path, monkeypatch, num_shards, **settings):
             reads.release(100)
 
 
-async def join_during_load(hub, reads):
+async def join_during_load(hub, reads, *, lacks_peer=False):
     learner = hub.learner(shard_kit.Model(), "a")
     session = learner._session
     async with contextlib.AsyncExitStack() as stack:
@@ -60,6 +60,12 @@ async def join_during_load(hub, reads):
             await until(lambda n=count: n in session._components.search.loads._highest.values())
             assert session.exchange.connection.join_progress.count > before
         reads.release(100)
+        if lacks_peer:
+            await until(
+                lambda: (core := shard_kit.election_of(hub)) and "promote" in core.why_waiting
+            )
+            request = PromoteRequest(lost_hub=True, request_id="promote")
+            await hub.server.node._promotion.promote(request)
         await joining
         assert learner.global_step == 1
 
@@ -79,7 +85,7 @@ async def test_a_load_before_the_election_advances_a_join(tmp_path, monkeypatch,
     with running_redis(tmp_path) as redis:
         peered = {"redis": f"redis://{redis.address}", "peers": peer, "key_file": key}
         async with loading(tmp_path / "store", monkeypatch, num_shards, **peered) as (hub, reads):
-            await join_during_load(hub, reads)
+            await join_during_load(hub, reads, lacks_peer=True)
 
 
 async def test_a_loading_synchronizer_is_not_healthy_and_has_no_status(tmp_path, monkeypatch):
