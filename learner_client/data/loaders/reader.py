@@ -51,6 +51,8 @@ class Reader(Cursor[T]):
         num_ahead: batches that a trainer has fetched, but does not train on in this step.
         num_steps: inner steps that consumed batches from it.
         is_rewound: whether a repeated skip has been handled, which happens only once.
+        has_dropped: whether the script took a batch without a forward pass on the one before.
+        num_nodes: autograd's count of operations when the last batch was given.
     """
 
     def __init__(
@@ -76,6 +78,8 @@ class Reader(Cursor[T]):
         self.num_ahead = 0
         self.num_steps = 0
         self.is_rewound = False
+        self.has_dropped = False
+        self.num_nodes: int | None = None
         self._most_per_step = 0
         self._fewest_per_step: int | None = None
         self._places_before_batches: deque[tuple[EpochStart | None, Place]] = deque(

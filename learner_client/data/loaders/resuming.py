@@ -22,8 +22,9 @@ import itertools
 import logging
 import sys
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import cached_property
 from typing import Any, Final, TypeVar
 
 from decoupled_diloco.errors import Reason
@@ -34,7 +35,7 @@ from learner_client.data.loaders.epochs import Epochs
 from learner_client.data.loaders.reader import MANY_STEPS, Reader
 from learner_client.data.loaders.recognition import Continuation, is_alike
 from learner_client.data.record import LoaderPosition, Place
-from learner_client.private_names import Warn
+from learner_client.private_names import Warn, private_name
 
 _LOG: Final = logging.getLogger("learner_client")
 
@@ -302,9 +303,23 @@ class RecordedLoaders:
     def undo_second_skip(self, reader: Reader[Any]) -> None:
         """Rewinds a resumed reader if the script has just skipped the trained batches as well.
 
-        No step has used those batches, so this loses nothing if the script had another reason.
+        It is called before each batch. A first step may take as many batches by chance, when a
+        GradScaler skips it, but then the script has computed on each of them.
         """
-        if self._position.has_stepped or not reader.has_repeated_skip:
+        if self._position.has_stepped or reader.match is None:
+            return
+        num_nodes = self._count_nodes()
+        reader.has_dropped |= num_nodes is not None and num_nodes == reader.num_nodes
+        reader.num_nodes = num_nodes
+        if not reader.has_repeated_skip:
+            return
+        if not (reader.has_dropped or reader.has_skipped_too):
+            self._warn(
+                Reason.DATA_NOT_RESUMED,
+                f"before its first step, the script computed on {reader.num_given} batches, as "
+                "many as batches() had skipped. They count as trained; if the script only "
+                "replays them to find its place, pass start=0",
+            )
             return
         reader.is_rewound = True
         if not isinstance(reader.epochs.loader, Iterator):
@@ -315,6 +330,13 @@ class RecordedLoaders:
             f"before its first step, the script took {reader.num_given} batches of an iterator, as "
             "many as batches() had skipped; if the script skips data by itself, pass start=0",
         )
+
+    @cached_property
+    def _count_nodes(self) -> Callable[[], int | None]:
+        """Counts the operations that autograd has recorded on this thread. It needs no hook."""
+        without = "a script that drops a few trained batches by itself skips them twice"
+        path = "torch:_C._autograd._get_sequence_nr"
+        return private_name(path, without=without, warn=self._warn) or (lambda: None)
 
     def _rewind(self, reader: Reader[Any]) -> None:
         """Moves a reader back to where it had resumed. No step may have used it yet."""

@@ -69,4 +69,4 @@ async def test_a_peer_that_sends_no_groups_gives_a_warning_if_they_matter(
     monkeypatch.setattr(Registry, "outgoing", send_without_groups)
     ratio = await compare_steps(partial(TorchTrainee, kind), "peer", tmp_path)
     assert is_about_one(ratio) == (kind is optim.Adam)
-    assert mentions(caplog.text, "FRESH_STATE", "values step", "upgrade") == (kind is GroupAdam)
+    assert mentions(caplog.text, "FRESH_STATE", "values step", "start this") == (kind is GroupAdam)

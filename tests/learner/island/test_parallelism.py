@@ -101,13 +101,13 @@ async def test_every_parallelism_publishes_the_bits_of_one_process(
     [("credentials", 0), ("route", 3), pytest.param("limit", 0, marks=release)],
 )
 async def test_rank_0_relays_the_same_bits_if_another_rank_cannot_connect(
-    jobs, tmp_path, cause, num_shards
+    jobs, tmp_path, monkeypatch, cause, num_shards
 ):
     job, settings = jobs(), alone(**INT4)
     expected = await digests_of_one_process(tmp_path / "one", settings)
     async with running(tmp_path / "island", num_shards, settings) as replica:
         if cause == "limit":
-            replica.engine.fragments.max_parts = 1
+            monkeypatch.setattr(type(replica.engine.fragments), "max_parts", 1)
         else:
             await job(cases.lack_credentials if cause == "credentials" else cases.cut_off, 2)
         await job(cases.enter, "tensor", replica.address, {})

@@ -23,6 +23,13 @@ WORLD_SIZE = 4
 _groups = []
 
 
+def _result_on(line):
+    try:
+        return json.loads(line.readline() or '"dead"')
+    except ConnectionResetError:  # The rank was killed before it had read its job.
+        return "dead"
+
+
 class Job:
     """Each rank has its own hash seed, as under torchrun, so they order their sets differently."""
 
@@ -52,7 +59,7 @@ class Job:
         self.is_usable = False
         for line in self._lines:
             print(json.dumps([function.__name__, *arguments]), file=line, flush=True)
-        results = [json.loads(line.readline() or '"dead"') for line in self._lines]
+        results = list(map(_result_on, self._lines))
         failures = [x for x in results if str(x).startswith("Traceback")]
         assert not failures, "\n".join(failures)
         self.is_usable = "dead" not in results
