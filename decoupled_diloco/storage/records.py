@@ -83,7 +83,7 @@ class StoredRound(Generic[R]):
             raise corrupt(str(error)) from error
         record = parse_record(file.record)
         if file.files and len(file.files) != len(record.versions):
-            raise corrupt("its files are not those of its versions")
+            raise corrupt("the files that it names do not match its versions")
         return cls(
             record=record,
             durability=file.durability,

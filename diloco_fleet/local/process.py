@@ -150,7 +150,7 @@ class Process:
         self.state = State.WAITING
         self.num_restarts = 0
         self.pid: int | None = None
-        """Process id while it runs: that of the command, not of its reaper."""
+        """The command's process id while it runs, and not the id of its reaper."""
         self.exit_code: int | None = None
         self.attempt = Attempt(spec.log, spec.journal)
         self.failure = ""

@@ -204,8 +204,8 @@ class PeerState:
             taken = self._own.on_each(select)
             takers = self._share_takers(taken)
             # A tensor that no rank loads still has its bytes in the stream.
-            nobody = Holders(Sharding([]), [])
-            wholes = {key: Whole(*x, takers.get(key, nobody)) for key, x in kinds.items()}
+            unheld = Holders(Sharding([]), [])
+            wholes = {key: Whole(*x, takers.get(key, unheld)) for key, x in kinds.items()}
             self._hold_as_stream(number, wholes, self._own.on_each(allocate))
 
     def _share_takers(self, taken: Mapping[str, tuple[str, Box]]) -> dict[str, Holders]:

@@ -1,7 +1,7 @@
 """Drives the election core: calls the lease store and the peers, and verifies claims.
 
 `Leadership.run` ticks the core for the life of the process. Each effect becomes a task, whose
-answer goes back into the core and wakes whoever waits for a change. The role loop in `node.node`
+answer goes back into the core and wakes the tasks that await a change. The role loop in `node.node`
 waits in `until` for the role to change. Once elected, it calls `on_term_begun` when it serves the
 term, and `give_up` when it cannot or must stop. Claims arrive at any time through `on_claim`.
 """
