@@ -16,6 +16,9 @@ from decoupled_diloco.recipes import CLASSIC, FAST, LONG_INTERVAL, RECIPES, WIDE
 
 OUTER_OPTIMIZERS: Final = BUILT_IN
 
+LENGTHS: Final = ("total_tokens", "total_global_steps", "epochs")
+"""The settings that give a run its length. At most one is above 0."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunSettings:
@@ -197,6 +200,12 @@ class RunSettings:
         "replaces total_global_steps",
         bounds=(0, 10**18),
     )
+    epochs: int = setting(
+        0,
+        "passes over the data that each call of learner.batches makes for the whole fleet, unless "
+        "the script gives `epochs`; 0 repeats the data until the run ends",
+        bounds=(0, inf),
+    )
     heartbeat_interval_s: float = setting(
         1.0, "interval between a learner's heartbeats", Group.LIMITS, bounds=(0.01, 3600.0)
     )
@@ -311,10 +320,10 @@ class RunSettings:
         load_optimizer(self.outer_optimizer).check(self)
         if self.quorum > self.num_learners:
             raise quorum_above_learners(self.quorum, self.num_learners)
-        if self.total_tokens and self.total_global_steps:
+        if len(lengths := [name for name in LENGTHS if getattr(self, name)]) > 1:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "total_tokens and total_global_steps both set the run's length; give only one",
+                f"{lengths[0]} and {lengths[1]} both set the run's length; give only one",
             )
         if self.num_fragments <= self.overlap:
             raise UsageError(

@@ -9,8 +9,8 @@ from typing import Final
 NAMES: Final[dict[str, tuple[str, ...]]] = {
     "run": (
         "branch_schedule", "codec_down", "codec_up", "data_lease_length", "data_length",
-        "data_mode", "error_feedback", "error_feedback_decay", "grace", "grace_gamma", "grace_min",
-        "granularity", "heartbeat_interval_s", "heartbeat_timeout_s", "keep_snapshots",
+        "data_mode", "epochs", "error_feedback", "error_feedback_decay", "grace", "grace_gamma",
+        "grace_min", "granularity", "heartbeat_interval_s", "heartbeat_timeout_s", "keep_snapshots",
         "lease_timeout_s", "loss_tolerance", "max_outer_gradient_norm", "merge",
         "norm_bound_factor", "num_fragments", "num_learners", "outer_learning_rate",
         "outer_momentum", "outer_optimizer", "outer_tile", "overlap", "push_floor_s",

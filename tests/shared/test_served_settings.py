@@ -9,7 +9,7 @@ import pytest
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.rpc.settings_proto import settings_from_proto, settings_to_proto
-from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.settings import LENGTHS, RunSettings
 
 TEXTS = {"outer_optimizer": "isoloco", "codec_up": "int8", "codec_down": "int4"}
 
@@ -23,9 +23,10 @@ def another_value(setting):
     return setting.default + 1 if setting.kind is int else setting.default / 2
 
 
-@pytest.mark.parametrize("unused", ["total_tokens", "total_global_steps"])
-def test_every_declared_setting_arrives(unused):
-    values = {x.name: another_value(x) for x in settings_of(RunSettings)} | {unused: 0}
+@pytest.mark.parametrize("length", LENGTHS)
+def test_every_declared_setting_arrives(length):
+    values = {x.name: another_value(x) for x in settings_of(RunSettings)}
+    values |= {name: 0 for name in LENGTHS if name != length}
     run = RunSettings(**values)
     served = settings_from_proto(settings_to_proto(run))
     assert dataclasses.asdict(served) == values

@@ -28,6 +28,7 @@ run:
   max_outer_gradient_norm: {"default": 10000.0}
   total_global_steps: {"default": 0}
   total_tokens: {"default": 0}
+  epochs: {"default": 0}
   heartbeat_interval_s: {"default": 1.0}
   heartbeat_timeout_s: {"default": 5.0}
   lease_timeout_s: {"default": 3.0}

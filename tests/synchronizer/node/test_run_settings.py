@@ -103,6 +103,8 @@ def test_a_length_that_was_reached_before_a_restore_is_lifted(store):
     [
         ({"total_global_steps": 999}, {"total_tokens": 10**9}),
         ({"total_tokens": 10**9}, {"total_global_steps": 999}),
+        ({"epochs": 1}, {"total_global_steps": 999}),
+        ({"total_tokens": 10**9}, {"epochs": 2}),
         ({"error_feedback": True, "error_feedback_decay": 0.5}, {"error_feedback": False}),
         ({"quorum": 2}, {"num_learners": 1}),
         ({"heartbeat_timeout_s": 2.0}, {"heartbeat_interval_s": 3.0}),
