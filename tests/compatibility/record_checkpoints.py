@@ -11,12 +11,13 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import load_file, save_file
 
-from learner_client import Island, RunSettings
+from learner_client import Island
 from tests.compatibility.stored import digests
 from tests.compatibility.versions import pack
 from tests.support.learner import island_cases as cases
 from tests.support.learner.island_cases import restart
 from tests.support.learner.island_ranks import Job
+from tests.support.run_settings import paper_settings
 
 CHECKPOINTS = Path(__file__).with_name("checkpoint-2")
 """The first files of format 2, which were written before release 0.3.0."""
@@ -25,7 +26,7 @@ ISLANDS = ("fsdp", "ddp", "zero")
 
 def continue_island(path: str, num_steps: int) -> dict:
     """Gives an island the state in a file, if there is one, and steps. Runs on every rank."""
-    settings = RunSettings(num_learners=1, num_fragments=3, overlap=1)
+    settings = paper_settings(num_learners=1, num_fragments=3, overlap=1)
     model = cases.spread("fsdp")
     for parameter in model.parameters():
         torch.nn.init.ones_(parameter)  # Random weights would depend on the processor.

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from decoupled_diloco.settings import RunSettings
 from diloco_fleet.replay.run import replay
 from learner_client.data.order import SampleOrder
 from synchronizer_server.store.positions import Positions
@@ -15,6 +14,7 @@ from synchronizer_server.tape.reader import Tape
 from tests.compatibility.record_operated import ExactToy, marks_in
 from tests.compatibility.versions import unpack
 from tests.support.learner.reading_site import LENGTH, SHARDS, Site, hub_in
+from tests.support.run_settings import paper_settings
 from tests.support.tiers import for_release
 
 FILES = Path(__file__).with_name("operated") / "0.6.0"
@@ -39,8 +39,8 @@ async def test_a_shard_continues_behind_its_skipped_samples(tmp_path, caplog, lo
 @pytest.mark.release
 async def test_a_leased_run_keeps_its_settings_data_and_curves(tmp_path):
     readings = unpack(FILES / "leased.tar.xz", tmp_path)
-    run = RunSettings(**stored_settings(tmp_path / "store"))
-    assert run == RunSettings(**readings["settings"])
+    run = paper_settings(**stored_settings(tmp_path / "store"))
+    assert run == paper_settings(**readings["settings"])
     # A mark's last field holds the places in named sources, which this run does not have.
     assert marks_in(tmp_path / "store") == [[*mark, None] for mark in readings["marks"]] != []
     async with hub_in(tmp_path, run) as hub, Site(hub, tmp_path, loader="sampler") as site:

@@ -7,11 +7,11 @@ from collections import Counter
 
 import pytest
 
-from decoupled_diloco.settings import RunSettings
 from diloco_fleet.replay.run import replay
 from synchronizer_server.tape.reader import Tape
 from tests.compatibility.record_default import FLAGS, SYNC, Trainee, settings_in, train
 from tests.compatibility.versions import FIRST_WITH_RECIPES, recorded, releases_from, unpack
+from tests.support.run_settings import paper_settings
 from tests.support.synchronizer.recipe_choices import choose, listing, of_recipe
 
 
@@ -30,18 +30,18 @@ def test_its_tape_of_five_flattened_syncs_replays_bit_for_bit(readings, tmp_path
 
 @pytest.mark.parametrize("flags", [{}, {"recipe": "fast"}], ids=["no flags", "recipe named again"])
 def test_its_store_keeps_all_settings(readings, flags, tmp_path):
-    assert settings_in(tmp_path, **flags) == RunSettings(**readings["settings"])
+    assert settings_in(tmp_path, **flags) == paper_settings(**readings["settings"])
 
 
 def test_it_keeps_its_recipe_under_the_settings_file_of_the_chart_and_compose(readings, tmp_path):
     run = choose(tmp_path / "store", listing(tmp_path)).run
-    assert of_recipe(run) == of_recipe(RunSettings(**readings["settings"]))
+    assert of_recipe(run) == of_recipe(paper_settings(**readings["settings"]))
 
 
 def test_its_description_alone_keeps_the_recipe_as_in_a_snapshot(readings, tmp_path):
     (tmp_path / "store/settings.json").unlink()
     shutil.rmtree(tmp_path / "store/tape")
-    assert settings_in(tmp_path, **FLAGS) == RunSettings(**readings["settings"]).resolved()
+    assert settings_in(tmp_path, **FLAGS) == paper_settings(**readings["settings"]).resolved()
 
 
 @pytest.mark.asyncio

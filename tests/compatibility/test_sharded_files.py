@@ -10,7 +10,6 @@ import tarfile
 import pytest
 from safetensors.torch import load_file
 
-from decoupled_diloco.settings import RunSettings
 from learner_client import load_published
 from synchronizer_server.store import DiskStore
 from synchronizer_server.store.stored_settings import stored_settings
@@ -27,6 +26,7 @@ from tests.compatibility.versions import (
     resharding_cases,
 )
 from tests.support.fleet.command_line import output_of
+from tests.support.run_settings import paper_settings
 from tests.support.synchronizer.shard_kit import Model, running
 
 RELEASES = releases_from("0.2.0", NEWEST_WITH_RUN)
@@ -51,7 +51,7 @@ async def test_sharded_store_resumes_with_the_same_states(tmp_path, writer, num_
 @pytest.mark.parametrize("release", in_ci(OLDEST, NEWEST_WITH_RUN, last=NEWEST_WITH_RUN))
 async def test_released_store_moves_into_shards_and_back_unchanged(release, tmp_path):
     path = shutil.copytree(recorded(release) / "finished/store", tmp_path / "store")
-    run = RunSettings(**{**stored_settings(path), "run_id": "finished"})
+    run = paper_settings(**{**stored_settings(path), "run_id": "finished"})
 
     def stored_vectors():
         with contextlib.closing(DiskStore(path, run.run_id)) as store:

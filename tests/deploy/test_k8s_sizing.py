@@ -13,6 +13,7 @@ from diloco_fleet.doctor.machine import synchronizer_footprint
 from synchronizer_server.capacity import costs
 from tests.support.deploy.chart import render
 from tests.support.deploy.manifests import ROOT, containers, environment, find, quantity
+from tests.support.run_settings import paper_settings
 
 pytestmark = pytest.mark.integration
 
@@ -59,7 +60,7 @@ def test_a_synchronizer_has_room_for_the_pushes_that_it_takes() -> None:
 
 
 def test_the_doctor_uses_the_figures_of_the_document() -> None:
-    found = synchronizer_footprint(RunSettings())
+    found = synchronizer_footprint(paper_settings())
     assert (found.process, found.memory) == (PROCESS, 17)
     assert (found.disk, found.disk_with_snapshots) == (41, 41 + 2 * 27)
 
@@ -69,5 +70,5 @@ def test_the_hub_has_room_for_the_models_that_its_comments_name() -> None:
     (container,) = spec["template"]["spec"]["containers"]
     (claim,) = spec["volumeClaimTemplates"]
     assert quantity(container["resources"]["limits"]["memory"]) >= memory(45e6, 8)
-    needed = 100e6 * synchronizer_footprint(RunSettings()).disk_with_snapshots
+    needed = 100e6 * synchronizer_footprint(paper_settings()).disk_with_snapshots
     assert quantity(claim["spec"]["resources"]["requests"]["storage"]) >= needed

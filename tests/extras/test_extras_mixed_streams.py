@@ -8,9 +8,10 @@ import datasets
 import pytest
 import torch
 
-from learner_client import Learner, RunSettings
+from learner_client import Learner
 from learner_client.integrations import loading
 from learner_client.integrations.loading import contents_of
+from tests.support.run_settings import paper_settings
 
 
 @pytest.fixture
@@ -38,7 +39,11 @@ def train(tmp_path):
     def run(data):
         model = torch.nn.GRUCell(2, 2)
         optimizer = torch.optim.SGD(model.parameters())
-        options = {"mode": "local", "settings": RunSettings(num_learners=1), "tokens_per_step": 1}
+        options = {
+            "mode": "local",
+            "settings": paper_settings(num_learners=1),
+            "tokens_per_step": 1,
+        }
         with Learner(model, optimizer, checkpoints=tmp_path / "saved", **options) as learner:
             stream = iter(loading.ShardedStream(data, learner, samples_per_step=1))
             seen = []

@@ -11,11 +11,12 @@ import lightning.pytorch as pl
 import pytest
 import torch
 
-from learner_client import RunSettings, UsageError
+from learner_client import UsageError
 from learner_client.integrations import huggingface, lightning
 from tests.extras.running import pythons
 from tests.extras.trainers import QUIET, Module, hf_trainer
 from tests.support.fleet.view import read_lines
+from tests.support.run_settings import paper_settings
 
 pytestmark = QUIET
 
@@ -24,7 +25,7 @@ class Recording(huggingface.DilocoCallback):
     """Keeps what it reports to a local run with a token budget."""
 
     def __init__(self, declared: str = "", **options):
-        run = RunSettings(num_learners=1, num_fragments=4, sync_interval=4, total_tokens=10**6)
+        run = paper_settings(num_learners=1, num_fragments=4, sync_interval=4, total_tokens=10**6)
         environ = {"DILOCO_TOKENS_PER_SAMPLE": declared}
         super().__init__(learner_id="a", mode="local", settings=run, _environ=environ, **options)
         self.tokens = []

@@ -12,13 +12,14 @@ from accelerate.data_loader import prepare_data_loader
 from torch.utils.data import ConcatDataset, DataLoader
 
 from decoupled_diloco.values.data_sources import UNNAMED
-from learner_client import RunSettings, UsageError
+from learner_client import UsageError
 from learner_client.data.order import SampleOrder
 from learner_client.integrations import huggingface, lightning
 from learner_client.integrations.loading import FleetBatchSampler
 from tests.extras.trainers import QUIET, local
 from tests.support.documents import blocks, page
 from tests.support.learner.served_synchronizer import served_with_leases
+from tests.support.run_settings import paper_settings
 from tests.support.tiers import for_release
 
 pytestmark = QUIET
@@ -178,7 +179,7 @@ def test_neither_accelerate_nor_split_data_divides_the_samplers_batches_again(tm
             loader = DataLoader(self.train_dataset, batch_sampler=sampler, collate_fn=pack)
             return prepare_data_loader(loader, num_processes=2, process_index=1)
 
-    run = RunSettings(num_learners=2, total_global_steps=0)
+    run = paper_settings(num_learners=2, total_global_steps=0)
     with huggingface.DilocoCallback(mode="local", settings=run, split_data=True) as diloco:
         model = Recorder()
         hugging_face(diloco, model, tmp_path, 3, Blending, train_dataset=range(48)).train()

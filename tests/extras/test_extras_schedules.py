@@ -13,11 +13,12 @@ from torch.optim import lr_scheduler
 
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import UsageError
-from learner_client import Learner, RunSettings
+from learner_client import Learner
 from learner_client.integrations import huggingface, lightning, lightning_loop
 from learner_client.integrations.schedule import FleetSchedule, Span, span_of
 from learner_client.integrations.tokens import count_declared
 from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, local, pl_trainer
+from tests.support.run_settings import paper_settings
 
 pytestmark = QUIET
 
@@ -158,7 +159,7 @@ def with_total_tokens(integration, num_steps, train):
     in_steps = local(integration, num_steps)
     expected = train(in_steps)
     total = in_steps.learner._root.exchange.run_progress.num_tokens
-    run = RunSettings(num_learners=1, num_fragments=4, sync_interval=4, total_tokens=total)
+    run = paper_settings(num_learners=1, num_fragments=4, sync_interval=4, total_tokens=total)
     return train(integration.DilocoCallback(learner_id="a", mode="local", settings=run)), expected
 
 
@@ -280,7 +281,8 @@ def test_a_scheduler_that_accelerate_has_prepared_follows_the_run():
     model = Padded()
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     prepared = AcceleratedScheduler(lr_scheduler.CosineAnnealingLR(optimizer, 100), optimizer)
-    run, rates = RunSettings(num_learners=1, num_fragments=4, sync_interval=4, total_tokens=4), []
+    run = paper_settings(num_learners=1, num_fragments=4, sync_interval=4, total_tokens=4)
+    rates = []
     options = {"mode": "local", "settings": run, "tokens_per_step": 1, "scheduler": prepared}
     with Learner(model, optimizer, **options) as learner:
         while not learner.finished:
@@ -291,7 +293,7 @@ def test_a_scheduler_that_accelerate_has_prepared_follows_the_run():
 
 def fit_tokens(declared: str) -> int:
     """Returns the steps of a run of 24 tokens. Each has 6 samples."""
-    run = RunSettings(num_learners=1, num_fragments=4, sync_interval=4, total_tokens=24)
+    run = paper_settings(num_learners=1, num_fragments=4, sync_interval=4, total_tokens=24)
     environ = {"DILOCO_TOKENS_PER_SAMPLE": declared}
     diloco = lightning.DilocoCallback(learner_id="a", mode="local", settings=run, _environ=environ)
     return len(pl_rates(diloco, lambda x: lr_scheduler.ConstantLR(x, 1.0)))

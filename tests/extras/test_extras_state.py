@@ -17,11 +17,12 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from wandb.proto.wandb_internal_pb2 import Record
 
 from examples.common import SAMPLES, ByteModel, train_step
-from learner_client import DilocoError, Learner, RunSettings, UsageError
+from learner_client import DilocoError, Learner, UsageError
 from learner_client.integrations.dcp import load_checkpoint, save_checkpoint
 from learner_client.integrations.loading import FleetBatchSampler, ShardedStream
 from learner_client.integrations.trackers import Trackers
 from tests.extras.running import assert_same
+from tests.support.run_settings import paper_settings
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # torchdata calls it
 
@@ -100,7 +101,7 @@ def test_streams_continue_at_their_own_consumed_samples(lines, tmp_path, num_wor
     first, seen = lines.shard(4, 0), [[], []]
     for _ in range(2):
         model, optimizer = tied()
-        options = {"mode": "local", "settings": RunSettings(num_learners=1)}
+        options = {"mode": "local", "settings": paper_settings(num_learners=1)}
         with Learner(
             model, optimizer, tokens_per_step=1, checkpoints=tmp_path / "saved", **options
         ) as learner:

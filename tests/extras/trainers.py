@@ -10,8 +10,8 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 from examples.common import SAMPLES, ByteModel
-from learner_client import RunSettings
 from learner_client.integrations.loading import FleetBatchSampler
+from tests.support.run_settings import paper_settings
 
 QUIET = pytest.mark.filterwarnings(
     "ignore::lightning.fabric.utilities.warnings.PossibleUserWarning",  # more workers, an idle GPU
@@ -76,5 +76,5 @@ def pl_trainer(diloco, after_batch=lambda trainer: None, **arguments):
 
 def local(integration, total: int, **options):
     """A callback whose run makes one global step per inner step."""
-    run = RunSettings(num_learners=1, num_fragments=4, sync_interval=4, total_global_steps=total)
+    run = paper_settings(num_learners=1, num_fragments=4, sync_interval=4, total_global_steps=total)
     return integration.DilocoCallback(learner_id="a", mode="local", settings=run, **options)

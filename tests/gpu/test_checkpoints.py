@@ -10,9 +10,10 @@ import torch.distributed as dist
 from torch import nn
 
 from benchmarks.harness import standin
-from learner_client import Island, Learner, OptimizerState, RunSettings
+from learner_client import Island, Learner, OptimizerState
 from learner_client.model.subclasses import plain_copy
 from learner_client.model.tensors import local_tensor
+from tests.support.run_settings import paper_settings
 from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.integration
@@ -35,7 +36,7 @@ class Loop:
             tokens_per_step=1,
             mode="local",
             learner_id="a",
-            settings=RunSettings(num_learners=1, num_fragments=2, overlap=1),
+            settings=paper_settings(num_learners=1, num_fragments=2, overlap=1),
             checkpoints=folder,
             checkpoint_every_s=1e4,
             **options,

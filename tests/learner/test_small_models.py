@@ -14,6 +14,7 @@ from learner_client import Learner
 from synchronizer_server.store.stored_settings import stored_settings
 from tests.support.learner.learner_kit import make_learner
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
+from tests.support.run_settings import paper_settings
 from tests.support.synchronizer.shard_kit import running
 from tests.support.tiers import for_release
 
@@ -55,7 +56,7 @@ async def test_a_model_of_one_layer_trains_and_its_run_restarts(name, tmp_path):
                 await asyncio.sleep(0.01)  # A step blocks the loop that the leader runs in.
             await asyncio.to_thread(learner.adopt_published)
             assert loss_of(model) < before
-        run = RunSettings(**stored_settings(tmp_path))
+        run = paper_settings(**stored_settings(tmp_path))
 
 
 @pytest.mark.parametrize(

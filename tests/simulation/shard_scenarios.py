@@ -13,7 +13,6 @@ import numpy as np
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout import Share
 from decoupled_diloco.outer import FragmentState, OuterSettings
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.range_files import Position, RangeFile, encode_checkpoint
 from decoupled_diloco.v1.admin_pb2 import RollBackFragmentRequest
 from synchronizer_server.leader import sharded_fragments
@@ -21,6 +20,7 @@ from tests.simulation.harness.convergence import StoreLostError
 from tests.simulation.harness.learner import FlatModel
 from tests.simulation.harness.shard_faults import Actor, ShardFault, at_point, hit
 from tests.simulation.simulation_scenarios import FOREVER_S, directed_fleet
+from tests.support.run_settings import paper_settings
 
 FIRST_PHASE_ENDS = (Actor.LEADER_SHARD, "write_entry:after")
 PUBLISHED = (Actor.LEADER, "PublishRound")
@@ -344,7 +344,7 @@ def an_outer_step_overflows_on_one_shard(seed):
             fragment[0] = 100.0
             fragment[-1] = 0.001
 
-    huge = replace(OuterSettings.of(RunSettings()), learning_rate=1e38)  # beyond any setting
+    huge = replace(OuterSettings.of(paper_settings()), learning_rate=1e38)  # beyond any setting
     with (
         mock.patch.object(FlatModel, "__init__", construct_lopsided),
         mock.patch.object(OuterSettings, "of", return_value=huge),

@@ -19,10 +19,11 @@ from learner_client.state import exchange
 from synchronizer_server.node import assembly
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.synthetic import SyntheticTape
+from tests.support.run_settings import paper_settings
 from tests.support.tiers import for_release
 
 CALM = FleetModel(mtbi=math.inf, duration=400.0, params=1e9)
-RUN = RunSettings()
+RUN = paper_settings()
 
 
 def play(run: RunSettings = RUN, **changes) -> ScaleOutcome:
@@ -38,7 +39,7 @@ def random_fleet(seed: int) -> tuple[FleetModel, RunSettings]:
         step_jitter=pick([0, 0, 0.2]), speed_spread=pick([0.0, 0.5]), stragglers=pick([0, 0, 1]),
         latency=pick([1e-4, 0.02, 0.25]), commit=pick([0.0, 0.1, 2.0, 5.0]),
     )  # fmt: skip
-    run = RunSettings(
+    run = paper_settings(
         num_learners=count, quorum=pick([1, 1, count, (count + 1) // 2]), overlap=pick([1, 2, 3]),
         grace=pick([True, True, False]), num_fragments=pick([6, 24]), grace_min=pick([0.0, 0.25]),
         sync_interval=pick([12, 24, 48]), total_global_steps=pick([0, 0, 40]),
@@ -79,7 +80,7 @@ def test_skipping_counts_kept_steps_as_the_exact_mode_does() -> None:
 
 def test_tape_can_push_kept_steps_from_the_boundary_that_kept_them(tmp_path) -> None:
     """A much slower learner copies a fragment again right after its update."""
-    run = RunSettings(recipe="fast", num_learners=3, num_fragments=4, sync_interval=4)
+    run = paper_settings(recipe="fast", num_learners=3, num_fragments=4, sync_interval=4)
     simulate(
         replace(CALM, stragglers=1, slowdown=3.0, duration=80.0),
         run,
@@ -91,7 +92,7 @@ def test_tape_can_push_kept_steps_from_the_boundary_that_kept_them(tmp_path) -> 
 
 
 def test_sixteen_learners_on_millions_of_chips_can_be_skipped() -> None:
-    fleet = FleetModel(chips=2.4e6, duration=600.0), RunSettings(num_learners=16)
+    fleet = FleetModel(chips=2.4e6, duration=600.0), paper_settings(num_learners=16)
     assert simulate(*fleet, mode="skip") == simulate(*fleet, mode="exact")
 
 
@@ -172,7 +173,7 @@ def test_all_faults_at_once_are_decided_by_the_seed(seed: int) -> None:
 
 
 def test_a_thousand_learners_take_part() -> None:
-    outcome = play(RunSettings(num_learners=1000), duration=5.0)
+    outcome = play(paper_settings(num_learners=1000), duration=5.0)
     assert outcome.merging.contributors == {1000: 2}
 
 
@@ -192,6 +193,6 @@ def test_blocking_methods_step_at_the_pace_of_the_slowest(name: str) -> None:
 
 
 def test_the_less_a_method_waits_the_less_failures_cost_it() -> None:
-    model, run = FleetModel(chips=1.2e6, duration=1e4, params=1.0), RunSettings(num_learners=8)
+    model, run = FleetModel(chips=1.2e6, duration=1e4, params=1.0), paper_settings(num_learners=8)
     rigid, elastic, synchronous, streaming = (x(model, run).goodput for x in BASELINES.values())
     assert rigid < elastic < streaming < synchronous < simulate(model, run).availability.goodput

@@ -17,14 +17,15 @@ from diloco_fleet.replay.script import script_of
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.synthetic import SyntheticTape
 from tests.support.messages import mentions
+from tests.support.run_settings import paper_settings
 
 CALM = FleetModel(mtbi=math.inf, duration=120.0, params=1e8)
-RUN = RunSettings()
+RUN = paper_settings()
 
 
 def test_a_dead_leader_publishes_nothing_so_that_the_tape_replays(tmp_path) -> None:
     model, tape = replace(CALM, loss=0.5, failover_every=2.0), SyntheticTape()
-    outcome = simulate(model, RunSettings(num_fragments=4, sync_interval=4), tape=tape)
+    outcome = simulate(model, paper_settings(num_fragments=4, sync_interval=4), tape=tape)
     tape.write(tmp_path / "t")
     assert script_of(Tape(tmp_path / "t")).global_step == outcome.merging.num_rounds > 0
 
@@ -34,11 +35,11 @@ def test_a_dead_leader_publishes_nothing_so_that_the_tape_replays(tmp_path) -> N
     [
         (
             replace(CALM, step=10.0, latency=1.0, seed=1),
-            RunSettings(heartbeat_timeout_s=1.1, push_floor_s=30.0),
+            paper_settings(heartbeat_timeout_s=1.1, push_floor_s=30.0),
         ),
         (
             replace(CALM, batch_size=2**18, sequence_length=2**18, duration=1000.0),
-            RunSettings(num_learners=1, sync_interval=480),
+            paper_settings(num_learners=1, sync_interval=480),
         ),
     ],
 )
@@ -66,7 +67,7 @@ def test_a_recovery_is_timed_across_fail_overs() -> None:
 
 
 def test_the_hub_sends_no_more_than_the_links_carry() -> None:
-    run = RunSettings(codec_up="int4", codec_down="fp32")
+    run = paper_settings(codec_up="int4", codec_down="fp32")
     assert simulate(replace(CALM, link=1e7), run).down_bits_per_s == pytest.approx(4e7)
 
 
@@ -85,12 +86,12 @@ def test_the_hub_sends_no_more_than_the_links_carry() -> None:
 )
 def test_impossible_simulations_are_refused_at_once(model, run, words: str) -> None:
     with pytest.raises(UsageError, match=words):
-        simulate(replace(CALM, **model), RunSettings(**run), tape=SyntheticTape())
+        simulate(replace(CALM, **model), paper_settings(**run), tape=SyntheticTape())
 
 
 @pytest.mark.parametrize("name", ["synchronous DiLoCo", "Streaming DiLoCo"])
 def test_a_baseline_ends_though_no_merge_is_ever_due(name: str) -> None:
-    assert BASELINES[name](CALM, RunSettings(sync_interval=10**12)).goodput == 1.0
+    assert BASELINES[name](CALM, paper_settings(sync_interval=10**12)).goodput == 1.0
 
 
 def plan(model: FleetModel, run: RunSettings = RUN, *, exhaustive=False, **choices) -> list[Option]:
@@ -116,7 +117,9 @@ def test_a_higher_h_is_recommended_where_it_leaves_room_for_recoveries() -> None
     ("step", "run"), [(2.0, {"num_fragments": 100}), (0.02, {}), (2.0, {"total_global_steps": 5})]
 )
 def test_the_plan_finds_an_h_that_rounds_can_keep(step: float, run) -> None:
-    assert recommend(plan(replace(CALM, params=1e6, step=step), RunSettings(**run), learners=[1]))
+    assert recommend(
+        plan(replace(CALM, params=1e6, step=step), paper_settings(**run), learners=[1])
+    )
 
 
 def test_an_endless_h_is_an_objection() -> None:

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from decoupled_diloco.recipes import RECIPES
-from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.exact import Hub, SimulatedLearner
 from diloco_fleet.planning.kernel import Kernel
 from diloco_fleet.planning.model import FleetModel
@@ -19,10 +18,11 @@ from diloco_fleet.planning.skipping import CONTRIBUTION_COLUMNS
 from diloco_fleet.planning.timeline import on_grid
 from synchronizer_server.core.health.shares import Cause, ShareJudge
 from synchronizer_server.core.spans import SpanPlanner
+from tests.support.run_settings import paper_settings
 
 EQUAL = FleetModel(mtbi=math.inf, duration=400.0, params=1e9, step_jitter=0.03)
 UNEQUAL = replace(EQUAL, stragglers=1, slowdown=3.0)
-RUN = RunSettings(num_learners=2)
+RUN = paper_settings(num_learners=2)
 FAST = replace(RUN, recipe="fast", **RECIPES["fast"])
 
 
@@ -100,7 +100,7 @@ def test_pauses_that_outlast_any_span_are_named_as_the_cause_of_lost_work(monkey
 
 @pytest.mark.parametrize("quorum", [1, 4])
 def test_spans_change_nothing_in_an_equal_fleet(quorum, monkeypatch):
-    run = RunSettings(num_learners=4, quorum=quorum)
+    run = paper_settings(num_learners=4, quorum=quorum)
     hub = play(EQUAL, run)
     monkeypatch.setattr(SpanPlanner, "on_reported", lambda *_, **__: None)
     assert hub.rounds == play(EQUAL, run).rounds

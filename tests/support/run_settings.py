@@ -1,8 +1,19 @@
-"""Builds the settings of the tests' runs, which have the recipe that a user gets."""
+"""Builds the settings of the tests' runs: those that a user gets, or those of the paper."""
 
 from __future__ import annotations
 
 from decoupled_diloco.settings import RunSettings
+
+_PAPER = {
+    "recipe": "classic",
+    "outer_optimizer": "nesterov",
+    "sync_interval": 24,
+    "num_fragments": 24,
+    "codec_up": "bf16",
+    "codec_down": "bf16",
+    "weighting": "paper",
+    "data_mode": "shards",
+}
 
 
 def run_settings(**values) -> RunSettings:
@@ -14,3 +25,9 @@ def run_settings(**values) -> RunSettings:
         return RunSettings.from_recipe(**values)
     values.pop("recipe", None)
     return RunSettings(**values)
+
+
+def paper_settings(**values) -> RunSettings:
+    """Returns the paper's settings with these values on top, whatever the defaults are."""
+    known = {name: value for name, value in _PAPER.items() if hasattr(RunSettings, name)}
+    return RunSettings(**known | values)

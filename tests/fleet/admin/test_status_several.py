@@ -17,7 +17,6 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import TensorSpec
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.wire import tensors_to
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, types_pb2
 from diloco_fleet.admin.status import Layout, Seen, StatusClient, StatusPoller, find_leader, newest
 from diloco_fleet.view.live import render
@@ -25,6 +24,7 @@ from diloco_fleet.view.screen import note_lines
 from tests.support.fleet.command_line import diloco
 from tests.support.fleet.scenes import scene, status
 from tests.support.messages import mentions
+from tests.support.run_settings import paper_settings
 
 AWAY = "127.0.0.1:1"
 
@@ -45,7 +45,7 @@ class _Admin(admin_pb2_grpc.AdminServiceServicer):
         if self._role != "leading":
             context.abort(grpc.StatusCode.UNAVAILABLE, "NOT_LEADING")
         return admin_pb2.GetRunResponse(
-            settings=settings_to_proto(RunSettings(num_fragments=3, strategy="sub-tensor")),
+            settings=settings_to_proto(paper_settings(num_fragments=3, strategy="sub-tensor")),
             tensors=tensors_to([TensorSpec(name="a", shape=(3, 4), dtype="float32")]),
         )
 

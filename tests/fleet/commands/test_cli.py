@@ -21,7 +21,6 @@ import pytest
 from decoupled_diloco.layout import TensorSpec
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.wire import tensors_to
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from diloco_fleet import cli
 from diloco_fleet.admin.status import Layout, Seen, StatusClient, StatusPoller, newest
@@ -30,6 +29,7 @@ from diloco_fleet.report import writing as reporting
 from diloco_fleet.run_files import FleetFile, ProcessInfo, RunFiles, hold_run
 from tests.support.cli_surface import SURFACE
 from tests.support.fleet.command_line import diloco, refused
+from tests.support.run_settings import paper_settings
 
 
 @pytest.fixture(autouse=True)
@@ -330,7 +330,7 @@ class _Admin(admin_pb2_grpc.AdminServiceServicer):
 
     def GetRun(self, request: Any, context: Any) -> admin_pb2.GetRunResponse:  # noqa: N802
         return admin_pb2.GetRunResponse(
-            settings=settings_to_proto(RunSettings(num_fragments=24)),
+            settings=settings_to_proto(paper_settings(num_fragments=24)),
             tensors=tensors_to(
                 [
                     TensorSpec(name="a", shape=(3, 4), dtype="float32", aliases=("b",)),

@@ -18,7 +18,6 @@ from click.testing import CliRunner, Result
 from torch import nn
 
 from benchmarks.harness.polling import wait_for
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from diloco_fleet.chaos.network.proxy import ProxiedLink, Proxies
 from diloco_fleet.commands import promote
@@ -28,12 +27,13 @@ from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store import DiskStore
 from tests.support.messages import mentions
+from tests.support.run_settings import paper_settings
 from tests.support.synchronizer.redis_server import free_port, running_redis
 
 pytestmark = [pytest.mark.redis, pytest.mark.integration]
 
 PATIENCE_S = 60.0
-RUN = RunSettings(
+RUN = paper_settings(
     run_id="promoted", num_learners=3, num_fragments=3, overlap=1, sync_interval=3,
     startup_wait_s=3.0, heartbeat_interval_s=0.2, heartbeat_timeout_s=1.5, lease_timeout_s=1.0,
     push_floor_s=2.0, replication="one",

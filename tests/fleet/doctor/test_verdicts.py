@@ -13,7 +13,6 @@ import pytest
 from decoupled_diloco.kernels import backend
 from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.protocol import ours
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.metrics import version
 from decoupled_diloco.v1.admin_pb2 import GetRunResponse
 from decoupled_diloco.v1.probe_pb2 import ProbeResponse
@@ -22,6 +21,7 @@ from diloco_fleet.commands.doctor import command
 from diloco_fleet.doctor import contact, machine
 from diloco_fleet.doctor.examination import check_bandwidth
 from diloco_fleet.doctor.findings import Check
+from tests.support.run_settings import paper_settings
 from tests.support.tls_files import Authority
 
 
@@ -37,7 +37,7 @@ from tests.support.tls_files import Authority
     ],
 )
 def test_bandwidth_is_compared_with_the_runs_traffic(way, changes, shortest_s, status):
-    run = RunSettings(**changes)
+    run = paper_settings(**changes)
     tensors = [TensorSpec(name=f"w{i}", shape=(10**6,), dtype="float32") for i in range(24)]
     found = check_bandwidth(way, 1e6, run, layout_in(run, tensors), 1.5)
     assert found.values["shortest_step_s"] == pytest.approx(shortest_s, rel=0.03)
@@ -52,7 +52,7 @@ def test_free_space_is_compared_with_the_model_size(
     tmp_path, monkeypatch, memory_gb, disk_gb, status
 ):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=disk_gb * 10**9))
-    footprint = machine.synchronizer_footprint(RunSettings())
+    footprint = machine.synchronizer_footprint(paper_settings())
     assert machine.check_memory(int(memory_gb * 10**9), footprint, 10**9).status == status
     assert machine.check_disk(tmp_path / "new", footprint, 10**9).status == status
     assert list(tmp_path.iterdir()) == []
@@ -68,13 +68,13 @@ def test_free_space_is_compared_with_the_model_size(
     ],
 )
 def test_a_synchronizers_disk_follows_the_runs_settings(changes, disk, with_snapshots):
-    found = machine.synchronizer_footprint(RunSettings(**changes))
+    found = machine.synchronizer_footprint(paper_settings(**changes))
     assert (found.disk, found.disk_with_snapshots) == (disk, with_snapshots)
 
 
 def test_shards_divide_the_needs_and_leave_their_synchronizer_the_snapshots():
     shard, leader = (
-        x(RunSettings(), 4) for x in (machine.shard_footprint, machine.synchronizer_footprint)
+        x(paper_settings(), 4) for x in (machine.shard_footprint, machine.synchronizer_footprint)
     )
     assert (shard.memory, shard.disk, shard.disk_with_snapshots) == (17 / 4, 41 / 4, 41 / 4)
     assert (leader.memory, leader.disk, leader.disk_with_snapshots) == (0, 0, 2 * 12)

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from decoupled_diloco.settings import RunSettings
 from diloco_fleet.commands import run as run_module
 from diloco_fleet.run_files import RunFiles
 from diloco_fleet.view.screen import LineScreen
 from tests.support.fleet.command_line import diloco
 from tests.support.messages import mentions
+from tests.support.run_settings import paper_settings
 
 
 @pytest.fixture(autouse=True)
@@ -84,9 +84,9 @@ def test_a_run_is_complete_with_the_round_of_the_last_global_step(
     somewhere: Path, total: int, complete: bool
 ) -> None:
     files = RunFiles(somewhere)
-    assert not run_module.is_complete(files, RunSettings(total_global_steps=total))
+    assert not run_module.is_complete(files, paper_settings(total_global_steps=total))
     write_metrics(files, "synchronizer", ROUND)
-    assert run_module.is_complete(files, RunSettings(total_global_steps=total)) is complete
+    assert run_module.is_complete(files, paper_settings(total_global_steps=total)) is complete
 
 
 def complete_run(root: Path) -> RunFiles:
@@ -142,25 +142,25 @@ def test_a_script_on_a_complete_run_is_told_that_it_trains_nothing(
 def test_run_that_is_no_longer_complete_resumes(somewhere: Path) -> None:
     """More global steps, a session after it that was killed, or no model."""
     files = complete_run(somewhere)
-    assert run_module.has_ended(files, RunSettings(total_global_steps=8))
-    assert not run_module.has_ended(files, RunSettings(total_global_steps=9))
+    assert run_module.has_ended(files, paper_settings(total_global_steps=8))
+    assert not run_module.has_ended(files, paper_settings(total_global_steps=9))
     write_metrics(files, "fleet", END, {"kind": "start", "time": 3})
-    assert not run_module.has_ended(files, RunSettings(total_global_steps=8))
+    assert not run_module.has_ended(files, paper_settings(total_global_steps=8))
     write_metrics(files, "fleet", END)
     files.model.rmdir()
-    assert not run_module.has_ended(files, RunSettings(total_global_steps=8))
+    assert not run_module.has_ended(files, paper_settings(total_global_steps=8))
 
 
 def test_a_run_in_tokens_is_complete_once_its_leader_says_so(somewhere: Path) -> None:
     files = complete_run(somewhere)
-    run = RunSettings(total_tokens=1000)
+    run = paper_settings(total_tokens=1000)
     merged = json.loads(files.metrics_of("synchronizer").read_text()) | {"run_tokens": 1010}
     complete = {"kind": "complete", "time": merged["time"], "num_tokens": 1010}
     write_metrics(files, "synchronizer", merged)
     assert not run_module.has_ended(files, run), "a backlog is still being merged"
     write_metrics(files, "synchronizer", merged, complete)
     assert run_module.has_ended(files, run)
-    assert not run_module.has_ended(files, RunSettings(total_tokens=2000))
+    assert not run_module.has_ended(files, paper_settings(total_tokens=2000))
     write_metrics(files, "synchronizer", complete, merged | {"time": merged["time"] + 1})
     assert not run_module.has_ended(files, run), "a snapshot was restored"
 

@@ -8,7 +8,6 @@ from dataclasses import replace
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.metrics import version
 from decoupled_diloco.v1.tape_pb2 import TapeInput, TapeRecord
 from decoupled_diloco.values.versions import Incarnation
@@ -18,6 +17,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.tape.inputs import Start, effects_to_json, input_from_json, input_to_json
 from synchronizer_server.tape.recorder import term_record
+from tests.support.run_settings import paper_settings
 
 A = {"learner_id": "a", "incarnation": Incarnation(1, 1)}
 KEY = ev.PushKey("a", Incarnation(1, 1), 7, 3)
@@ -27,7 +27,7 @@ WAIT = fx.WaitChanged(subject="round 7", reason="quorum", detail="new")
 
 def replay_one(monkeypatch, effects, recorded, release=None):
     """Replays one tick, to which the core answers ``effects`` and the tape ``recorded``."""
-    term = term_record(SynchronizerCore(RunSettings(), term=1).state)
+    term = term_record(SynchronizerCore(paper_settings(), term=1).state)
     tick = TapeInput(
         number=1, event_json=input_to_json(ev.Tick()), effects_json=effects_to_json(recorded)
     )

@@ -9,9 +9,9 @@ import pytest
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.settings import RunSettings
 from diloco_fleet.compat.torch_merge import Contribution, merge
 from tests.support.kernels import portable
+from tests.support.run_settings import paper_settings
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ def test_averaged_rounds_give_the_bits_that_the_release_gave(codec, digest):
     [fragment] = build_layout(
         specs, strategy=Strategy.BALANCED, num_fragments=1, overlap=0
     ).fragments
-    settings = RunSettings(merge="average", outer_learning_rate=0.5, outer_momentum=0.9)
+    settings = paper_settings(merge="average", outer_learning_rate=0.5, outer_momentum=0.9)
     state = FragmentState.seeded(first := portable(fragment.num_elements, 0))
     for step in (1, 2, 3):
         bases = (None, None, first if step > 1 else None)

@@ -9,7 +9,6 @@ import pytest
 from click.testing import CliRunner
 
 from decoupled_diloco.errors import DilocoError
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version, digest_of
 from diloco_fleet.cli import diloco
 from synchronizer_server.core import effects as fx
@@ -18,6 +17,7 @@ from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.tape.synthetic import SyntheticTape
 from tests.support.messages import mentions
+from tests.support.run_settings import paper_settings
 
 LIFE = Incarnation(1, 1)
 
@@ -28,7 +28,7 @@ def write_tape(path, donor):
         global_step=0, versions=(Version(1, 0, bytes(32)),) * 3, incarnations={}, shards={},
         local_steps={}, tokens_merged={}, quorum=1,
     )  # fmt: skip
-    settings = RunSettings(num_learners=2, num_fragments=3, sync_interval=3, startup_wait_s=0.0)
+    settings = paper_settings(num_learners=2, num_fragments=3, sync_interval=3, startup_wait_s=0.0)
     core, tape = SynchronizerCore(settings, term=1, num_fragments=3, restored=seed), SyntheticTape()
     tape.term(core)
 

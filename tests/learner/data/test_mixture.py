@@ -12,13 +12,14 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader
 
 from decoupled_diloco.values.data_sources import DataSource
-from learner_client import Learner, RunSettings, UsageError
+from learner_client import Learner, UsageError
 from learner_client.data.mixture import Mixture
 from learner_client.data.order import make_order
 from learner_client.data.record import SourceCount
 from learner_client.integrations.loading import FleetBatchSampler, Source
 from tests.support.documents import blocks, page
 from tests.support.learner.learner_kit import descend, make_model, read_ahead, started
+from tests.support.run_settings import paper_settings
 
 SOURCES = {"web": 4000, "code": 2000}
 
@@ -135,7 +136,7 @@ def test_an_islands_step_blends_its_sources_unless_an_earlier_release_began_the_
 def test_the_manuals_mixture_anneals_and_its_documents_are_packed():
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters())
-    run = RunSettings(
+    run = paper_settings(
         num_learners=1, total_global_steps=20, num_fragments=2, sync_interval=2, overlap=1
     )
     names = {name: [i] * 999 for i, name in enumerate(["web", "code", "books"])}

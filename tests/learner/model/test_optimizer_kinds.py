@@ -9,11 +9,11 @@ from torch import nn, optim
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.rpc.wire import inner_state_limit
-from decoupled_diloco.settings import RunSettings
 from learner_client import ModuleParameters, OptimizerState, UsageError
 from learner_client.model.inner_state import decode_state, encode_state
 from tests.support.learner.learner_kit import alone, descend, flat, make_model
 from tests.support.messages import raises
+from tests.support.run_settings import paper_settings
 
 KINDS = [x for x in vars(optim).values() if isinstance(x, type) and x is not optim.Optimizer]
 
@@ -86,7 +86,7 @@ def test_a_long_history_of_lbfgs_is_cut_to_fit_a_recovery():
     [slots] = optimizer.state.values()
     payload = encode_state(OptimizerState(model, optimizer).capture())
     assert len(payload) <= inner_state_limit(
-        layout_in(RunSettings(), ModuleParameters(model).tensors)
+        layout_in(paper_settings(), ModuleParameters(model).tensors)
     )
     taker = optim.LBFGS(model.parameters())
     OptimizerState(model, taker).restore(decode_state(payload))

@@ -7,9 +7,9 @@ import torch
 from torch import nn
 
 from decoupled_diloco.layout import layout_in
-from decoupled_diloco.settings import RunSettings
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.pretrained import advise_on_fragments, advise_on_module
+from tests.support.run_settings import paper_settings
 
 INITIALIZATIONS = {
     "normal": partial(nn.init.normal_, std=0.02),
@@ -46,7 +46,7 @@ def train(model):
 
 def advise_without_module(model):
     parameters = ModuleParameters(model)
-    layout = layout_in(RunSettings(num_fragments=3), parameters.tensors)
+    layout = layout_in(paper_settings(num_fragments=3), parameters.tensors)
     vectors = {x.index: torch.empty(x.num_elements) for x in layout.fragments}
     for fragment in layout.fragments:
         parameters.read_fragment(fragment, vectors[fragment.index])

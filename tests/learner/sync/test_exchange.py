@@ -10,13 +10,13 @@ import torch
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry import logs
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.core.learner_core import AnswerDecline, LearnerCore, PullRequest
 from learner_client.model.captures import PushWork
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant, Update
+from tests.support.run_settings import paper_settings
 
 LAYOUT = build_layout(
     [TensorSpec(name=f"t{i}", shape=(4,), dtype="float32") for i in range(4)],
@@ -46,7 +46,7 @@ def make_exchange() -> Exchange:
         Grant(
             incarnation=Incarnation(1, 1),
             term=1,
-            settings=RunSettings(num_fragments=4, overlap=1),
+            settings=paper_settings(num_fragments=4, overlap=1),
             shard=0,
             local_step=0,
             global_step=0,

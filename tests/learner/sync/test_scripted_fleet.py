@@ -8,7 +8,6 @@ import pytest
 import torch
 from torch import nn
 
-from decoupled_diloco.settings import RunSettings
 from learner_client import Learner
 from synchronizer_server.core import events as ev
 from synchronizer_server.membership.memory import MemoryMembership
@@ -17,6 +16,7 @@ from synchronizer_server.service.synchronizer import SynchronizerService
 from tests.support.learner.learner_kit import scripted_runtime
 from tests.support.learner.memory_transport import InMemoryTransport
 from tests.support.learner.one_thread import TrainingThread, run_ready_tasks
+from tests.support.run_settings import paper_settings
 from tests.support.synchronizer.inline_runner import InlineRunner
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 
@@ -65,7 +65,9 @@ class Trainee:
 
 async def fleet(dtype: torch.dtype, periods: tuple[int, ...], num_ticks: int):
     now = [0.0]
-    settings = RunSettings(num_learners=len(periods), num_fragments=5, sync_interval=5, overlap=2)
+    settings = paper_settings(
+        num_learners=len(periods), num_fragments=5, sync_interval=5, overlap=2
+    )
     outside = Resources(
         store=StoreInMemory(),
         membership=MemoryMembership(lambda: now[0]),

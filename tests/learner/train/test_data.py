@@ -13,7 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases.values import Lease
@@ -23,6 +22,7 @@ from learner_client.train.data import (
     leased_batches,
 )
 from learner_client.train.settings import TrainSettings
+from tests.support.run_settings import paper_settings
 
 
 def corpus_of(num_tokens: int) -> Corpus:
@@ -143,7 +143,7 @@ def test_a_shard_that_does_not_exist_is_refused() -> None:
 def leased(num_tokens: int = 101, data_length: int = 10):
     """Batches of 5 sequences of 10 tokens, with two passes over the data on lease."""
     data = LeasedData(is_over=lambda: False, failure=lambda: None, on_wait=lambda _: None)
-    data.begin(RunSettings(data_mode="leases", data_length=data_length))
+    data.begin(paper_settings(data_mode="leases", data_length=data_length))
     for epoch in range(2):
         lease = Lease(lease_id=epoch + 1, epoch=epoch, start=0, stop=data_length)
         data.on_granted({DataSource(UNNAMED, data_length): [lease]})

@@ -8,6 +8,7 @@ from decoupled_diloco.layout import Role, Strategy, layout_in
 from decoupled_diloco.rpc.settings_proto import settings_from_proto, settings_to_proto
 from decoupled_diloco.settings import RunSettings
 from tests.support.layout_models import spec, transformer
+from tests.support.run_settings import paper_settings
 
 
 def distilgpt2():
@@ -33,7 +34,7 @@ def matrices(count, *shape, role=Role.BODY):
 
 
 def test_distilgpt2_gets_fragments_of_nearly_equal_size():
-    layout = layout_in(RunSettings(), distilgpt2())
+    layout = layout_in(paper_settings(), distilgpt2())
     sizes = [x.num_elements for x in layout.fragments]
     assert (layout.num_parameters, len(sizes)) == (81_912_576, 24)
     assert max(sizes) < 1.1 * min(sizes)
@@ -52,7 +53,9 @@ def test_distilgpt2_gets_fragments_of_nearly_equal_size():
     ids=["small", "at the floor", "above the floor", "at the mean", "above the mean", "embeddings"],
 )
 def test_auto_gives_the_layout_of_the_strategy_that_it_chooses(tensors, expected):
-    assert layout_in(RunSettings(), tensors) == layout_in(RunSettings(strategy=expected), tensors)
+    assert layout_in(paper_settings(), tensors) == layout_in(
+        paper_settings(strategy=expected), tensors
+    )
 
 
 @pytest.mark.parametrize(
@@ -76,13 +79,13 @@ def test_auto_cuts_a_small_model_only_if_the_overlap_needs_more_fragments(
 @pytest.mark.parametrize("strategy", Strategy)
 @pytest.mark.parametrize("tensors", [transformer(), distilgpt2()], ids=["small", "large"])
 def test_an_earlier_layout_overrides_auto_but_no_other_setting(tensors, strategy):
-    earlier = layout_in(RunSettings(strategy=strategy), tensors)
-    assert layout_in(RunSettings(), tensors, earlier.fingerprint) == earlier
-    given = layout_in(RunSettings(strategy="tensor"), tensors, earlier.fingerprint)
+    earlier = layout_in(paper_settings(strategy=strategy), tensors)
+    assert layout_in(paper_settings(), tensors, earlier.fingerprint) == earlier
+    given = layout_in(paper_settings(strategy="tensor"), tensors, earlier.fingerprint)
     assert given.strategy is Strategy.TENSOR
 
 
 def test_auto_is_served_under_a_name_that_the_first_release_knows():
-    message = settings_to_proto(RunSettings())
+    message = settings_to_proto(paper_settings())
     assert message.strategy == "balanced"
     assert settings_from_proto(message).strategy == "auto"

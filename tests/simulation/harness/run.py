@@ -25,6 +25,7 @@ from tests.simulation.harness.oracle import BeyondGuaranteesError
 from tests.simulation.harness.relay_faults import RelayAndShardFaults, RelayFaults
 from tests.simulation.harness.shard_faults import ShardFaults
 from tests.simulation.harness.slabs import small_slabs
+from tests.support.run_settings import paper_settings
 
 _PROFILE_WEIGHTS: Final = {
     Profile.CALM: 3,
@@ -218,7 +219,7 @@ def draw_settings(rng: random.Random, profile: Profile, recipe: str = FAST) -> R
     """
     num_fragments = rng.randint(3, 5)
     has_stable_synchronizers = profile in {Profile.CALM, Profile.LEARNERS}
-    drawn = RunSettings(
+    drawn = paper_settings(
         run_id="simulated",
         num_learners=rng.randint(2, 4),
         quorum=1 if has_stable_synchronizers else rng.choice((1, 1, 2)),

@@ -11,7 +11,6 @@ import torch
 from torch import nn
 
 from decoupled_diloco.kernels import this_platform
-from decoupled_diloco.settings import RunSettings
 from diloco_fleet.replay.run import hash_of
 from learner_client import Learner
 from learner_client.model.inner_state import OptimizerState
@@ -26,6 +25,7 @@ from synchronizer_server.tape.recording import TapeOptions
 from tests.support.learner.learner_kit import scripted_runtime
 from tests.support.learner.memory_transport import InMemoryTransport
 from tests.support.learner.one_thread import TrainingThread, run_ready_tasks
+from tests.support.run_settings import paper_settings
 from tests.support.synchronizer.inline_runner import InlineRunner
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 
@@ -69,7 +69,7 @@ class Bench:
                 folder=folder, max_bytes=1 << 26, is_full=is_full, platform=this_platform()
             ),
         )  # fmt: skip
-        settings = RunSettings(num_learners=3, num_fragments=4, sync_interval=4, **run)
+        settings = paper_settings(num_learners=3, num_fragments=4, sync_interval=4, **run)
         made = await assemble(settings, outside, max_staged_bytes=1 << 24)
         self.engine, self.session = made.engine, made.engine.deps.tape
         self.service = SynchronizerService(made.engine, made.joins)

@@ -28,7 +28,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.versions import Version, copy_digest
-from learner_client import DilocoError, Island, Learner, OptimizerState, RunSettings, UsageError
+from learner_client import DilocoError, Island, Learner, OptimizerState, UsageError
 from learner_client.checkpoint.transfer import IncomingTensors, OutgoingTensors
 from learner_client.core.progress import ProgressMeter
 from learner_client.data.position import DataPosition
@@ -46,6 +46,7 @@ from learner_client.sync.updates import StagedUpdate
 from learner_client.transport.runtime import Runtime
 from tests.support.learner import marking_site
 from tests.support.learner.published_kit import fused_model
+from tests.support.run_settings import paper_settings
 
 TOKENS = torch.arange(7)
 now = SimpleNamespace()
@@ -328,7 +329,7 @@ def hooked_and_resumed() -> None:
     scheduler, by_hand = (torch.optim.lr_scheduler.StepLR(x, 1, 0.5) for x in (optimizer, twins))
     saved = None
     for total in (2, 5):
-        settings = RunSettings(num_fragments=3, sync_interval=3, total_global_steps=total)
+        settings = paper_settings(num_fragments=3, sync_interval=3, total_global_steps=total)
         options = {"mode": "local", "settings": settings, "scheduler": scheduler}
         island = Island(model, optimizer, learner_id="island", tokens_per_step=1, **options)
         if saved is not None:
@@ -465,7 +466,7 @@ def overwrite_master_weights_and_nan(kind: str) -> None:
     carrier = side.parameters.carrier
 
     def restore() -> None:
-        for fragment in layout_in(RunSettings(), carrier.tensors).fragments:
+        for fragment in layout_in(paper_settings(), carrier.tensors).fragments:
             written = bytes_of(torch.full((fragment.num_elements,), 1 + 2.0**-12))
             update = StagedUpdate(
                 fragment=fragment.index,
@@ -559,7 +560,7 @@ def restart(kind: str, folder: str, num_steps: int) -> dict:
         optimizer,
         tokens_per_step=1,
         mode="local",
-        settings=RunSettings(num_learners=1, num_fragments=3, overlap=1),
+        settings=paper_settings(num_learners=1, num_fragments=3, overlap=1),
         checkpoints=folder,
         checkpoint_every_s=0,
         stateful={"average": average},

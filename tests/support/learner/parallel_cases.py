@@ -22,7 +22,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 from decoupled_diloco.errors import DilocoError, Reason
-from learner_client import Island, OptimizerState, Placement, RunSettings
+from learner_client import Island, OptimizerState, Placement
 from learner_client.island import shares, transfers
 from learner_client.model.frozen import digest_of_weights
 from learner_client.model.parts import module_of
@@ -34,6 +34,7 @@ from learner_client.sync.lane import Lane
 from learner_client.sync.routes import Routes
 from learner_client.transport.grpc import GrpcTransport
 from tests.support.learner import placed_models
+from tests.support.run_settings import paper_settings
 
 TIES = [("embed.weight", "head.weight")]
 PATIENCE_S = 120
@@ -356,7 +357,7 @@ def replicas(which: str) -> str:
         own = f"expert.{dist.get_rank()}"
         options["placement"] = lambda name, x: Placement(own, x.shape) if name[0] == "1" else None
         options["data_parallel"] = dist.get_rank(), 4
-    settings = RunSettings(strategy="sub-tensor")
+    settings = paper_settings(strategy="sub-tensor")
     with (
         mock.patch.object(Session, "warn") as warn,
         Island(model, mode="local", settings=settings, **options) as island,

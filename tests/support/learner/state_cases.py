@@ -16,13 +16,14 @@ from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tenso
 from torch.utils.data import DataLoader, DistributedSampler
 
 from decoupled_diloco import machine
-from learner_client import Island, Learner, OptimizerState, RunSettings
+from learner_client import Island, Learner, OptimizerState
 from learner_client.checkpoint import rank_files
 from learner_client.core.progress import ProgressMeter, note_progress
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.tensors import local_tensor
 from tests.support.learner import island_cases as cases
 from tests.support.learner.step_lengths import GroupAdam
+from tests.support.run_settings import paper_settings
 
 
 class PerRank(torch.optim.Optimizer):
@@ -81,7 +82,7 @@ def described(model, optimizer) -> list:
 def restart(way: str, folder: str, num_steps: int, kind=Island) -> dict:
     """Runs a script from its start to a clean stop."""
     model, optimizer = build(way)
-    options = {"mode": "local", "settings": RunSettings(num_fragments=3, overlap=1)}
+    options = {"mode": "local", "settings": paper_settings(num_fragments=3, overlap=1)}
     with kind(model, optimizer, tokens_per_step=1, checkpoints=folder, **options) as learner:
         for _ in range(num_steps):
             train(model, optimizer)
@@ -99,7 +100,7 @@ def memory_warnings(kind: str, folder: str, room: float) -> list[str]:
     optimizer = torch.optim.AdamW(model.parameters())
     num_bytes = round(room * sum(x.numel() for x in model.parameters()))
     group = machine.MemoryGroup(f"pod-{dist.get_rank() // 2}", num_bytes, 0)
-    options = {"mode": "local", "settings": RunSettings(num_fragments=3, overlap=1)}
+    options = {"mode": "local", "settings": paper_settings(num_fragments=3, overlap=1)}
     with (
         mock.patch.object(machine, "memory_groups", return_value=[group]),
         mock.patch("learner_client.state.connection.SharedConnection.warn") as warn,
@@ -193,7 +194,7 @@ def read_data(folder: str, num_shares: int, num_steps: int) -> list[list[int]]:
         tokens_per_step=1,
         data_parallel=(dist.get_rank() % num_shares, num_shares),
         mode="local",
-        settings=RunSettings(num_learners=1),
+        settings=paper_settings(num_learners=1),
         checkpoints=folder,
     ) as island:
         index, count = island.rank_shard
@@ -253,7 +254,7 @@ def compare_steps_from_checkpoint(name: str, saving: str, loading: str, folder: 
 
     def run(kind: str, run_name: str, *phases: int) -> float:
         model, optimizer = build_optimized(kind, name)
-        settings = RunSettings(num_fragments=3, overlap=1)
+        settings = paper_settings(num_fragments=3, overlap=1)
         options = {"mode": "local", "settings": settings, "checkpoints": f"{folder}/{run_name}"}
         with Island(model, optimizer, tokens_per_step=1, **options):
             return [measure_steps(model, optimizer, x) for x in phases][-1]

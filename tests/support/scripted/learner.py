@@ -32,6 +32,7 @@ from tests.simulation.harness.environment import Environment
 from tests.simulation.harness.loop import Process
 from tests.simulation.harness.rpc import Channel
 from tests.support.learner.one_thread import TrainingThread
+from tests.support.run_settings import paper_settings
 
 SMALL_MODEL: Final = ModelConfig(
     vocab_size=32,
@@ -42,7 +43,7 @@ SMALL_MODEL: Final = ModelConfig(
     intermediate_size=32,
 )
 """About 3000 parameters: an inner step takes milliseconds."""
-_SETTINGS: Final = RunSettings(num_fragments=6, sync_interval=6)
+_SETTINGS: Final = paper_settings(num_fragments=6, sync_interval=6)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,11 +8,11 @@ import pytest
 from decoupled_diloco.kernels import backend
 from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.recipes import RECIPES
-from decoupled_diloco.settings import RunSettings
 from synchronizer_server.capacity.flattening import FlatteningBudget, Hub
 from synchronizer_server.merge.flattening import busiest_times_s
+from tests.support.run_settings import paper_settings
 
-RUN = RunSettings(recipe="fast", **RECIPES["fast"])
+RUN = paper_settings(recipe="fast", **RECIPES["fast"])
 SYNC = RUN.num_fragments
 ONE_CORE = Hub(1.0, (math.inf,))
 
@@ -68,7 +68,7 @@ def test_thousands_of_tiny_matrices_are_not_free():
     layout = layout_in(RUN, tensors)
     assert FlatteningBudget(layout, RUN, 1).skips(1, 1, ONE_CORE, 0.02)
     assert not FlatteningBudget(layout, RUN, 1).skips(1, 1, ONE_CORE, 0.2)
-    assert not any(busiest_times_s(layout, RunSettings(outer_optimizer="nesterov"), 1))
+    assert not any(busiest_times_s(layout, paper_settings(outer_optimizer="nesterov"), 1))
 
 
 def test_a_busy_machine_stops_soon_tries_rarely_and_resumes_once_it_is_free():

@@ -10,12 +10,12 @@ from benchmarks.harness.polling import until
 from decoupled_diloco import machine
 from decoupled_diloco.errors import EXIT_USAGE, DilocoError
 from decoupled_diloco.layout import TensorSpec, layout_in
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.shard_pb2 import ShardInfo
 from synchronizer_server.capacity import check
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.links import ShardView
 from tests.support.messages import mentions, numbers
+from tests.support.run_settings import paper_settings
 from tests.support.synchronizer.shard_kit import running, training
 
 GB = 10**9
@@ -48,7 +48,7 @@ def verdict(monkeypatch, caplog):
             ShardView(i, f"s{i}:1", info=ShardInfo(memory_limit_bytes=x, disk_free_bytes=y))
             for i, (x, y) in enumerate(map(scaled, shards))
         ]
-        settings = RunSettings(**changes)
+        settings = paper_settings(**changes)
         caplog.clear()
         try:
             check.check_capacity(ServerSettings(), views, layout_in(settings, llama()), settings)

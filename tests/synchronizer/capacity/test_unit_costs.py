@@ -9,8 +9,8 @@ from statistics import median
 import pytest
 
 from decoupled_diloco.outer import OuterOptimizer
-from decoupled_diloco.settings import RunSettings
 from synchronizer_server.capacity import costs
+from tests.support.run_settings import paper_settings
 
 RESULTS = Path(__file__).parents[3] / "benchmarks/speed/results"
 RECORD = json.loads((RESULTS / "cost-classic.json").read_text())
@@ -24,7 +24,7 @@ def recorded(what, codec, suffix=""):
 
 def run_in(codec, **changes):
     changes = {"num_learners": costs.MEASURED_LEARNERS} | changes
-    return RunSettings(codec_up=codec, codec_down=codec, **changes)
+    return paper_settings(codec_up=codec, codec_down=codec, **changes)
 
 
 @pytest.mark.parametrize("codec", costs.CPU_NS)

@@ -5,12 +5,12 @@ from collections import Counter
 
 import pytest
 
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.damping import Damper
 from synchronizer_server.core.records import AccountRecord, ContributionRecord, DrainRecord
 from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.state import Restored, new_state
+from tests.support.run_settings import paper_settings
 
 H, P, LIFE = 12, 4, Incarnation(1, 1)
 UNDAMPED = [1.0] * P
@@ -34,7 +34,7 @@ class PlannedLearners:
             accounts={x: AccountRecord(tokens_per_sync=size) for x, size in self.sizes.items()},
             drains=tuple(DrainRecord(learner_id=x, reason="done", has_left=True) for x in drained),
         )  # fmt: skip
-        settings = RunSettings(num_learners=self.planned, num_fragments=P, sync_interval=H)
+        settings = paper_settings(num_learners=self.planned, num_fragments=P, sync_interval=H)
         self.damper = Damper(new_state(settings, term=1, num_fragments=P, restored=restored, now=0))
 
     def round(self, lengths, live=()):

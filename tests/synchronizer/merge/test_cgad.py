@@ -10,14 +10,14 @@ import torch
 
 from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage import fragment_files as files
 from decoupled_diloco.values.versions import SLAB, Version
 from learner_client.train.optimizer import UncompiledAdamW
 from synchronizer_server.fragments.merger import Merger, ValidatedGradient
+from tests.support.run_settings import paper_settings
 
 SIZE, RATE = SLAB + 9, 0.01
-RUN = RunSettings(
+RUN = paper_settings(
     outer_optimizer="cgad", outer_learning_rate=RATE, outer_momentum=0.9, merge="average",
     codec_up="fp32", codec_down="fp32", num_fragments=3,
 )  # fmt: skip

@@ -4,12 +4,12 @@ import pytest
 
 from decoupled_diloco import machine
 from decoupled_diloco.layout import TensorSpec, layout_in
-from decoupled_diloco.settings import RunSettings
 from synchronizer_server.merge import flattening
+from tests.support.run_settings import paper_settings
 
 
 def model(optimizer, shape):
-    run = RunSettings(outer_optimizer=optimizer, strategy="balanced")
+    run = paper_settings(outer_optimizer=optimizer, strategy="balanced")
     tensors = [TensorSpec(name=f"w{i}", shape=shape, dtype="float32") for i in range(48)]
     return layout_in(run, tensors), run
 
@@ -49,5 +49,5 @@ def test_wide_matrices_on_one_thread(caplog, monkeypatch, *, optimizer, width, h
 )
 def test_only_the_recipe_takes_all_cores_by_default(monkeypatch, recipe, setting, threads):
     monkeypatch.setattr(machine, "cores", lambda: 2.5)
-    run = RunSettings(recipe=recipe, outer_optimizer="isoloco-wide")
+    run = paper_settings(recipe=recipe, outer_optimizer="isoloco-wide")
     assert flattening.threads_for(setting, run) == threads

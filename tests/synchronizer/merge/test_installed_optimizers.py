@@ -24,6 +24,7 @@ from synchronizer_server.store.stored_settings import stored_settings
 from synchronizer_server.tape.reader import Tape
 from tests.support.fleet.recording_bench import Toy, disturbed
 from tests.support.messages import raises
+from tests.support.run_settings import paper_settings
 from tests.support.synchronizer.replication_kit import Lineage, Standby, assert_equal, leading
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS, exported, resumed, settings_for
 
@@ -76,7 +77,7 @@ def install(tmp_path, monkeypatch):
 
 def merges(name, count=1, frozen=()):
     """Returns the result of merging a push of ones into zeros, time after time."""
-    run = RunSettings(outer_optimizer=name, codec_down="fp32", num_fragments=2, overlap=1)
+    run = paper_settings(outer_optimizer=name, codec_down="fp32", num_fragments=2, overlap=1)
     tensors = [TensorSpec(name=x, shape=(4,), dtype="float32") for x in "abcd"]
     merger, state = Merger(layout_in(run, tensors), run, 1), FragmentState.seeded(np.ones(8, "f"))
     for step in range(1, 2 * count, 2):
@@ -143,7 +144,7 @@ async def test_restarts_and_shards_change_no_bit_and_the_store_needs_it(
 def test_a_broken_entry_point_is_refused_and_cannot_replace_a_built_in(install, place, problem):
     install(broken=place, cgad=place)
     with raises(Reason.CONFIG_INVALID, "broken", problem, kind=MissingOptimizerError):
-        RunSettings(outer_optimizer="broken")
+        paper_settings(outer_optimizer="broken")
     assert OuterOptimizer.named("cgad").extra_state == ("second_moment",)
 
 

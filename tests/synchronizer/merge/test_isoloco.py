@@ -7,9 +7,9 @@ from decoupled_diloco.kernels import backend, reference, use_threads
 from decoupled_diloco.layout import Piece, Role, TensorSpec, layout_in
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.outer.optimizers.isoloco import Tiling, flatten
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB, Version
 from synchronizer_server.fragments.merger import Merger, ValidatedGradient
+from tests.support.run_settings import paper_settings
 
 
 def pieces_of(*shapes):
@@ -90,7 +90,9 @@ def test_no_bit_depends_on_ranges_threads_or_kernels(monkeypatch):
 
 
 def test_the_log_holds_the_flattened_gradient_for_a_nesterov_step():
-    run = RunSettings(outer_optimizer="isoloco", outer_tile=4, codec_up="fp32", strategy="balanced")
+    run = paper_settings(
+        outer_optimizer="isoloco", outer_tile=4, codec_up="fp32", strategy="balanced"
+    )
     tensors = [TensorSpec(name=x, shape=(20, 8), dtype="float32") for x in "abc"]
     merger, push = Merger(layout_in(run, tensors), run, 1), normal(20, 8)
     state = FragmentState.seeded(normal(160))
@@ -114,7 +116,7 @@ def test_the_log_holds_the_flattened_gradient_for_a_nesterov_step():
 )
 def test_the_first_merges_do_not_flatten_the_matrices_of_the_vocabulary(merge, warms_up, spared):
     """Only the stated role counts. A tensor of the embedding's shape may be any layer."""
-    run = RunSettings(outer_optimizer="isoloco", strategy="balanced", num_fragments=2, overlap=1)
+    run = paper_settings(outer_optimizer="isoloco", strategy="balanced", num_fragments=2, overlap=1)
     shapes = {"embed": (20, 8), "head": (20, 8), "layers.0.up": (20, 8), "project": (8, 8)}
     roles = dict.fromkeys(shapes, Role.BODY) | {"embed": Role.EMBEDDING}
     tensors = [

@@ -23,6 +23,7 @@ from decoupled_diloco.settings import RunSettings
 from learner_client import ModuleParameters
 from learner_client.train.model import build_model
 from synchronizer_server.fragments.merger import Merger, ValidatedGradient
+from tests.support.run_settings import paper_settings
 from tests.support.scripted.learner import SMALL_MODEL
 
 
@@ -178,7 +179,7 @@ def test_four_shards_share_the_bands_of_one_large_matrix(shape):
 def test_a_large_vocabulary_is_found_without_any_known_embedding():
     shapes = {"a": (32_000, 8), "b": (32_000, 8), "c": (14_336, 8)}
     tensors = [TensorSpec(name=k, shape=v, dtype="float32") for k, v in shapes.items()]
-    assert of_vocabulary(layout_in(RunSettings(strategy="balanced"), tensors)) == {"a", "b"}
+    assert of_vocabulary(layout_in(paper_settings(strategy="balanced"), tensors)) == {"a", "b"}
 
 
 def test_layers_as_wide_as_an_embedding_is_long_are_not_spared():
@@ -188,7 +189,7 @@ def test_layers_as_wide_as_an_embedding_is_long_are_not_spared():
     tensors = [
         TensorSpec(name=k, shape=v, dtype="float32", role=roles[k]) for k, v in shapes.items()
     ]
-    layout = layout_in(RunSettings(strategy="balanced"), tensors)
+    layout = layout_in(paper_settings(strategy="balanced"), tensors)
     assert of_vocabulary(layout) == {*embeddings, "out"}
 
 
@@ -219,7 +220,7 @@ def tables_of(model):
     ],
 )
 def test_the_first_merges_spare_an_output_layer_of_any_name(optimizer, merge, spared):
-    run = RunSettings(outer_optimizer=optimizer, strategy="balanced", num_fragments=2, overlap=1)
+    run = paper_settings(outer_optimizer=optimizer, strategy="balanced", num_fragments=2, overlap=1)
     shapes = {"a": (50, 16), "b": (49, 16), "c": (16, 50), "d": (32, 16), "e": (2, 16, 20)}
     roles = dict.fromkeys(shapes, Role.BODY) | {"a": Role.EMBEDDING}
     tensors = [

@@ -20,6 +20,7 @@ from decoupled_diloco.values.versions import SLAB, Version
 from synchronizer_server.fragments.merger import Merger, difference
 from tests.support.messages import raises
 from tests.support.properties import examples
+from tests.support.run_settings import paper_settings
 
 SCALES = st.sampled_from([0.0, 1e-12, 1e-4, 0.3, 1.0, 50.0, 1e25])
 MOMENTA = st.floats(0, 0.95)
@@ -72,7 +73,7 @@ def test_the_correction_is_the_formula_and_neither_lengthens_nor_turns_away(c, s
 def test_rounds_of_fresh_and_stale_pushes_follow_the_formulas(optimizer, rate, mu, seed, size):
     layout, rng = one_fragment(size, 9), torch.Generator().manual_seed(seed)
     sizes = [piece.num_elements for piece in layout.fragments[0].pieces]
-    run = RunSettings(
+    run = paper_settings(
         outer_optimizer=optimizer,
         outer_learning_rate=rate,
         outer_momentum=mu,
@@ -104,7 +105,7 @@ def test_rounds_of_fresh_and_stale_pushes_follow_the_formulas(optimizer, rate, m
 
 def test_an_unknown_optimizer_is_refused_with_those_that_there_are():
     with raises(Reason.CONFIG_INVALID, "nesterov, sgd", kind=UsageError):
-        RunSettings(outer_optimizer="adam")
+        paper_settings(outer_optimizer="adam")
 
 
 def test_defaults_of_an_optimizer_yield_to_given_and_stored_values():

@@ -5,11 +5,11 @@ import pytest
 
 from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of, encode_checkpoint
 from decoupled_diloco.storage.store_format import LOG_FORMAT, seal, unseal
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.merger import Merger, ValidatedGradient
+from tests.support.run_settings import paper_settings
 
 RELEASED = {
     "nesterov": "bc6a3e10b3e6feaee8c0889d3efcbdac",
@@ -35,7 +35,7 @@ def as_released(header):
 
 def checksum_of_files(name):
     """Merges three damped rounds with stale pushes, and takes each step again from its entry."""
-    run = RunSettings(
+    run = paper_settings(
         outer_optimizer=name, outer_learning_rate=0.125, outer_momentum=0.5, outer_tile=8,
         codec_down="int4", num_fragments=2, overlap=1, strategy="balanced",
     )  # fmt: skip

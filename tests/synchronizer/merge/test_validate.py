@@ -10,14 +10,14 @@ import pytest
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
-from decoupled_diloco.settings import RunSettings
 from synchronizer_server.fragments.merger import MAX_NORM, Merger, check_norm
+from tests.support.run_settings import paper_settings
 
 
 def norm_of(values, num_elements: int, norm_bound: float = MAX_NORM) -> float:
     specs = [TensorSpec(name="w", shape=(num_elements,), dtype="float32")]
     layout = build_layout(specs, strategy=Strategy.BALANCED, num_fragments=1, overlap=0)
-    merger = Merger(layout, RunSettings(max_outer_gradient_norm=norm_bound), 1)
+    merger = Merger(layout, paper_settings(max_outer_gradient_norm=norm_bound), 1)
     return merger.decode("fp32", get_codec("fp32").encode(np.float32(values)), 0)[1]
 
 

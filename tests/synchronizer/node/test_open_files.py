@@ -15,13 +15,13 @@ from decoupled_diloco import open_files
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.files import storage_errors
 from decoupled_diloco.security.credentials import PLAINTEXT
-from decoupled_diloco.settings import RunSettings
 from diloco_fleet.commands.plan import command as plan
 from diloco_fleet.doctor.machine import check_open_files
 from synchronizer_server import server
 from synchronizer_server.node import ports
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.settings import ServerSettings
+from tests.support.run_settings import paper_settings
 
 SETTINGS = ServerSettings(address="127.0.0.1:0")
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
@@ -42,7 +42,7 @@ def test_every_server_raises_its_soft_limit(monkeypatch):
 @pytest.mark.asyncio
 async def test_a_full_server_refuses_connections_until_one_ends_and_logs_why(monkeypatch, caplog):
     monkeypatch.setattr(open_files, "current_limit", lambda: 6)
-    served = ports.Ports(SETTINGS, RunSettings(), PLAINTEXT, Refusals())
+    served = ports.Ports(SETTINGS, paper_settings(), PLAINTEXT, Refusals())
     writers = []
 
     async def is_accepted() -> bool:
@@ -83,7 +83,7 @@ def test_a_storage_error_names_the_limit(tmp_path):
     ],
 )
 def test_the_doctor_warns_of_a_low_limit(limit, num_learners, is_server, status):
-    run = RunSettings(num_learners=num_learners)
+    run = paper_settings(num_learners=num_learners)
     assert check_open_files(limit, run, is_server=is_server).status == status
 
 

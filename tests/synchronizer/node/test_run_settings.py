@@ -29,6 +29,7 @@ from synchronizer_server.store.stored_settings import (
     record_settings,
     stored_settings,
 )
+from tests.support.run_settings import paper_settings
 from tests.support.synchronizer.redis_server import free_port, running_redis
 
 RELEASED = Path(__file__).parents[2] / "compatibility"
@@ -43,7 +44,7 @@ def store(tmp_path):
 
 
 def remember(store, **changes) -> RunSettings:
-    run = RunSettings(**stored_settings(store) | {"run_id": "finished"} | changes)
+    run = paper_settings(**stored_settings(store) | {"run_id": "finished"} | changes)
     record_settings(store, run)
     return run
 
@@ -67,12 +68,12 @@ def test_left_out_settings_are_kept_and_changes_are_logged(store, caplog):
 def test_a_released_store_yields_what_it_did(store):
     stored = json.loads((store / "settings.json").read_text())
     assert stored_settings(store).keys() == set(ALWAYS_KEPT)
-    assert choose(store).run == RunSettings(**stored)
+    assert choose(store).run == paper_settings(**stored)
 
 
 def test_the_file_of_all_settings_opens_whole(store):
     shutil.copy(FIXTURE, store / "settings.json")
-    assert choose(store).run == RunSettings(**json.loads(FIXTURE.read_text()))
+    assert choose(store).run == paper_settings(**json.loads(FIXTURE.read_text()))
 
 
 @pytest.mark.parametrize("name", ["total_tokens", "total_global_steps"])

@@ -13,10 +13,10 @@ from decoupled_diloco.codecs import codec_names, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Role, Strategy, TensorSpec, build_layout
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB, Version
 from learner_client.sync.carrier import outer_gradient
 from synchronizer_server.fragments.merger import Merger, ValidatedGradient, difference
+from tests.support.run_settings import paper_settings
 
 SHAPES = [(37,), (1, SLAB + 5), (71, 2051)]
 LAYOUT = build_layout(
@@ -33,7 +33,7 @@ BASE, NOW, LOCAL = torch.randn(3, N, generator=torch.Generator().manual_seed(0))
 
 
 def new_states(**settings) -> Merger:
-    return Merger(LAYOUT, RunSettings(run_id="slabs", **settings), 1)
+    return Merger(LAYOUT, paper_settings(run_id="slabs", **settings), 1)
 
 
 def stage(states, vector, name="fp32"):

@@ -4,11 +4,11 @@ import pytest
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import TensorSpec, layout_in
-from decoupled_diloco.settings import RunSettings
 from synchronizer_server.capacity.check import check_capacity
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.links import ShardView
 from tests.support.messages import raises
+from tests.support.run_settings import paper_settings
 
 
 @pytest.mark.parametrize(
@@ -18,7 +18,7 @@ def test_too_many_rows_are_refused_and_each_remedy_works(tmp_path, remedy):
     tensors = [TensorSpec(name=x, shape=(300_000, 2), dtype="float32") for x in "abcd"]
 
     def check(num_shards=2, num_fragments=2, granularity="row"):
-        run = RunSettings(num_fragments=num_fragments, granularity=granularity, overlap=1)
+        run = paper_settings(num_fragments=num_fragments, granularity=granularity, overlap=1)
         shards = [ShardView(x, f"shard-{x}:1") for x in range(num_shards)]
         check_capacity(ServerSettings(store=tmp_path), shards, layout_in(run, tensors), run)
 

@@ -27,12 +27,13 @@ from synchronizer_server.store.stored_settings import (
     stored_settings,
 )
 from synchronizer_server.tape.recording import TapeOptions, TapeSession
+from tests.support.run_settings import paper_settings
 from tests.support.synchronizer.fake_learner import layout_of
 from tests.support.synchronizer.inline_runner import InlineRunner
 from tests.support.synchronizer.store_scenario import RUN, following, seed
 
 TRAINER = {"seed": 0, "batch_size": 6, "sequence_length": 128, "learning_rate": 0.1}
-SHARDS = RunSettings(
+SHARDS = paper_settings(
     run_id=RUN, num_learners=6, num_fragments=3, strategy="sub-tensor", overlap=1,
     outer_optimizer="heloco", outer_learning_rate=0.8, trainer_json=json.dumps(TRAINER),
 )  # fmt: skip
@@ -196,7 +197,7 @@ def test_damaged_file_is_named(text, tmp_path):
 def test_store_of_another_run_is_reported_before_its_settings(tmp_path):
     make_store(tmp_path, SHARDS)
     with pytest.raises(DilocoError) as caught:
-        check_settings(tmp_path, RunSettings(run_id="other"))
+        check_settings(tmp_path, paper_settings(run_id="other"))
     assert caught.value.reason is Reason.RUN_MISMATCH
 
 
