@@ -185,6 +185,7 @@ services:
       # A variable without a value comes from the shell or .env, or stays unset.
       DILOCO_TOTAL_TOKENS:
       DILOCO_TOTAL_GLOBAL_STEPS:
+      DILOCO_EPOCHS:
       DILOCO_DATA_LENGTH:
       DILOCO_QUORUM:
       DILOCO_RECIPE:

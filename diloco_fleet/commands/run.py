@@ -57,6 +57,7 @@ from diloco_fleet.local.restore import (
 from diloco_fleet.local.settings import (
     SECTIONS,
     Resolved,
+    read_values,
     resolve,
     resolve_resumed,
     stored_fleet,
@@ -87,7 +88,7 @@ from diloco_fleet.view.live import pages_line
 from diloco_fleet.view.screen import Screen, open_screen
 
 _MAIN_OPTIONS = (
-    *("num_learners", "total_global_steps", "total_tokens", "run_id", "resume", "config"),
+    *("num_learners", "total_global_steps", "total_tokens", "epochs", "run_id", "resume", "config"),
     *("integration", "device", "recipe", "sync_interval", "standby", "data"),
 )
 
@@ -123,7 +124,13 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     "total_global_steps",
     type=INTEGER,
     help="length of the run, T; 0 runs until the scripts end or are stopped "
-    "[default: 800, or 0 with --integration]",
+    "[default: 800 without a command]",
+)
+@click.option(
+    "--epochs",
+    type=INTEGER,
+    help="passes over the data that the fleet makes in each call of learner.batches "
+    "[default: 1 for a command without another length]",
 )
 @click_options(RunSettings, include=("total_tokens", "recipe"), shown_defaults=describe_defaults())
 @_grouped_options
@@ -212,8 +219,7 @@ def command(
         given = settings
         if snapshot is not None and not resume and source is None:
             given, source = _source_of_new_run(settings)
-        run = given.run.value
-        if resume and snapshot is None and has_ended(files, run, needs_model=not given.command):
+        if resume and snapshot is None and has_ended(files, given):
             return _nothing_to_resume(files, given)
         check_machine(given, os.environ)
         resolved = with_corpus(files, given)
@@ -320,7 +326,6 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
     """Supervises the fleet and writes the report; returns the exit code."""
     screen = open_screen(Console(), click.echo)
     journal = FleetJournal(files.metrics_of(FLEET), screen.show)
-    fleet = resolved.fleet.value
     with closing(journal), hold_run(files):
         outcome = _supervise(resolved, plan, screen, journal)
         newest = last_round(files.metrics)
@@ -334,8 +339,13 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
         screen.show(line)
     if outcome.error is not None:
         raise outcome.error
-    has_ended_unmerged = outcome.exit_code == EXIT_OK and fleet.integration and newest is None
-    if outcome.name == ENDED_EARLY or has_ended_unmerged:
+    if outcome.exit_code == EXIT_OK and resolved.command and newest is None:
+        raise DilocoError(
+            Reason.COMMAND_FAILED,
+            "every learner ended before the first round was merged, so the fleet's model is "
+            f"untrained; {LOOP_ADVICE}",
+        )
+    if outcome.name == ENDED_EARLY and newest is not None:
         _explain_early_end(resolved, newest, screen)
     return outcome.exit_code
 
@@ -356,7 +366,7 @@ def _make_supervisor(
         journal=journal,
         is_complete=lambda: is_complete(plan.files, resolved.run.value),
         gives_up=lambda num_learners: _gives_up(resolved, poller, num_learners),
-        ends_with_commands=bool(fleet.integration) and not resolved.run.value.has_end,
+        ends_with_commands=bool(resolved.command) and not resolved.run.value.has_end,
         after_training=FinalSnapshot(plan.address, journal.warn).poll,
     )
 
@@ -376,24 +386,13 @@ def _progress(run: RunSettings, global_step: int, num_tokens: int) -> RunProgres
     return RunProgress(global_step, run.total_global_steps, num_tokens, run.total_tokens)
 
 
-def _explain_early_end(resolved: Resolved, newest: Round | None, screen: Screen) -> None:
-    """Reports how far a run got whose commands exited early.
-
-    Raises:
-        DilocoError: COMMAND_FAILED if no round was merged, ENDED_EARLY if that is to be a failure.
-    """
-    if newest is None:
-        raise DilocoError(
-            Reason.COMMAND_FAILED,
-            "every learner ended before the first round was merged, so the fleet's model is "
-            f"untrained; {LOOP_ADVICE}",
-        )
-    if resolved.run.value.has_end:
-        progress = _progress(resolved.run.value, newest.global_step, newest.run_tokens)
-        message = progress.describe_early_end("the commands")
-        if resolved.fleet.value.fail_if_ended_early and progress.is_early:
-            raise DilocoError(Reason.ENDED_EARLY, message)
-        screen.show(message)
+def _explain_early_end(resolved: Resolved, newest: Round, screen: Screen) -> None:
+    """Reports how far a run got whose commands exited early, or raises ``ENDED_EARLY``."""
+    progress = _progress(resolved.run.value, newest.global_step, newest.run_tokens)
+    message = progress.describe_early_end("the commands")
+    if resolved.fleet.value.fail_if_ended_early and progress.is_early:
+        raise DilocoError(Reason.ENDED_EARLY, message)
+    screen.show(message)
 
 
 def _supervise(resolved: Resolved, plan: Plan, screen: Screen, journal: FleetJournal) -> RunOutcome:
@@ -441,22 +440,28 @@ def _complete_config(files: RunFiles, resolved: Resolved, screen: Screen) -> Non
         screen.show(f"config.toml lacks {', '.join(sorted(resolved.left_open))}: {error.message}")
 
 
-def has_ended(files: RunFiles, run: RunSettings, *, needs_model: bool = True) -> bool:
+def has_ended(files: RunFiles, given: Resolved) -> bool:
     """Whether a run is complete and the evaluator, if it has one, has exported its model."""
-    return (
-        is_complete(files, run)
-        and last_outcome(files.metrics) == "complete"
-        and (files.model.is_dir() or not needs_model)
-    )
+    if last_outcome(files.metrics) != "complete" or last_round(files.metrics) is None:
+        return False
+    if given.run.value.epochs:
+        # Its scripts have ended it, and would train over the final model if they ran again.
+        return (
+            given.run.origins["epochs"] != "flag"
+            and given.run.value.epochs == read_values(files.config, "run").get("epochs")
+            and given.command == stored_fleet(files.config).command
+        )
+    return is_complete(files, given.run.value) and (bool(given.command) or files.model.is_dir())
 
 
 def _nothing_to_resume(files: RunFiles, given: Resolved) -> int:
     run = given.run.value
     flag = "--total-tokens" if run.total_tokens else "--global-steps"
+    further = "--epochs runs the scripts again" if run.epochs else f"a higher {flag} continues it"
     click.echo(describe_completion(files, run, given.command))
     click.echo(
-        f"a higher {flag} continues it, --snapshot restores an earlier state, and a new --name "
-        "without --resume begins a new run"
+        f"{further}, --snapshot restores an earlier state, and a new --name without --resume "
+        "begins a new run"
     )
     if not files.report.is_file():
         finish(files, open_screen(Console(), click.echo), "complete")

@@ -45,7 +45,7 @@ from decoupled_diloco.recipe_choice import (
     load_with_recipe,
 )
 from decoupled_diloco.recipes import CLASSIC, DECIDING, LONG_INTERVAL, find_outdated
-from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.settings import LENGTHS, RunSettings
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import Restart
 from diloco_fleet.run_files import RunFiles
@@ -459,11 +459,9 @@ def resolve(
     fleet = _load_fleet(sources)
     if not fleet.value.command:
         check_environ(environ, SECTIONS.values())  # only a user's command could read the others
-    # An unchanged trainer states its own length.
-    num_steps = 0 if fleet.value.integration else TrainSettings().total_global_steps
-    implied = {"run_id": default_run_id, "total_global_steps": num_steps}
-    replaced = _replaced_length(sources)
-    implied |= dict.fromkeys(replaced, 0)
+    lengths = _implied_lengths(sources, has_command=bool(fleet.value.command))
+    replaced = frozenset(lengths)
+    implied: dict[str, object] = {"run_id": default_run_id, **lengths}
     run = _load_run(sources, implied, replaced, begun)
     _refuse_trainer_json(run.value)
     trainer, notes = _load_trainer(run.value, sources)
@@ -519,6 +517,11 @@ def _refuse_trainer_json(run: RunSettings) -> None:
 
 def _check_together(fleet: Loaded[FleetSettings], run: RunSettings) -> None:
     fleet.value.slow_factors(run.num_learners)
+    if run.epochs and not fleet.value.command:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "epochs needs a command; give the shipped trainer total_tokens or total_global_steps",
+        )
     if fleet.value.sites > run.num_learners:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
@@ -544,20 +547,23 @@ def begun_in(files: RunFiles) -> dict[str, Any]:
     return {}
 
 
-def _replaced_length(sources: _Sources) -> frozenset[str]:
-    """Returns the setting for the run's length that gives way to the other, if one does.
+def _implied_lengths(sources: _Sources, *, has_command: bool) -> dict[str, int]:
+    """Returns the `LENGTHS` that follow from the others, and so replace those of any file.
 
     The first source with a length decides its unit, so a flag replaces a file's length in any unit.
+    Without any, a command's length is its script's own.
     """
     variables = {name.removeprefix(ENV_PREFIX).lower(): x for name, x in sources.environ.items()}
     files = read_values(sources.file, "run"), read_values(sources.stored, "run")
     for values in (sources.flags, variables, *files):
-        has_steps = values.get("total_global_steps") is not None
-        if values.get("total_tokens") not in (None, 0, "0"):
-            return frozenset() if has_steps else frozenset({"total_global_steps"})
-        if has_steps:
-            return frozenset({"total_tokens"})
-    return frozenset()
+        given = {name for name in LENGTHS if values.get(name) is not None}
+        if values.get("total_tokens") in (0, "0"):  # Unlike the others, it asks for no endless run.
+            given.remove("total_tokens")
+        if given:
+            return {name: 0 for name in LENGTHS if name not in given}
+    if has_command:
+        return {"epochs": 1}
+    return {"total_global_steps": TrainSettings().total_global_steps}
 
 
 def _suits_isoloco(run: Loaded[RunSettings], trainer: TrainSettings) -> bool:

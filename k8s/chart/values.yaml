@@ -17,10 +17,10 @@ datacenter: local
 datacenters: {}
 
 # Section [run] of docs/configuration.md. num_learners defaults to all learners, and data_mode to
-# shards with a command and to leases without. total_tokens, such as 20B, replaces the 800 global
-# steps. Without it, total_global_steps: 0 trains until you stop the run.
-run:
-  total_global_steps: 800
+# shards with a command and to leases without. The length is total_tokens, such as 20B,
+# total_global_steps (0 trains until you stop the run) or epochs. By default a command makes one pass
+# over its data, and the shipped trainer takes 800 global steps.
+run: {}
 # For the shipped trainer: section [trainer], and data, text_field and max_bad_fraction.
 trainer: {}
 

@@ -117,6 +117,13 @@ def test_learners_that_a_failed_upgrade_left_behind_are_reported(upgrade):
     assert "several sets of learners" in upgrade([*render(**INSTALLED), *orphans], "learners=2")
 
 
+def test_the_default_length_never_replaces_that_of_a_stored_run(upgrade):
+    own = INSTALLED | {"command": "python train.py", "run": {"total_global_steps": 800}}
+    live = stores(render(**own), finished=True)
+    assert "this run has run.total_global_steps 800" in upgrade(live, "command=train")
+    assert upgrade(live, "command=train,run.epochs=1") == ""
+
+
 SHARDS = "run.data_mode=shards"
 BEGUN = INSTALLED | {"run": {"data_mode": "shards"}, "trainer": {"seed": 0, "batch_size": 2}}
 

@@ -69,6 +69,7 @@
 {{- define "diloco.settings" }}
 {{- $total := include "diloco.allLearners" . }}
 {{- $settings := dict "run_id" "run" "num_learners" $total "data_mode" (ternary "leases" "shards" (empty .Values.command)) }}
+{{- if not (or .Values.command (include "diloco.hasTotalTokens" .)) }}{{ $_ := set $settings "total_global_steps" 800 }}{{ end }}
 {{- $variables := dict }}
 {{- range list $settings .Values.run .Values.trainer }}
 {{- range $name, $value := . }}
@@ -78,7 +79,7 @@
 {{- $_ := set $variables (print "DILOCO_" (upper $name)) (ternary $value (toJson $value) (kindIs "string" $value)) }}
 {{- end }}
 {{- end }}
-{{- /* total_tokens replaces the length in values.yaml. */}}
+{{- /* `helm upgrade --reuse-values` brings along the default of earlier charts, which total_tokens replaces. */}}
 {{- if and (include "diloco.hasTotalTokens" .) (eq (get $variables "DILOCO_TOTAL_GLOBAL_STEPS") "800") }}
 {{- $_ := unset $variables "DILOCO_TOTAL_GLOBAL_STEPS" }}
 {{- end }}

@@ -42,6 +42,12 @@ variables.
 {{- $fixed := list "run.run_id" "run.data_mode" "trainer.seed" "trainer.sequence_length" }}
 {{- $fixed = concat $fixed (ternary (list "run.data_length") (list "run.num_learners" "trainer.batch_size") (eq $mode "leases")) }}
 {{- $anew := "begin a new run in another namespace, or as a branch of this one (see docs/helm.md)" }}
+{{- /* The default length would replace the run's own. */}}
+{{- if not (pick $new "DILOCO_TOTAL_TOKENS" "DILOCO_TOTAL_GLOBAL_STEPS" "DILOCO_EPOCHS") }}
+{{- range $variable, $length := pick $old "DILOCO_TOTAL_TOKENS" "DILOCO_TOTAL_GLOBAL_STEPS" "DILOCO_EPOCHS" }}
+{{- fail (printf "this run has run.%s %s, which the values no longer give. Give it, or another length" (trimPrefix "DILOCO_" $variable | lower) $length) }}
+{{- end }}
+{{- end }}
 {{- range $value := $fixed }}
 {{- $variable := splitList "." $value | last | upper | print "DILOCO_" }}
 {{- $was := get $old $variable | trim }}

@@ -111,6 +111,9 @@
 {{- if and (include "diloco.hasTotalTokens" .) (ne ($run.DILOCO_TOTAL_GLOBAL_STEPS | default "0") "0") }}
 {{- fail "run.total_tokens and run.total_global_steps both set the run's length; remove one of them, or set it to 0" }}
 {{- end }}
+{{- if and (atoi ($run.DILOCO_EPOCHS | default "0")) (or (not $v.command) (include "diloco.hasTotalTokens" .) (ne ($run.DILOCO_TOTAL_GLOBAL_STEPS | default "0") "0")) }}
+{{- fail "run.epochs needs a command, and replaces run.total_tokens and run.total_global_steps; remove those, or set them to 0" }}
+{{- end }}
 {{- $planned := atoi $run.DILOCO_NUM_LEARNERS }}
 {{- if and $planned (gt (atoi ($run.DILOCO_QUORUM | default (toString $declared.run.quorum.default))) $planned) }}
 {{- fail (printf "run.quorum is %s, but only %d learners are planned; lower it, or add learners" $run.DILOCO_QUORUM $planned) }}

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from diloco_fleet.commands import run as run_module
+from diloco_fleet.local.settings import resolve
 from diloco_fleet.run_files import RunFiles
 from diloco_fleet.view.screen import LineScreen
 from tests.support.fleet.command_line import diloco
@@ -79,6 +80,21 @@ def write_metrics(files: RunFiles, process: str, *records: dict[str, Any]) -> No
     files.metrics_of(process).write_text(text)
 
 
+def has_ended(files: RunFiles, stored: Path | None = None, **flags: object) -> bool:
+    return run_module.has_ended(files, resolve(flags, {}, None, default_run_id="a", stored=stored))
+
+
+def test_a_run_that_its_scripts_have_ended_trains_again_only_on_request(somewhere: Path) -> None:
+    files = RunFiles(somewhere)
+    files.config.write_text(resolve({"command": ("x",)}, {}, None, default_run_id="a").to_toml())
+    write_metrics(files, "synchronizer", ROUND)
+    assert not has_ended(files, files.config)
+    write_metrics(files, "fleet", END)
+    assert has_ended(files, files.config)
+    for change in ({"epochs": 1}, {"command": ("x", "--more")}, {"total_global_steps": 0}):
+        assert not has_ended(files, files.config, **change)
+
+
 @pytest.mark.parametrize(("total", "complete"), [(9, False), (8, True), (0, False)])
 def test_a_run_is_complete_with_the_round_of_the_last_global_step(
     somewhere: Path, total: int, complete: bool
@@ -142,27 +158,26 @@ def test_a_script_on_a_complete_run_is_told_that_it_trains_nothing(
 def test_run_that_is_no_longer_complete_resumes(somewhere: Path) -> None:
     """More global steps, a session after it that was killed, or no model."""
     files = complete_run(somewhere)
-    assert run_module.has_ended(files, paper_settings(total_global_steps=8))
-    assert not run_module.has_ended(files, paper_settings(total_global_steps=9))
+    assert has_ended(files, total_global_steps=8)
+    assert not has_ended(files, total_global_steps=9)
     write_metrics(files, "fleet", END, {"kind": "start", "time": 3})
-    assert not run_module.has_ended(files, paper_settings(total_global_steps=8))
+    assert not has_ended(files, total_global_steps=8)
     write_metrics(files, "fleet", END)
     files.model.rmdir()
-    assert not run_module.has_ended(files, paper_settings(total_global_steps=8))
+    assert not has_ended(files, total_global_steps=8)
 
 
 def test_a_run_in_tokens_is_complete_once_its_leader_says_so(somewhere: Path) -> None:
     files = complete_run(somewhere)
-    run = paper_settings(total_tokens=1000)
     merged = json.loads(files.metrics_of("synchronizer").read_text()) | {"run_tokens": 1010}
     complete = {"kind": "complete", "time": merged["time"], "num_tokens": 1010}
     write_metrics(files, "synchronizer", merged)
-    assert not run_module.has_ended(files, run), "a backlog is still being merged"
+    assert not has_ended(files, total_tokens=1000), "a backlog is still being merged"
     write_metrics(files, "synchronizer", merged, complete)
-    assert run_module.has_ended(files, run)
-    assert not run_module.has_ended(files, paper_settings(total_tokens=2000))
+    assert has_ended(files, total_tokens=1000)
+    assert not has_ended(files, total_tokens=2000)
     write_metrics(files, "synchronizer", complete, merged | {"time": merged["time"] + 1})
-    assert not run_module.has_ended(files, run), "a snapshot was restored"
+    assert not has_ended(files, total_tokens=1000), "a snapshot was restored"
 
 
 def test_an_interrupt_does_not_deny_a_report_that_exists(somewhere, monkeypatch) -> None:

@@ -56,6 +56,23 @@ def test_a_resumed_run_keeps_its_length_or_takes_one_in_either_unit(tmp_path):
     assert lengths(resolved(stored=stored, total_tokens="2M")) == (2 * 10**6, 0)
 
 
+def test_a_command_without_a_length_makes_one_pass(tmp_path):
+    def epochs_and_steps(**sources):
+        run = resolved(command=("python", "train.py"), **sources).run.value
+        return run.epochs, run.total_global_steps
+
+    assert epochs_and_steps() == epochs_and_steps(integration="trl") == (1, 0)
+    assert epochs_and_steps(total_global_steps=0) == epochs_and_steps(total_tokens="1M") == (0, 0)
+    (stored := tmp_path / "config.toml").write_text(resolved(command=("x",), epochs=3).to_toml())
+    assert epochs_and_steps(stored=stored) == (3, 0)
+    assert epochs_and_steps(stored=stored, total_global_steps=900) == (0, 900)
+    stored.write_text("[run]\ntotal_global_steps = 800\ntotal_tokens = 0")
+    assert epochs_and_steps(stored=stored) == (0, 800)
+    assert epochs_and_steps(stored=stored, epochs=2) == (2, 0)
+    with pytest.raises(UsageError, match="epochs needs a command"):
+        resolved(epochs=1)
+
+
 def test_the_shipped_schedule_has_the_planned_global_steps():
     batch = {"num_learners": 2, "batch_size": 5, "sequence_length": 100}
     trainer = resolved(total_tokens="20M", warmup_steps=2000, **batch).trainer.value
