@@ -21,7 +21,7 @@ _ENOUGH_PERCENT: Final = 90
 
 
 class RunProgress(NamedTuple):
-    """A position in a run, whose length is given in global steps, in tokens or not at all.
+    """A position in a run, whose length is given in global steps, tokens, passes or not at all.
 
     Attributes:
         global_step: the position.
@@ -31,6 +31,8 @@ class RunProgress(NamedTuple):
         total_tokens: the run's setting.
         branch_step: the global step at which the run branched from its parent, or 0.
         branch_tokens: the tokens at that step.
+        num_samples: the samples that all learners have trained, if the script sets the length.
+        total_samples: the samples in the passes that the script has asked for so far, or 0.
     """
 
     global_step: int = 0
@@ -39,6 +41,8 @@ class RunProgress(NamedTuple):
     total_tokens: int = 0
     branch_step: int = 0
     branch_tokens: int = 0
+    num_samples: int = 0
+    total_samples: int = 0
 
     def since_branch(self) -> RunProgress:
         """Returns the position and the length without the parent's part."""
@@ -47,7 +51,14 @@ class RunProgress(NamedTuple):
             self.last_step and max(self.last_step - self.branch_step, 1),
             max(self.num_tokens - self.branch_tokens, 0),
             self.total_tokens and max(self.total_tokens - self.branch_tokens, 1),
+            num_samples=self.num_samples,
+            total_samples=self.total_samples,
         )
+
+    @property
+    def has_end(self) -> bool:
+        """Whether the run's length is known."""
+        return bool(self.total_tokens or self.last_step or self.total_samples)
 
     @property
     def is_complete(self) -> bool:
@@ -84,4 +95,6 @@ class RunProgress(NamedTuple):
         if self.total_tokens:
             # A loop that waits for 1 must not leave while the last rounds still need it.
             return min(self.num_tokens, self.total_tokens - 1), self.total_tokens
+        if self.total_samples:
+            return min(self.num_samples, self.total_samples), self.total_samples
         return self.global_step, self.last_step

@@ -39,7 +39,7 @@ def position_of(
         round_steps: the schedule's steps per global step.
         ahead: its steps since that global step, by the learner's own count.
     """
-    if length and (progress.total_tokens or progress.last_step):
+    if length and progress.has_end:
         return progress.step_of(length)
     return progress.global_step * round_steps + ahead
 
