@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from learner_client import Learner
-from learner_client.integrations import loading
-from learner_client.integrations.loading import contents_of
+from learner_client.integrations import streams
+from learner_client.integrations.streams import contents_of
 from tests.support.run_settings import paper_settings
 
 
@@ -45,7 +45,7 @@ def train(tmp_path):
             "tokens_per_step": 1,
         }
         with Learner(model, optimizer, checkpoints=tmp_path / "saved", **options) as learner:
-            stream = iter(loading.ShardedStream(data, learner, samples_per_step=1))
+            stream = iter(streams.ShardedStream(data, learner, samples_per_step=1))
             seen = []
             for _ in range(3):
                 seen.append(next(stream))
@@ -71,7 +71,7 @@ def test_another_mixture_of_the_same_files_continues_with_a_warning(mix, train, 
 
 def test_a_count_without_a_checksum_continues_with_a_warning(mix, train, monkeypatch, caplog):
     with monkeypatch.context() as patched:  # Release 0.6.0 recorded none for a mixture.
-        patched.setattr(loading, "contents_of", lambda _: 0)
+        patched.setattr(streams, "contents_of", lambda _: 0)
         train(mix("web", "code"))
     assert train(mix("web", "code")) == 3
     assert "may be that of another mixture" in caplog.text
