@@ -76,7 +76,8 @@ class Learner(Participant):
         scheduler_steps: the length of their schedule, which is then spread over the run by
             ``progress`` instead. In a run with ``total_tokens``, it defaults to the length that
             they state, such as ``T_max``.
-        mode: ``fleet``, or ``local`` to train alone without a synchronizer or outer optimizer.
+        mode: ``fleet``, or ``local`` to train alone without a synchronizer or outer optimizer. The
+            default is ``local`` unless an argument or a variable names a fleet, such as an address.
         settings: run settings for ``mode="local"``, such as ``total_global_steps``.
         address: ``host:port`` of the synchronizer. With standbys, list all synchronizers as a
             sequence or separated by commas.
@@ -86,8 +87,7 @@ class Learner(Participant):
         frozen_weights: how to treat parameters without ``requires_grad``. ``shared`` merges them
             like the others, so they may be unfrozen later. ``fixed`` never sends them and rejects a
             learner whose values differ. ``local`` lets them differ. ``auto`` compares them, and
-            shares them unless they are numerous. The default is ``auto``, or ``fixed`` if
-            ``learner_id`` is passed.
+            shares them unless they are numerous. It is the default.
         merged_buffers: names or patterns, such as ``*.codebook``, of the persistent buffers that
             are learned without gradients. They are averaged over the learners once per full sync.
         weight_copies: a mapping or function from a parameter to its copies, master weights first.
@@ -97,9 +97,9 @@ class Learner(Participant):
             loads another model before its first step in a trained run. The other raises an error
             if the loop keeps undoing the fleet's updates. ``strict`` means the same as True.
         inner_state: the inner optimizer's state, which is sent to recovering peers.
-        recover: where the inner state comes from at the start. ``peer`` asks another learner,
-            unless this learner's checkpoint is as good. ``checkpoint`` asks a peer only if there is
-            no checkpoint. ``params`` uses neither, and is the default without ``checkpoints``.
+        recover: where the inner state comes from at the start. ``peer``, the default, asks another
+            learner, unless this learner's checkpoint is as good. ``checkpoint`` asks a peer only if
+            there is no checkpoint. ``params`` uses neither.
         checkpoints: directory or URL for this learner's own checkpoint, which is written in the
             background and at a clean stop. Learners may share it. "" turns it off.
         checkpoint_every_s: seconds between these checkpoints.
@@ -146,7 +146,7 @@ class Learner(Participant):
         tokens_per_step: int | Callable[[], int | Tensor] | None = None,
         scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
         scheduler_steps: int | None = None,
-        mode: Literal["fleet", "local"] = "fleet",
+        mode: Literal["fleet", "local"] | None = None,
         settings: RunSettings | None = None,
         address: str | Sequence[str] = "",
         run_id: str | None = None,

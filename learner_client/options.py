@@ -16,7 +16,7 @@ from decoupled_diloco.values.urls import Url
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.config.automatic import select
-from learner_client.config.environment import ScriptSettings, read_environment
+from learner_client.config.environment import ScriptSettings, choose_mode, read_environment
 from learner_client.config.settings import ClientSettings, check_connections
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.sync.local import local_settings
@@ -36,7 +36,8 @@ class LearnerOptions:
 
     Attributes:
         client: the settings, in which the arguments on checkpoints have replaced the variables.
-        is_local: whether the learner trains alone.
+        is_local: whether the learner trains without a synchronizer.
+        is_alone: whether it does so because nothing names a fleet, and not by ``mode``.
         behaviors: the names of the services and checks that are on.
 
     The arguments that begin with an underscore are private to this project and its tests:
@@ -51,7 +52,7 @@ class LearnerOptions:
     """
 
     learner_id: str | None = None
-    mode: str = "fleet"
+    mode: str | None = None
     settings: RunSettings | None = None
     address: str | Sequence[str] = ""
     run_id: str | None = None
@@ -80,14 +81,16 @@ class LearnerOptions:
     _runtime: Runtime | None = None
     client: ScriptSettings = field(init=False)
     is_local: bool = field(init=False)
+    is_alone: bool = field(init=False)
     behaviors: frozenset[str] = field(init=False)
 
     def __post_init__(self) -> None:
-        self.settings = local_settings(self.mode, self.settings)
+        self.settings = local_settings(choose_mode(vars(self)), self.settings)
         self.is_local = self.settings is not None
+        self.is_alone = self.is_local and self.mode is None
         self._environ = os.environ if self._environ is None else self._environ
         self.client = client = self._read_settings(self._environ)
-        self.frozen_weights = self.frozen_weights or client.frozen_mode(self.learner_id)
+        self.frozen_weights = self.frozen_weights or client.frozen_weights
         if self.learner_id == "":
             raise UsageError(Reason.CONFIG_INVALID, "learner_id is empty; give a stable name")
         self.learner_id = self.learner_id or ("local" if self.is_local else client.learner_id)

@@ -55,6 +55,7 @@ from learner_client.step.readings import StepReadings
 from learner_client.sync.carrier import DividedModel
 
 _LOG: Final = logging.getLogger("learner_client")
+_ALONE_LINE: Final = "diloco: training alone, without a fleet; `diloco run -- COMMAND` starts one"
 
 T = TypeVar("T")
 
@@ -666,6 +667,8 @@ class Participant(ABC):
     def _begin(self, entered_at: float) -> None:
         if not self._rank:
             _LOG.info("automatic behavior: %s", describe(self._options.behaviors))
+            if self._options.is_alone:
+                _LOG.warning(_ALONE_LINE)  # At this level, it shows without a log too.
         try:
             if self._session is not None:
                 self._session.start_observers()

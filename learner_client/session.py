@@ -260,8 +260,8 @@ class Session:
 
     def adopt_published(self, timeout_s: float | None) -> None:
         """Writes the published copies and buffers into the model."""
-        if isinstance(worker := self._running(), LocalRun):
-            worker.publish_all()
+        if isinstance(self._running(), LocalRun):
+            return
         if not self._catch_up(lambda _: not count_not_final(self.exchange), timeout_s):
             self.warn(
                 Reason.NO_PROGRESS,

@@ -34,7 +34,7 @@ from learner_client.step.boundary import Boundary, DivergenceGuard
 from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.carrier import DividedModel, carrier_of
 from learner_client.sync.link import Identity
-from learner_client.sync.local import LocalRun
+from learner_client.sync.local import LocalExchange, LocalRun
 from learner_client.sync.state_manager import StateManager, StateOptions
 from learner_client.sync.worker import Worker
 from learner_client.transport.leaders import LeaderSearch
@@ -144,7 +144,7 @@ class Components:
             fingerprints=dict(options.fingerprints or {}),
         )
         self.monitor = Monitor(options.journal, options.metrics_address)
-        self.exchange = exchange = Exchange(
+        self.exchange = exchange = (LocalExchange if options.is_local else Exchange)(
             name,
             on_change=self.monitor.on_change,
             is_divided=isinstance(parameters, DividedModel),

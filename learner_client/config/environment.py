@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
-from typing import Final
+from dataclasses import dataclass
+from typing import Any, Final
 
 from decoupled_diloco.config.fields import choice, same_as, setting, settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX, load_settings
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.security.settings import SecuritySettings
 from learner_client.config.settings import ClientSettings
 
 # Names that an island's ranks share with the ``diloco-learner train`` of their machine.
@@ -28,24 +30,22 @@ FROM_ROOT: Final = b"o"
 LINKED_KEY: Final = "diloco-machines-are-linked"
 """Marks the rendezvous store of an island that ends as one, and so admits no replacement."""
 
+_FLEET_ARGUMENTS: Final = ("address", "learner_id", "run_id", "security", "_transport", "_connect")
+_FLEET_SETTINGS: Final = (
+    *("learner_id", "run_id", "site", "checkpoints", "snapshots", "resume_from"),
+    *(field.name for field in settings_of(SecuritySettings)),
+)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScriptSettings(ClientSettings):
     """Settings that ``Learner`` reads from the environment when an argument is omitted."""
 
     address: str = same_as(ClientSettings, "address", default="")
-    recover: str = same_as(ClientSettings, "recover", default="params")
-    frozen_weights: str = choice("", "auto, shared, fixed or local: see Learner")
+    frozen_weights: str = choice("auto", "auto, shared, fixed or local: see Learner")
     tokens_per_sample: str = setting(
         "", "for a trainer: a number, or the keys of the tensors in a batch that hold its tokens"
     )
-
-    def frozen_mode(self, learner_id: str | None) -> str | None:
-        """Returns the default of ``frozen_weights``, given the script's ``learner_id`` argument.
-
-        A script that passes an id shares frozen weights only when it asks to.
-        """
-        return self.frozen_weights or ("auto" if learner_id is None else None)
 
     def required(self, name: str) -> str:
         """Returns ``address`` or ``learner_id``, which have no default.
@@ -64,6 +64,26 @@ class ScriptSettings(ClientSettings):
         return value
 
 
+def choose_mode(arguments: Mapping[str, Any]) -> str:
+    """Returns the ``mode`` of a learner with these arguments: local, unless it belongs to a fleet.
+
+    Any sign of a fleet counts, even without an address. A site whose address was forgotten must
+    fail instead of training alone.
+    """
+    if (mode := arguments.get("mode")) is not None:
+        return str(mode)
+    environ = arguments.get("_environ")
+    environ = os.environ if environ is None else environ
+    is_in_fleet = (
+        any(arguments.get(name) for name in _FLEET_ARGUMENTS)
+        or arguments.get("settings") is not None  # They are refused without mode="local".
+        or isinstance(environ, ClientSettings)
+        or f"{ENV_PREFIX}ADDRESS" in environ  # An empty one comes from an unset shell variable.
+        or any(environ.get(ENV_PREFIX + name.upper()) for name in _FLEET_SETTINGS)
+    )
+    return "fleet" if is_in_fleet else "local"
+
+
 def read_environment(environ: Mapping[str, str], **arguments: object) -> ScriptSettings:
     """Reads the library's variables. Empty ones count as unset.
 
@@ -76,7 +96,4 @@ def read_environment(environ: Mapping[str, str], **arguments: object) -> ScriptS
     names = (ENV_PREFIX + field.name.upper() for field in settings_of(ScriptSettings))
     given = {name: environ[name] for name in names if name in environ}
     given |= {ENV_PREFIX + k.upper(): str(x) for k, x in arguments.items() if x is not None}
-    settings = load_settings(ScriptSettings, flags={}, environ=given).value
-    if settings.checkpoints is not None and not given.get(f"{ENV_PREFIX}RECOVER", "").strip():
-        return replace(settings, recover="peer")
-    return settings
+    return load_settings(ScriptSettings, flags={}, environ=given).value

@@ -38,6 +38,7 @@ from learner_client.config.environment import (
     LINKED_KEY,
     MAX_NODES_VARIABLE,
     TO_ROOT,
+    choose_mode,
 )
 from learner_client.core.connection import State
 from learner_client.data.record import EncodedPosition
@@ -191,6 +192,9 @@ class Island(Participant):
         link_launchers(ranks)
         labels = {**announce_size(ranks), **(labels or {})}
         options |= {"learner_id": learner_id, "frozen_weights": frozen_weights}
+        # Only rank 0 needs the address, so a rank without one cannot decide to train alone.
+        if "fleet" in ranks.share(choose_mode(options)) and options.get("mode") is None:
+            options["mode"] = "fleet"
         resolved = ranks.on_each(
             lambda: LearnerOptions(
                 stateful=stateful, labels=labels, check_updates=check_updates, **options

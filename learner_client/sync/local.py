@@ -1,23 +1,30 @@
-"""``mode="local"``: a run of one learner, without synchronizer, network or thread.
+"""Local mode: a run of one learner, without synchronizer, network or thread.
 
-The learner admits itself, and publishes its own weights in place of each round's merge.
+The learner admits itself, and counts the rounds that a fleet would merge. Its own model is the
+run's model, so it never reads, hashes or writes a weight, and the loop keeps its speed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.versions import Incarnation, Version
+from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
 from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.compat.prefixes import layout_matching
 from learner_client.core.connection import Event
+from learner_client.model.captures import Capture
+from learner_client.model.handles import Published, PublishedHandle
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant, Update
 from learner_client.sync.admission import begin_exchange
 from learner_client.sync.carrier import AnyCarrier
+
+_NO_DIGEST: Final = bytes(DIGEST_BYTES)
+"""No published copy has it, so a fleet replaces the weights of a state that was saved alone."""
 
 
 def local_settings(mode: str, settings: RunSettings | None) -> RunSettings | None:
@@ -44,8 +51,21 @@ def local_settings(mode: str, settings: RunSettings | None) -> RunSettings | Non
     return settings
 
 
+class LocalExchange(Exchange):
+    """An exchange that holds no copy of the weights."""
+
+    @property
+    def bases(self) -> dict[int, Published]:
+        """None, so nothing overwrites the model, and a checkpoint holds it only once."""
+        return {}
+
+    def prepare_captures(self) -> list[Capture]:
+        """Returns none, because no round pulls."""
+        return []
+
+
 class LocalRun:
-    """Publishes the learner's own fragments unchanged, each once per ``sync_interval`` steps.
+    """Gives each fragment a new version once per ``sync_interval`` steps.
 
     The model trains exactly as it would without a learner. Layout, versions, schedules and saved
     states still use the same code paths as in a fleet. The training thread makes all calls.
@@ -63,7 +83,6 @@ class LocalRun:
         frozen: Sequence[FrozenTensor],
     ) -> None:
         self._exchange = exchange
-        self._carrier = carrier
         self._settings = settings
         shared = [x.spec for x in frozen if x.spec and x.shared]
         fingerprint = "" if saved is None else saved.fingerprint
@@ -89,8 +108,9 @@ class LocalRun:
                 seed=False,
             )
         )
-        if saved is None or not saved.copies:
-            self.publish_all()
+        if saved is None:
+            for fragment in self._layout.fragments:
+                self._publish(fragment.index, 0)
         exchange.on_caught_up(confirm=lambda _: None)  # A local run has no snapshots.
         exchange.connection.on_all_fragments_held()
 
@@ -116,19 +136,15 @@ class LocalRun:
         for step in range(core.global_step + 1, last_due + 1):
             self._publish(step % num_fragments, step)
 
-    def publish_all(self) -> None:
-        """Publishes the whole model as it is now."""
-        for fragment in self._layout.fragments:
-            self._publish(fragment.index, self._exchange.core.global_step)
-
     def stop(self, reason: str) -> None:
         """Ends the run."""
         self._exchange.connection.on_event(Event.LEAVE, "left", reason)
 
     def _publish(self, index: int, global_step: int) -> None:
-        fragment = self._layout.fragments[index]
-        vector = self._carrier.read(fragment)
-        version = Version(self._term, global_step, self._carrier.digest(fragment, vector))
-        self._exchange.offer(
-            Update(fragment=index, version=version, vector=vector, num_tokens=self._num_tokens)
+        update = Update(
+            fragment=index,
+            version=Version(self._term, global_step, _NO_DIGEST),
+            vector=PublishedHandle(),
+            num_tokens=self._num_tokens,
         )
+        self._exchange.on_update_applied(update)

@@ -9,6 +9,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from learner_client import Learner, State, UsageError
+from learner_client.model.parameters import ModuleParameters
 from tests.support.learner.learner_kit import alone, descend, flat, make_model, make_settings
 
 
@@ -25,6 +26,37 @@ def test_it_trains_as_without_a_learner_at_the_pace_of_a_fleet(dtype, interval, 
         assert learner.adopt_published() == learner.global_version.global_step == 7
     assert (learner.status.state, learner.local_step) == (State.LEFT, num_steps)
     assert torch.equal(flat(model), flat(plain))
+
+
+def test_a_script_without_a_fleet_trains_alone_and_never_copies_a_weight(monkeypatch, caplog):
+    for name in ("read_fragment", "write_fragment", "capture"):
+        monkeypatch.setattr(ModuleParameters, name, lambda *_: pytest.fail("a copy"))
+    model, plain = make_model(), make_model()
+    ours, theirs = (torch.optim.AdamW(each.parameters(), 0.1) for each in (model, plain))
+    environ = {"DILOCO_AUTOMATIC": "-watchdog", "DILOCO_OF_THE_SCRIPT": "1"}
+    with Learner(model, ours, tokens_per_step=16, _environ=environ) as learner:
+        for _ in range(30):
+            assert descend(model, ours) == descend(plain, theirs)
+        assert learner.adopt_published() > 0
+    assert torch.equal(flat(model), flat(plain))
+    assert [message for message in caplog.messages if "training alone" in message] == [
+        "diloco: training alone, without a fleet; `diloco run -- COMMAND` starts one"
+    ]
+
+
+@pytest.mark.parametrize(
+    "sign",
+    [
+        {"_environ": {"DILOCO_LEARNER_ID": "a"}},
+        {"_environ": {"DILOCO_ADDRESS": ""}},
+        {"_environ": {"DILOCO_TOKEN_FILE": "token"}},
+        {"learner_id": "a"},
+        {"mode": "fleet"},
+    ],
+)
+def test_a_learner_of_a_fleet_still_needs_its_address(sign):
+    with pytest.raises(UsageError, match="has no address"):
+        Learner(make_model(), **sign)
 
 
 @pytest.mark.asyncio

@@ -119,9 +119,7 @@ async def test_many_frozen_weights_are_announced_before_the_first_step(monkeypat
 
 
 @pytest.mark.parametrize("passes_id", [False, True])
-async def test_frozen_weights_are_shared_by_default_unless_older_peers_are_possible(
-    passes_id, caplog
-):
+async def test_frozen_weights_are_shared_by_default(passes_id, caplog):
     model = partly_frozen()
     options = {"learner_id": "a"} if passes_id else {"_environ": {"DILOCO_LEARNER_ID": "a"}}
     async with (
@@ -130,8 +128,8 @@ async def test_frozen_weights_are_shared_by_default_unless_older_peers_are_possi
             model, AdamW(model.parameters()), address=fleet.address, tokens_per_step=1, **options
         ),
     ):
-        assert ("1.weight" in [x.name for x in fleet.engine.layout.tensors]) is not passes_id
-        assert ('Pass frozen_weights="shared"' in caplog.text) is passes_id
+        assert "1.weight" in [x.name for x in fleet.engine.layout.tensors]
+        assert "frozen_weights" not in caplog.text
 
 
 def nan_step(model, optimizer):

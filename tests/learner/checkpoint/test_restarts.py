@@ -178,7 +178,8 @@ def test_fixed_weights_are_not_saved(tmp_path):
     for local_step in (0, 1):
         model = make_model()
         model[1].requires_grad_(False)
-        with started(tmp_path, model, settings=make_settings(num_fragments=2)) as (learner, step):
+        options = {"settings": make_settings(num_fragments=2), "frozen_weights": "fixed"}
+        with started(tmp_path, model, **options) as (learner, step):
             assert learner.local_step == local_step
             step()
     assert "1.weight" not in load_training_state(tmp_path / FILE).model

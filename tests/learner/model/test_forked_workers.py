@@ -18,7 +18,7 @@ from learner_client import Learner, ModuleParameters, UsageError
 from learner_client.model import buffer_pool
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.inner_state import copied
-from tests.support.learner.learner_kit import NAME, alone, flat, train
+from tests.support.learner.learner_kit import NAME, flat, train
 from tests.support.learner.served_synchronizer import served
 
 pytestmark = [
@@ -35,6 +35,13 @@ def without_earlier_learners(monkeypatch):
 @pytest.fixture
 def model():
     return nn.Sequential(*(nn.Linear(512, 512, bias=False) for _ in range(4)))
+
+
+@pytest.fixture
+def in_fleet():
+    """Creates learners of one run, which hold published copies."""
+    with served() as server:
+        yield lambda model: Learner(model, address=server.address, learner_id=NAME)
 
 
 def in_worker(work):
@@ -74,10 +81,10 @@ def test_a_worker_holds_no_published_copy_and_no_copy_for_kept_steps(model):
         assert resident_share(buffers) == 1
 
 
-def test_a_worker_holds_no_restored_copy_and_no_checkpoint_in_flight(model):
-    with alone(model) as learner:
+def test_a_worker_holds_no_restored_copy_and_no_checkpoint_in_flight(model, in_fleet):
+    with in_fleet(model) as learner:
         state = learner.state_dict()
-    learner = alone(model)
+    learner = in_fleet(model)
     learner.load_state_dict(state)
     with learner:
         copies = copied(model.state_dict(), is_private=True)
@@ -86,7 +93,7 @@ def test_a_worker_holds_no_restored_copy_and_no_checkpoint_in_flight(model):
         assert resident_share(buffers) == 1
 
 
-def test_any_other_fork_saves_the_state_as_of_the_fork(model, tmp_path):
+def test_any_other_fork_saves_the_state_as_of_the_fork(model, tmp_path, in_fleet):
     context = multiprocessing.get_context("fork")
     has_trained = context.Event()
 
@@ -95,7 +102,7 @@ def test_any_other_fork_saves_the_state_as_of_the_fork(model, tmp_path):
         has_trained.wait(60)
         safetensors.torch.save_file(learner.state_dict(), tmp_path / "state")
 
-    with alone(model) as learner:
+    with in_fleet(model) as learner:
         expected = learner.state_dict()
         child = context.Process(target=save)
         child.start()
@@ -108,7 +115,7 @@ def test_any_other_fork_saves_the_state_as_of_the_fork(model, tmp_path):
     torch.testing.assert_close(saved, expected, rtol=0, atol=0)
 
 
-def test_a_worker_keeps_all_that_the_script_has_and_is_refused_the_rest(model):
+def test_a_worker_keeps_all_that_the_script_has_and_is_refused_the_rest(model, in_fleet):
     def look():
         return flat(model).tolist()[::999], state["published.0"][::999].tolist(), learner.rank_shard
 
@@ -118,18 +125,18 @@ def test_a_worker_keeps_all_that_the_script_has_and_is_refused_the_rest(model):
                 call()
         return look()
 
-    with alone(model) as learner:
+    with in_fleet(model) as learner:
         state = learner.state_dict()
         assert in_worker(misuse_and_look) == look()
 
 
-def test_a_worker_keeps_the_vectors_that_a_scripts_own_parameters_were_given(model):
+def test_a_worker_keeps_the_vectors_that_a_scripts_own_parameters_were_given(model, in_fleet):
     class Keeping(ModuleParameters):
         def write_fragment(self, fragment, vector):
             super().write_fragment(fragment, vector)
             self.kept = vector
 
-    with alone(parameters := Keeping(model)):
+    with in_fleet(parameters := Keeping(model)):
         assert in_worker(parameters.kept[:9].tolist) == parameters.kept[:9].tolist()
 
 

@@ -15,7 +15,7 @@ def bare_script(model=None, optimizers=()):
     position, session = DataPosition(), mock.Mock()
     session.view.settings.data_mode, session.view.local_step = "shards", 0
     return Script(
-        options=LearnerOptions(_environ={}),
+        options=LearnerOptions(mode="fleet", _environ={}),
         rank=0,
         model=model,
         position=position,

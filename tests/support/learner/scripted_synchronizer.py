@@ -317,7 +317,8 @@ class ScriptedSynchronizer(
             yield response
 
     async def Recover(self, request_iterator, context):
-        raise NotImplementedError
+        await abort(context, DilocoError(Reason.NO_DONOR, "no peer has a state"))
+        yield
 
     GetStatus = SetQuorum = DrainLearner = TakeSnapshot = RollBackFragment = Promote = Recover
     RecordEvaluation = Recover
