@@ -281,9 +281,9 @@ class Reason(StrEnum):
     Remedy: Use more data, or a lower batch size or weight.
     """
     STAGES_NOT_FITTED = "STAGES_NOT_FITTED"
-    """A mixture will fail in a later stage, or its stages begin again in a branch.
+    """A mixture will fail in a later stage.
 
-    Remedy: Correct it, or pass `branch_progress`.
+    Remedy: Correct it.
     """
     SOURCES_UNNAMED = "SOURCES_UNNAMED"
     """Only their lengths tell some data sets apart, or a new name restarts one.

@@ -168,7 +168,8 @@ class FleetBatchSampler(Sampler[list[int]]):
             default they are the sources' lengths. To check the later stages, the sampler calls
             the function for the whole run in advance, unless its code may keep a state.
         branch_progress: in a branch, the function's argument runs from this value to 1, whatever
-            the branch's schedule and length. With 1, the last stage holds. Other runs ignore it.
+            the branch's schedule and length. With 1, the last stage holds. That is the default if
+            the branch has its own schedule and all its parent's sources. Other runs ignore it.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for a size below 1, or a bad name or weight. At a batch,

@@ -71,7 +71,7 @@ class Stages:
         self._mixture.set_weights(self._weights(self._read_progress(learner)))
 
     def check(self, learner: Learner | Island) -> None:
-        """Warns of weights that will fail later, or that a branch has set back.
+        """Warns of weights that will fail later.
 
         Nothing is checked while the present weights fail, because the script may have built the
         sampler for a later stage. Once a call has checked them, further calls do nothing.
@@ -99,7 +99,6 @@ class Stages:
                 f"the sampler fails if it is still read at progress {failed.progress:.1%}: "
                 f"{failed.fault}",
             )
-        self._warn_of_branch(learner)
         self._is_checked = True
 
     def estimate_shares(self, learner: Learner | Island) -> list[float]:
@@ -111,8 +110,14 @@ class Stages:
 
     def _read_progress(self, learner: Learner | Island) -> float:
         progress = learner.progress  # It raises in a run without an end.
-        if self._branch_progress is None or not learner.branch_step:
+        if not learner.branch_step:
             return progress
+        if self._branch_progress is None:
+            if progress >= learner.trainer_record.progress.share:  # The parent's schedule goes on.
+                return progress
+            # A cool-down has a schedule of its own, but still is the end of its parent's training.
+            names = {source.name for source in self._mixture.sources}
+            self._branch_progress = float(names.issuperset(_list_recorded(learner)))
         in_branch = learner.trainer_record.progress.since_branch().share
         return self._branch_progress + (1 - self._branch_progress) * in_branch
 
@@ -144,19 +149,6 @@ class Stages:
                     f"out {meant!r} if {name!r} belongs to a later sampler",
                 )
 
-    def _warn_of_branch(self, learner: Learner | Island) -> None:
-        """Warns if a branch's own schedule takes the mixture back to its first stage."""
-        of_whole_run = learner.trainer_record.progress.share
-        has_begun_again = self._branch_progress is None and learner.progress < of_whole_run
-        is_constant = len({tuple(x.shares) for x in self._probes}) == 1
-        if has_begun_again and not is_constant:
-            learner.trainer_record.warn(
-                Reason.STAGES_NOT_FITTED,
-                "this branch has its own schedule, so the mixture's weights begin again at "
-                "progress 0. Give the sampler branch_progress: 1 keeps the last stage, the "
-                "parent's progress continues there, and 0 begins again",
-            )
-
 
 def check_sources(learner: Learner | Island, mixture: Mixture) -> None:
     """Warns if a source has another length in the run, or in an earlier sampler of the learner.
@@ -167,9 +159,8 @@ def check_sources(learner: Learner | Island, mixture: Mixture) -> None:
     if not learner.trainer_record.is_root:
         return
     is_leased = learner.settings.data_mode == "leases"
-    record = learner._root.data._sources if is_leased else learner._position.sources.named
     known = _declared.setdefault(learner, {})
-    known |= {source.given_name or source.name: source for source in record.listed}
+    known |= _list_recorded(learner)
     for own in mixture.sources:
         first = known.setdefault(own.name, own)
         longer = max(own, first, key=lambda source: source.length)
@@ -185,6 +176,14 @@ def check_sources(learner: Learner | Island, mixture: Mixture) -> None:
                 f"source {own.name!r} grows from {first.length:,} to {own.length:,} samples; the "
                 "new samples follow the furthest position that any learner has leased"
             )
+
+
+def _list_recorded(learner: Learner | Island) -> dict[str, DataSource]:
+    """Returns the run's sources by name. With leases, only rank 0 knows them and picks samples."""
+    listed = learner._position.sources.named.listed
+    if learner.settings.data_mode == "leases" and learner.trainer_record.is_root:
+        listed = learner._root.data._sources.listed
+    return {source.given_name or source.name: source for source in listed if source.length}
 
 
 def _is_misspelling(name: str, meant: str) -> bool:

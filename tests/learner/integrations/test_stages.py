@@ -155,22 +155,28 @@ def test_a_function_that_fills_its_own_dictionary_is_checked(caplog):
 @pytest.mark.parametrize(
     "case",
     [
-        ("own", staged({"books": 1}), None, False, True),
-        ("own", staged({"books": 1}), 0, False, False),
-        ("own", staged({"books": 1}), 0.7, False, False),
-        ("own", staged({"books": 1}), 0.76, True, False),
-        ("own", lambda _: {"books": 1}, None, True, False),
-        ("parent", staged({"books": 1}), None, False, False),
-        ("parent", staged({"books": 1}), 1, True, False),
+        ("own", staged({"books": 1}), None, True),
+        ("own", staged({"books": 1}), 0, False),
+        ("own", staged({"books": 1}), 0.7, False),
+        ("own", staged({"books": 1}), 0.76, True),
+        ("parent", staged({"books": 1}), None, False),
+        ("parent", staged({"books": 1}), 1, True),
     ],
 )
-def test_a_branch_warns_if_its_stages_begin_again_unless_it_says_where_they_begin(caplog, case):
-    schedule, weights, branch_progress, has_books, warns = case
+def test_a_cool_down_keeps_the_last_stage_unless_it_says_where_its_stages_begin(caplog, case):
+    schedule, weights, branch_progress, has_books = case
     with standing_at(6000, branch_tokens=5000, branch_schedule=schedule) as learner:
         options = {"weights": weights, "branch_progress": branch_progress}
         batch = next(iter(FleetBatchSampler(learner, SOURCES, 4, **options)))
     assert (min(batch) >= FIRST_BOOK) == has_books
-    assert ("weights begin again" in caplog.text) == warns
+    assert "STAGES_NOT_FITTED" not in caplog.text
+
+
+def test_a_branch_on_other_sources_goes_through_its_own_stages():
+    with standing_at(6000, branch_tokens=5000, branch_schedule="own") as learner:
+        next(iter(FleetBatchSampler(learner, {"parent": 100}, 4)))
+        batch = next(iter(FleetBatchSampler(learner, SOURCES, 4, weights=staged({"books": 1}))))
+    assert max(batch) < FIRST_BOOK
 
 
 def test_a_run_that_is_no_branch_ignores_branch_progress_unless_that_is_invalid():
