@@ -40,7 +40,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, RunProgress
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from learner_client import Island, Learner, OptimizerState, wait_for_settings
-from learner_client.config.environment import read_environment
+from learner_client.config.environment import choose_mode, read_environment
 from learner_client.core.connection import State
 from learner_client.core.schedule import ScheduleClock, length_of_run, position_of
 from learner_client.core.trainer_count import (
@@ -120,7 +120,7 @@ class LearnerCallback:
         split_data: whether to train on this learner's share of the training data, which must then
             be the same for all learners. An epoch becomes one pass over the share.
         **options: other keyword arguments of ``Learner`` or ``Island``, with the same defaults from
-            ``DILOCO_*`` variables. ``recover`` is ``peer`` if neither sets it.
+            ``DILOCO_*`` variables.
 
     Attributes:
         splits_batches: whether the trainer itself splits a stream's batches over its ranks.
@@ -226,7 +226,7 @@ class LearnerCallback:
         if optimizers is not None and "inner_state" not in options:
             options["inner_state"] = OptimizerState(whole, optimizers, placement=placement)
         environ = options.get("_environ", os.environ)
-        for name, value in {"recover": "peer", **defaults}.items():
+        for name, value in defaults.items():
             if options.get(name) is None and not environ.get(ENV_PREFIX + name.upper(), "").strip():
                 options[name] = value
         self._add_tokenizer(options)
@@ -314,7 +314,7 @@ class LearnerCallback:
         options = self._options
 
         def fetch() -> int:
-            run = local_settings(options.get("mode", "fleet"), options.get("settings"))
+            run = local_settings(choose_mode(options), options.get("settings"))
             if run is None:  # Outside local mode, only the synchronizer knows them.
                 defaults = read_environment(options.get("_environ", os.environ))
                 run = wait_for_settings(
@@ -394,7 +394,7 @@ class LearnerCallback:
         """Warns if the trainer's limit lies before the run's ``length``, or well beyond it."""
         setting = "total_tokens" if self.learner.settings.total_tokens else "total_global_steps"
         # In local mode, the script itself gives both lengths.
-        is_local = self._options.get("mode") == "local"
+        is_local = self._trainer_record.options.is_local
         if self._max_steps < length:
             self._has_warned_of_limit = True
             _LOG.warning(

@@ -61,8 +61,8 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
 
     Use the ``with`` block, because the Trainer does not notify callbacks of exceptions. Token
     counts exclude padding. With ``include_num_input_tokens_seen``, they are those of the Trainer.
-    A batch without the model's main input counts its samples, unless ``DILOCO_TOKENS_PER_SAMPLE``
-    is set. Each step reports its loss, whatever ``logging_steps`` is.
+    A batch without the model's main input is counted by ``DILOCO_TOKENS_PER_SAMPLE``, or by its
+    token ids. Each step reports its loss, whatever ``logging_steps`` is.
 
     For a mixture or for packing, let ``get_train_dataloader`` return a loader whose
     ``batch_sampler`` is a ``FleetBatchSampler`` of this callback, and set ``max_steps``.

@@ -74,7 +74,7 @@ class StepMeter:
         """Returns the tokens that this rank reports for the step.
 
         Raises:
-            UsageError: ``CONFIG_INVALID`` if ``DILOCO_TOKENS_PER_SAMPLE`` does not fit a batch.
+            UsageError: as the function of `choose_count`.
         """
         num_seen = int(self._trainer.state.num_input_tokens_seen) - self._tokens_seen
         self._tokens_seen += num_seen
@@ -109,8 +109,8 @@ class StepMeter:
     def _count_unknown(self) -> CountTokens:
         """The function that counts batches without the model's main input.
 
-        Choosing it may warn. That waits for its first use, since a subclass of the Trainer may
-        count such batches itself.
+        It may refuse a batch, so it runs only at the step's end: a subclass of the Trainer may
+        have counted the batch by then.
         """
         return choose_count(self._learner, self._count_samples)
 

@@ -55,7 +55,7 @@ class DilocoCallback(LearnerCallback, Callback):
     Args:
         learner_id: stable id of this learner. Defaults to ``DILOCO_LEARNER_ID``.
         count_tokens: returns the tokens in a batch, which set the learner's merge weight. The
-            default counts samples, unless ``DILOCO_TOKENS_PER_SAMPLE`` is set.
+            default counts its token ids, unless ``DILOCO_TOKENS_PER_SAMPLE`` is set.
         **options: see `LearnerCallback`.
     """
 

@@ -4,9 +4,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from torch import Tensor
 
@@ -16,23 +16,67 @@ from learner_client import Island, Learner
 CountTokens = Callable[[Any], int | Tensor]
 """Returns the number of tokens in a batch."""
 
+_IDS: Final = "input_ids"
+
 
 def choose_count(learner: Learner | Island, count_samples: Callable[[Any], int]) -> CountTokens:
-    """Returns a function that counts by ``DILOCO_TOKENS_PER_SAMPLE``, or else counts samples.
+    """Returns a function that counts by ``DILOCO_TOKENS_PER_SAMPLE``, or else by `count_ids`.
 
-    It warns if samples then stand for the run's ``total_tokens``.
+    A batch without token ids counts its samples. If the run has ``total_tokens``, the function
+    raises ``CONFIG_CONFLICT`` instead, because the run would be many times too long.
     """
-    record = learner.trainer_record
-    if declared := record.options.client.tokens_per_sample.strip():
+    if declared := learner.trainer_record.options.client.tokens_per_sample.strip():
         return partial(count_declared, declared, count_samples)
-    if total := learner.settings.total_tokens:
-        record.warn(
-            Reason.TOKENS_NOT_COUNTED,
-            f"the callback counts samples as tokens, so the run ends after {total:,} samples; "
-            "set DILOCO_TOKENS_PER_SAMPLE to their length, or to the key of a batch that holds "
-            "the tokens, such as input_ids, or give the callback count_tokens",
+
+    def count(batch: Any) -> int | Tensor:
+        if (num_tokens := count_ids(batch)) is not None:
+            return num_tokens
+        if learner.settings.total_tokens:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "the run ends at total_tokens, but the callback finds no token ids in the batch; "
+                "give it count_tokens, or set DILOCO_TOKENS_PER_SAMPLE to the tokens in a sample "
+                "(1 counts samples) or to the key of the batch that holds them",
+            )
+        return count_samples(batch)
+
+    return count
+
+
+def count_ids(batch: Any) -> int | Tensor | None:
+    """Counts the token ids of a batch, or returns None if it does not show which those are.
+
+    They are the tensors whose key ends in ``input_ids``, without the padding that an
+    ``attention_mask`` marks. Otherwise they are the first tensor, if it has integers of shape
+    [samples, tokens] and all other such tensors have that shape too, as targets and masks do.
+    """
+    tensors = dict(_list_tensors(batch))
+    prefixes = [path.removesuffix(_IDS) for path in tensors if path.endswith(_IDS)]
+    if prefixes:
+        return sum(
+            _count_unmasked(tensors[prefix + _IDS], tensors.get(f"{prefix}attention_mask"))
+            for prefix in prefixes
         )
-    return count_samples
+    rows = [
+        tensor for tensor in tensors.values() if tensor.ndim == 2 and not tensor.is_floating_point()
+    ]
+    if rows and rows[0] is next(iter(tensors.values())) and len({row.shape for row in rows}) == 1:
+        return rows[0].numel()
+    return None
+
+
+def _count_unmasked(ids: Tensor, mask: Tensor | None) -> int | Tensor:
+    # With packing, a mask may number the documents, or have an entry for each pair of tokens.
+    return ids.numel() if mask is None or mask.shape != ids.shape else mask.count_nonzero()
+
+
+def _list_tensors(batch: Any, path: str = "") -> Iterator[tuple[str, Tensor]]:
+    """Yields the tensors of nested mappings, lists and tuples, each with its keys as a path."""
+    if isinstance(batch, Tensor):
+        yield path, batch
+    elif isinstance(batch, Mapping | list | tuple):
+        for key, part in batch.items() if isinstance(batch, Mapping) else enumerate(batch):
+            yield from _list_tensors(part, f"{path}/{key}")
 
 
 def count_declared(declared: str, count_samples: Callable[[Any], int], batch: Any) -> int:

@@ -55,7 +55,7 @@ def test_each_step_reports_the_loss_that_the_trainer_would_log(tmp_path):
 @pytest.mark.parametrize(
     ("main_input", "options", "sample_tokens"),
     [
-        ("other", {}, 1),
+        ("other", {}, 5),
         ("other", {"declared": "7"}, 7),
         ("other", {"declared": "input_ids"}, 8),
         ("other", {"declared": "input_ids, attention_mask"}, 16),
@@ -64,8 +64,8 @@ def test_each_step_reports_the_loss_that_the_trainer_would_log(tmp_path):
         ("input_ids", {"count_tokens": lambda batch: 3 * len(batch["input_ids"])}, 3),
     ],
 )
-def test_other_inputs_count_as_samples_with_a_warning_unless_tokens_are_declared(
-    main_input, options, sample_tokens, tmp_path, caplog
+def test_tokens_are_counted_by_the_main_input_a_declaration_or_the_ids(
+    main_input, options, sample_tokens, tmp_path
 ):
     with Recording(**options) as diloco:
         trainer = hf_trainer(tmp_path, diloco, max_steps=2, save_strategy="no")
@@ -73,7 +73,6 @@ def test_other_inputs_count_as_samples_with_a_warning_unless_tokens_are_declared
         trainer.model.main_input_name = main_input
         trainer.train()
     assert diloco.tokens == [6 * sample_tokens, 3 * sample_tokens]
-    assert ("TOKENS_NOT_COUNTED" in caplog.text) == (sample_tokens == 1)
 
 
 @pytest.mark.parametrize("declared", ["0", "input_ids,ids"])

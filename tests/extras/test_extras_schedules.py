@@ -299,12 +299,9 @@ def fit_tokens(declared: str) -> int:
     return len(pl_rates(diloco, lambda x: lr_scheduler.ConstantLR(x, 1.0)))
 
 
-@pytest.mark.parametrize(("declared", "num_steps"), [("", 4), ("2", 2)])
-def test_lightning_counts_samples_with_a_warning_unless_tokens_are_declared(
-    declared, num_steps, caplog
-):
+@pytest.mark.parametrize(("declared", "num_steps"), [("", 1), ("1", 4), ("2", 2)])
+def test_lightning_counts_token_ids_unless_tokens_are_declared(declared, num_steps):
     assert fit_tokens(declared) == num_steps
-    assert ("TOKENS_NOT_COUNTED" in caplog.text) == (not declared)
 
 
 def test_lightning_counts_the_tokens_under_a_key_of_the_batch():

@@ -61,9 +61,8 @@ def read_samples(folder: Path, index: int) -> list[int]:
     return [x for line in read_lines(folder / f"learner-{index}.jsonl") for x in line["samples"]]
 
 
-def test_leased_pairs_fill_a_budget_of_declared_tokens(tmp_path):
-    keys = "anchor_input_ids,positive_input_ids"
-    fleet = Launched(tmp_path, DILOCO_TOKENS_PER_SAMPLE=keys, HF_HUB_OFFLINE="1")
+def test_leased_pairs_fill_a_budget_of_tokens(tmp_path):
+    fleet = Launched(tmp_path, HF_HUB_OFFLINE="1")
     num_pairs = 600 * BATCH
     train_through_a_kill(
         fleet, f"--data-mode leases --total-tokens {num_pairs * PAIR_TOKENS}", 10**6
