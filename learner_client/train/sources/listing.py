@@ -110,8 +110,8 @@ def _choose(source: str, text_field: str, split: Split, listing: Listing) -> dic
         if gap := next(incomplete_series(selection.formats), None):
             raise UsageError(
                 Reason.DATA_MISSING,
-                f"dataset {name} is incomplete: {gap}; download the rest, or choose these files "
-                "with a pattern",
+                f"dataset {name} is not one whole series: {gap}; download what is missing and "
+                "remove what is outdated, or choose the files with a pattern",
                 path=name,
             )
     listing.skipped |= skipped | selection.skipped

@@ -19,6 +19,7 @@ _METADATA: Final = re.compile(
 _CACHE: Final = re.compile(r"cache-[\da-f]{16}(_\d+_of_\d+)?\.arrow")
 _NUMBER: Final = re.compile(r"(?<![a-z\d])[\da-f-]{16,}(?![a-z\d])|\d+")
 _ONE_OF: Final = re.compile(r"(.*?)(\d+)[-_]of[-_](\d{3,7})(?!\d)[^/]*")
+_UPLOAD_HASH: Final = re.compile(r"(?<=\d)-[\da-f]{16}(?=\.)")
 
 
 def is_documentation(path: str) -> bool:
@@ -49,9 +50,12 @@ def series_of(path: str) -> str:
 def incomplete_series(names: Iterable[str]) -> Iterator[str]:
     """Describes each series of names like ``00001-of-00004`` that has gaps or leftovers."""
     found: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
+    shards: dict[str, str] = {}
     for name in names:
         if match := _ONE_OF.fullmatch(name):
             found[match[1], match[3]].add(int(match[2]))
+            if (other := shards.setdefault(_UPLOAD_HASH.sub("", name), name)) != name:
+                yield f"a shard was written twice, as {other} and as {name}"
     totals: dict[str, str] = {}
     for (prefix, total), numbers in found.items():
         if (other := totals.setdefault(prefix, total)) != total:

@@ -2,13 +2,13 @@
 
 A folder's files pass through these steps, each of which moves some of them to ``skipped``:
 
-1. Metadata, caches and unknown suffixes go, and so does all that a dataset card does not list.
+1. Dead files, metadata, caches and unknown suffixes go, and all that a dataset card does not list.
 2. The unwanted splits go.
 3. One kind of file stays. If several could be the data, the user chooses.
 4. Documentation goes, unless the folder is a collection of texts.
 
 A run pins the hash of its corpus, and its pods prepare that corpus at every start. A change to
-these steps may therefore refuse a folder, but must never choose other files from it.
+these steps that chooses other files therefore stops such a run, and needs an upgrade step.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from learner_client.train.sources.manifests import Folder, card_of, listed_files
 from learner_client.train.sources.splits import EVALUATION, SPLITS, Split, split_of, splits_among
 from learner_client.train.sources.streams import DataFile, IncompleteFileError, suffix_of
 from learner_client.train.sources.summary import describe_skipped
+from learner_client.train.sources.tables import dead_files
 from learner_client.train.sources.token_shards import index_name, is_index
 
 REQUESTS_AT_ONCE: Final = 16
@@ -80,9 +81,10 @@ class Selection:
 
         Raises:
             UsageError: DATA_EMPTY without data, CONFIG_CONFLICT if the choice is ambiguous,
-                DATA_BINARY for a damaged shard; and as `listed_files`.
+                DATA_BINARY for a damaged shard; and as `listed_files` and `dead_files`.
         """
-        listed = listed_files(self._files)
+        self._skip(dead_files(self._files), "not part of the table's current data")
+        listed = listed_files(self._left)
         self._refuse_traces_of_shards()
         self._skip(filter(names.is_metadata, self._left), "metadata")
         unknown = [path for path, file in self._left.items() if file.suffix not in BY_SUFFIX]

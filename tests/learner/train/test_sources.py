@@ -57,6 +57,15 @@ def llmc_of(magic, version, dtype, ids=IDS):
     return header.tobytes() + np.array(ids, dtype).tobytes()
 
 
+def added(path, **fields):
+    return {"add": {"path": path, **fields}}
+
+
+def commit(version, *actions):
+    """Returns one file of a Delta table's log, by its name."""
+    return {f"_delta_log/{version:020}.json": "\n".join(map(json.dumps, actions)).encode()}
+
+
 @pytest.fixture
 def folder(tmp_path):
     """Writes files by name into a folder, and returns its path."""
@@ -306,6 +315,16 @@ def test_a_folder_gives_its_data_and_lists_the_rest(folder, chosen, skipped):
         ({"wiki.txt": b"one", "wiki.test.txt": b"two"}, "wiki.test.txt may or may not"),
         ({"notes.md": b"one", "test.jsonl": LINES}, "test.jsonl may or may not"),
         ({"a-000-of-001.jsonl": LINES, "a-000-of-002.jsonl": LINES}, "written twice"),
+        ({f"a-000-of-001-{x * 16}.jsonl": LINES for x in "ab"}, "written twice.*remove"),
+        ({"a.parquet": b"", "metadata/v1.metadata.json": b"{}"}, "Iceberg.*plain Parquet"),
+        ({"a.parquet": b"", **commit(1, added("a.parquet"))}, "lacks commits"),
+        (commit(0, added("a.parquet")), "'a.parquet', which is missing"),
+        (commit(0, {"add": 1}), "0.json cannot be read"),
+        (commit(0, {"sidecar": {"path": "more.parquet"}}), "further files"),
+        (
+            {"a.parquet": b"", **commit(0, added("a.parquet", deletionVector={"cardinality": 1}))},
+            "deleted rows",
+        ),
         ({"a.jsonl": LINES, "b.json.gz": BROKEN["cut.jsonl.gz"][0]}, "incomplete"),
         ({"0.jsonl": LINES, "1.jsonl.gz.part": b"x"}, "download has not finished"),
         ({"0.bin": SHARDS["nanogpt.bin"], "1.idx": b"MMIDIDX\0\0"}, "1.idx .* shard .* missing"),
@@ -329,6 +348,25 @@ def test_a_folder_gives_its_data_and_lists_the_rest(folder, chosen, skipped):
 def test_a_folder_whose_data_cannot_be_read_is_refused(folder, files, says):
     with pytest.raises(UsageError, match=says):
         list_sources([folder(files)])
+
+
+@pytest.mark.parametrize("root", ["", "table/"])
+@pytest.mark.parametrize("kind", ["spark", "delta", "delta with a checkpoint"])
+def test_files_that_no_longer_count_are_skipped(folder, kind, root):
+    names = ["day=1 2/new.parquet", "kept.parquet", "_temporary/0/attempt_1/old.parquet"]
+    first = [added("old.parquet"), added("kept.parquet")]
+    log = commit(1, {"remove": {"path": "old.parquet"}}, added("day=1%202/new.parquet"))
+    if kind == "delta":
+        log |= commit(0, {"commitInfo": {}}, *first)
+    else:
+        log[f"_delta_log/{0:020}.checkpoint.parquet"] = parquet_of(pyarrow.Table.from_pylist(first))
+    files = dict.fromkeys(names, FORMATS["a.parquet"])
+    if kind != "spark":
+        files |= log | dict.fromkeys(["old.parquet", "uncommitted.parquet"], FORMATS["a.parquet"])
+    path = folder({root + name: content for name, content in files.items()})
+    listing = list_sources([path])
+    assert {x.file.name for x in listing.listed_files} == {f"{path}/{root}{x}" for x in names[:2]}
+    assert len(listing.skipped) == len(files) - 2
 
 
 @pytest.mark.parametrize("scheme", ["", "file://"])
