@@ -44,9 +44,8 @@ def _parse_size(text: str) -> int:
     return num_bytes
 
 
-def _describe_shipped_model(source: Path, out: Path) -> None:
-    """Adds configuration and tokenizer if the source is part of a run of the shipped trainer."""
-    from learner_client.train.architecture import CONFIG_FILE
+def _describe_shipped_model(source: Path) -> dict[str, bytes]:
+    """Returns configuration and tokenizer if the source is part of a run of the shipped trainer."""
     from learner_client.train.corpus import INFO_FILE, read_info
     from learner_client.train.export import describe_model
     from learner_client.train.hub import read_object
@@ -58,25 +57,13 @@ def _describe_shipped_model(source: Path, out: Path) -> None:
     source = source.resolve()
     runs = map(RunFiles, (source, *source.parents[:2]))
     run = next((x for x in runs if x.trainer.is_file() and (x.data / INFO_FILE).is_file()), None)
-    if run is None or (out / CONFIG_FILE).exists():
-        return
-    info = read_info(run.data)
+    if run is None or (info := read_info(run.data)).images:
+        return {}
     trainer = TrainSettings.from_mapping(read_object(run.trainer))
-    if not info.images:
-        tokenizer = load_tokenizer(info.tokenizer, run.data)
-        describe_model(out, model_for(trainer, info, run.data), tokenizer)
-
-
-def _upload_description(source: Path, out: Url) -> None:
-    """Like `_describe_shipped_model`, for an export in object storage."""
-    from learner_client.published.export import upload_model
-    from learner_client.train.architecture import CONFIG_FILE
-
-    if objects.exists(out / CONFIG_FILE):
-        return
+    tokenizer = load_tokenizer(info.tokenizer, run.data)
     with tempfile.TemporaryDirectory() as folder:
-        _describe_shipped_model(source, Path(folder))
-        upload_model(Path(folder), out)
+        describe_model(Path(folder), model_for(trainer, info, run.data), tokenizer)
+        return {path.name: path.read_bytes() for path in Path(folder).iterdir()}
 
 
 def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
@@ -117,7 +104,7 @@ def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
     default="auto",
     show_default=True,
     help="name the tensors as a PEFT adapter, state_dict() or named_parameters() does; auto is "
-    "state-dict, and for a PEFT model both that and adapter",
+    "as save_pretrained for transformers, else state-dict, and for a PEFT model also adapter",
 )
 @click.option(
     "--dtype",
@@ -158,10 +145,10 @@ def command(
     --context or --namespace instead, and the model is downloaded to this machine.
 
     The run is not disturbed, and the model's code is not needed. Tensors have the names of the
-    model's state_dict(); tied weights and persistent buffers are included. A PEFT model also gives
-    an adapter. A model of transformers or of the shipped trainer gets its configuration and
-    tokenizer, for from_pretrained. Earlier weights in the directory are replaced; other files, such
-    as config.json, stay.
+    model's state_dict(), with persistent buffers. A PEFT model also gives an adapter. A model of
+    transformers or of the shipped trainer is written for from_pretrained, with its configuration
+    and tokenizer. An earlier export of the same run is replaced, and a directory with another
+    model is refused.
     """
     if (source is None) != bool(cluster_flag(flags)):
         raise UsageError(
@@ -186,14 +173,15 @@ def command(
         else:
             security = security_of(flags, is_run_dir=False) if is_address(source) else None
         model = stack.enter_context(open_published(source, security, timeout, scratch))
+        is_path = not is_address(source) and not is_url(source)
         export = write_export(
-            model, out, names=names, as_float32=dtype == "float32", max_shard_bytes=max_shard_bytes
+            model,
+            out,
+            names=names,
+            as_float32=dtype == "float32",
+            max_shard_bytes=max_shard_bytes,
+            other_files=_describe_shipped_model(Path(source)) if is_path else None,
         )
-    if not is_address(source) and not is_url(source):
-        if isinstance(out, Url):
-            _upload_description(Path(source), out)
-        else:
-            _describe_shipped_model(Path(source), out)
     _report(model, export, out)
 
 

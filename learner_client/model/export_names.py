@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Self
 
 from learner_client.model.recipes import Recipe, sources_of
@@ -35,6 +35,7 @@ class ExportNames:
         removed: names of the parameters and buffers that ``state_dict()`` does not have as such.
         added: the tensors that it has instead.
         computed: names of its tensors that no recipe gives. Their sources are not ``removed``.
+        pretrained: those three for ``save_pretrained`` of transformers, if they differ.
         adapters: the PEFT adapters that are trained, by name.
         state_dict_problem: why ``state_dict()`` could not be described, if so.
         adapter_problem: why the adapters of a PEFT model could not be described, if so.
@@ -46,6 +47,7 @@ class ExportNames:
     removed: list[str] = field(default_factory=list)
     added: dict[str, Recipe] = field(default_factory=dict)
     computed: list[str] = field(default_factory=list)
+    pretrained: ExportNames | None = None
     adapters: dict[str, Adapter] = field(default_factory=dict)
     state_dict_problem: str = ""
     adapter_problem: str = ""
@@ -71,6 +73,9 @@ class ExportNames:
                 removed=[str(name) for name in values.get("removed", ())],
                 added=_recipes(values.get("added", {})),
                 computed=[str(name) for name in values.get("computed", ())],
+                pretrained=cls.from_json(json.dumps(values["pretrained"]))
+                if values.get("pretrained")
+                else None,
                 adapters={
                     name: Adapter(
                         config=dict(x["config"]),
@@ -100,10 +105,13 @@ class ExportNames:
         adapter_problem = max(part.adapter_problem for part in parts)
         state_dict_problem = max(part.state_dict_problem for part in parts)
         described = [] if state_dict_problem else parts
+        is_converted = any(part.pretrained for part in described)
+        converted = [part.pretrained or replace(part, adapters={}, files={}) for part in described]
         return cls(
             removed=sorted({name for part in described for name in part.removed}),
             added={name: recipe for part in described for name, recipe in part.added.items()},
             computed=sorted({name for part in described for name in part.computed}),
+            pretrained=cls.combined(converted) if is_converted else None,
             adapters={} if adapter_problem else adapters,
             state_dict_problem=state_dict_problem,
             adapter_problem=adapter_problem,

@@ -42,20 +42,23 @@ _QUICK_LEVEL: Final = 3
 _THOROUGH_LEVEL: Final = 19
 
 
-def pack_config(model: nn.Module) -> dict[str, str]:
-    """Returns the configuration files of a model of transformers; none for any other model.
+def pretrained_model(model: nn.Module) -> Any:  # noqa: ANN401 - an optional library
+    """Returns the model of transformers that a module is; None for an adapter or any other."""
+    inner = getattr(model, "_orig_mod", model)
+    inner = vars(inner).get("inner", inner)  # The shipped trainer's wrapper has the same names.
+    # Looking the class up in the package itself would import most of the library.
+    library = sys.modules.get("transformers.modeling_utils")
+    is_pretrained = library is not None and isinstance(inner, library.PreTrainedModel)
+    # Beside an adapter, a configuration would make transformers seek the base model there.
+    return inner if is_pretrained and "peft_config" not in vars(inner) else None
+
+
+def pack_config(inner: Any) -> dict[str, str]:  # noqa: ANN401 - an optional library
+    """Returns the configuration files of a `pretrained_model`.
 
     Raises:
         Exception: anything that the model's own classes raise.
     """
-    inner: Any = getattr(model, "_orig_mod", model)
-    # Looking the class up in the package itself would import most of the library.
-    library = sys.modules.get("transformers.modeling_utils")
-    if library is None or not isinstance(inner, library.PreTrainedModel):
-        return {}
-    # Beside an adapter, a configuration would make transformers seek the base model there.
-    if "peft_config" in vars(inner):
-        return {}
     config = copy.deepcopy(inner.config)
     config.architectures = [defined_class(inner).__name__]
     config.dtype = str(inner.dtype).removeprefix("torch.")

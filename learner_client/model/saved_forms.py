@@ -1,4 +1,4 @@
-"""Finds out how ``state_dict()`` and PEFT would save a model, without reading any of its values.
+"""Finds out how ``state_dict()``, transformers and PEFT would save a model, without its values.
 
 Their code runs on meta tensors of the whole shapes. It therefore needs no memory, and hooks that
 would gather a DTensor start no collective.
@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import json
 import logging
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import torch
@@ -23,8 +24,14 @@ from learner_client.model.module_buffers import persistent_buffers
 from learner_client.model.parameters import ModuleParameters, plain_name
 from learner_client.model.parts import module_of
 from learner_client.model.placed import PlacedModel
-from learner_client.model.pretrained_files import defined_class, pack_config, pack_tokenizer
+from learner_client.model.pretrained_files import (
+    defined_class,
+    pack_config,
+    pack_tokenizer,
+    pretrained_model,
+)
 from learner_client.model.recipes import Recipe, RecipeRecorder, sources_of
+from learner_client.private_names import private_name
 
 _LOG = logging.getLogger("learner_client")
 
@@ -51,12 +58,14 @@ def describe_names(model: nn.Module) -> ExportNames:
     # These run the user's code in a way that it may not expect, which must not prevent training.
     try:
         if any(map(_customizes_state_dict, model.modules())):
-            names = _describe_state_dict(model, shapes)
+            names = _describe_state(model, shapes, model.state_dict)
     except Exception as error:
         _LOG.debug("state_dict() cannot be described for exports", exc_info=True)
         names = ExportNames(state_dict_problem=repr(error)[:200])
     try:
-        names = dataclasses.replace(names, files=pack_config(model))
+        if (inner := pretrained_model(model)) is not None:
+            converted = _describe_pretrained(inner, shapes, names)
+            names = dataclasses.replace(names, pretrained=converted, files=pack_config(inner))
     except Exception as error:
         _LOG.debug("the configuration cannot be kept for exports", exc_info=True)
         names = dataclasses.replace(names, config_problem=repr(error)[:200])
@@ -84,6 +93,8 @@ def add_tokenizer(export_names: str, tokenizer: object) -> str:
 def _encode(names: ExportNames) -> str:
     if len(text := names.to_json()) <= _MAX_JSON_BYTES:
         return text
+    if names.pretrained:  # It names every expert, and from_pretrained can do without it.
+        return _encode(dataclasses.replace(names, pretrained=None))
     problem = f"its description exceeds {_MAX_JSON_BYTES >> 20} MiB"
     return ExportNames(
         state_dict_problem=problem, adapter_problem=problem if names.adapters else ""
@@ -111,10 +122,12 @@ def _stand_ins(
 ) -> dict[int, Tensor]:
     """Returns a stand-in by the id of each tensor. A tied tensor has its first name."""
     first_names = {id(tensor): name for name, tensor in reversed(list(tensors.items()))}
-    return {
-        key: recorder.stand_in(name, tensors[name], shapes.get(key))
-        for key, name in first_names.items()
-    }
+    stand_ins = {}
+    for key, name in first_names.items():
+        blank = recorder.stand_in(name, tensors[name], shapes.get(key))
+        is_parameter = isinstance(tensors[name], nn.Parameter)  # `get_parameter` checks the type.
+        stand_ins[key] = nn.Parameter(blank, requires_grad=False) if is_parameter else blank
+    return stand_ins
 
 
 # -- state_dict() ---------------------------------------------------------------------------------
@@ -128,7 +141,10 @@ def _customizes_state_dict(module: nn.Module) -> bool:
     )
 
 
-def _describe_state_dict(model: nn.Module, shapes: Shapes) -> ExportNames:
+def _describe_state(
+    model: nn.Module, shapes: Shapes, state_of: Callable[[], Mapping[str, object]]
+) -> ExportNames:
+    """Compares the tensors that ``state_of`` makes of a model with its parameters and buffers."""
     recorder = RecipeRecorder()
     tensors = _tensors_of(model)
     with (
@@ -136,7 +152,7 @@ def _describe_state_dict(model: nn.Module, shapes: Shapes) -> ExportNames:
         torch.no_grad(),
         recorder.recording(),
     ):
-        state = model.state_dict()
+        state = state_of()
     kept: set[str] = set()
     added = {}
     computed = []
@@ -173,6 +189,35 @@ def _standing_in(model: nn.Module, stand_ins: Mapping[int, Tensor]) -> Iterator[
             undo.callback(attributes.update, {key: attributes.get(key, {}) for key in swapped})
             attributes.update(swapped)
         yield
+
+
+# -- transformers ---------------------------------------------------------------------------------
+
+
+def _describe_pretrained(
+    model: Any,  # noqa: ANN401 - an optional library
+    shapes: Shapes,
+    state_dict: ExportNames,
+) -> ExportNames | None:
+    """Follows ``save_pretrained``, which drops tied weights and restores the checkpoints' names.
+
+    Returns None if the names of ``state_dict()`` serve, which ``from_pretrained`` reads too.
+    """
+    find = functools.partial(private_name, without="exports have the names of state_dict()")
+    untie = find("transformers.modeling_utils:remove_tied_weights_from_state_dict")
+    revert = find("transformers.core_model_loading:revert_weight_conversion")
+
+    def state_of() -> Mapping[str, object]:
+        ignored = getattr(model, "_keys_to_ignore_on_save", None) or ()
+        state = {key: tensor for key, tensor in model.state_dict().items() if key not in ignored}
+        return dict(revert(model, {plain_name(k): x for k, x in untie(state, model).items()}))
+
+    try:
+        names = _describe_state(model, shapes, state_of)
+    except Exception:
+        _LOG.debug("save_pretrained cannot be described for exports", exc_info=True)
+        return None
+    return None if names.computed or names == state_dict else names
 
 
 # -- PEFT -----------------------------------------------------------------------------------------

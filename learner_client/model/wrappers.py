@@ -7,6 +7,7 @@ from typing import Final
 from torch import nn
 
 _MODEL_ATTRIBUTES: Final = {
+    ("torch", "DataParallel"): "module",
     ("torch", "DistributedDataParallel"): "module",
     ("lightning", "_FabricModule"): "_original_module",
     ("lightning_fabric", "_FabricModule"): "_original_module",
@@ -19,7 +20,7 @@ _MODEL_ATTRIBUTES: Final = {
 
 
 def unwrapped(model: nn.Module) -> nn.Module:
-    """Removes the wrappers of DDP, Fabric, DeepSpeed and Megatron, compiled or not.
+    """Removes the wrappers of torch, Fabric, DeepSpeed and Megatron, compiled or not.
 
     Only a wrapper's class counts, so a model's own submodule may be called ``module``.
     """

@@ -21,7 +21,7 @@ from learner_client.model.safetensors_io import LazyTensor
 from learner_client.published.model import PublishedModel
 
 Names = Literal["auto", "adapter", "state-dict", "parameters"]
-"""The names in an export. ``auto`` is ``state-dict``, and for a PEFT model ``adapter`` too."""
+"""The names in an export. ``auto`` follows the model's library, and adds a PEFT model's state."""
 
 _FOLDER_NAME: Final = re.compile(r"\w[\w .+-]*")
 _THROUGH_THE_MODEL: Final = "load the run into the model with load_published, and save it yourself"
@@ -63,7 +63,11 @@ def contents_of(
         has_adapters = described.adapters and names in ("auto", "adapter")
         forms = _adapters(model, tensors, described) if has_adapters else []
         if names != "adapter":
-            forms.append(_whole_model(model, tensors, described, notes_gaps=not forms))
+            whole = _whole_model(model, tensors, described, notes_gaps=not forms)
+            # A model that lacks tensors is loaded with load_state_dict, which needs those names.
+            if names == "auto" and described.pretrained and not whole.lacking:
+                whole = _whole_model(model, tensors, described.pretrained, notes_gaps=True)
+            forms.append(whole)
         if forms:
             _add_files(forms, described, as_float32=as_float32)
     if not forms:
@@ -108,8 +112,9 @@ class _Tensors:
         self.held = {tensor.name: tensor for tensor in _held_by(model, as_float32)}
         self.parameters = [spec.name for spec in model.layout.tensors]
         self._casts = not as_float32
-        # The parts of a fused tensor follow each other, so it is read once.
+        # The parts of a fused tensor follow each other, so it is read and rearranged once.
         self._load = lru_cache(maxsize=1)(lambda name: self.held[name].load())
+        self._load_json = lru_cache(maxsize=1)(lambda text: self._evaluate(json.loads(text)))
 
     def make(self, recipes: Mapping[str, Recipe]) -> tuple[list[LazyTensor], list[str]]:
         """Returns the tensors that can be made, and the names of those that lack a source."""
@@ -118,11 +123,19 @@ class _Tensors:
         for name, recipe in recipes.items():
             if all(source in self.held for source in sources_of(recipe)):
                 blank = evaluate(recipe, self._blank, casts=self._casts)
-                load = partial(evaluate, recipe, self._load, casts=self._casts)
+                load = partial(self._evaluate_cached, recipe)
                 made.append(LazyTensor(name, tuple(blank.shape), blank.dtype, load))
             else:
                 lacking.append(name)
         return made, lacking
+
+    def _evaluate(self, recipe: Recipe) -> torch.Tensor:
+        return evaluate(recipe, self._load, casts=self._casts)
+
+    def _evaluate_cached(self, recipe: Recipe) -> torch.Tensor:
+        if isinstance(recipe, str) or "view" not in recipe:
+            return self._evaluate(recipe)
+        return evaluate(recipe | {"view": json.dumps(recipe["view"])}, self._load_json)
 
     def _blank(self, name: str) -> torch.Tensor:
         return torch.empty(self.held[name].shape, dtype=self.held[name].dtype, device="meta")

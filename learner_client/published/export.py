@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -17,8 +17,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import fsync_path, storage_errors
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
-from learner_client.errors import some_of
-from learner_client.model.pretrained_files import TOKENIZER_FILES
+from learner_client.model.pretrained_files import CONFIG_FILE, TOKENIZER_FILES
 from learner_client.model.safetensors_io import LazyTensor, iter_file
 from learner_client.published.contents import Contents, Names, contents_of
 from learner_client.published.model import PublishedModel
@@ -29,9 +28,10 @@ ADAPTER_FILE: Final = "adapter_model.safetensors"
 ADAPTER_CONFIG_FILE: Final = "adapter_config.json"
 MAX_SHARD_BYTES: Final = 5 * 10**9
 
-_LAST_FILES: Final = (INDEX_FILE, "config.json", ADAPTER_CONFIG_FILE)
+_LAST_FILES: Final = (INDEX_FILE, CONFIG_FILE, ADAPTER_CONFIG_FILE)
 _MAX_HEADER_BYTES: Final = 10**8
-_WEIGHTS: Final = re.compile(r"model(-\d{5,}-of-\d{5,})?\.safetensors")
+_WEIGHTS: Final = re.compile(r"(adapter_|pytorch_)?model(-\d{5,}-of-\d{5,})?\.(safetensors|bin)")
+"""The files from which transformers or PEFT would load weights."""
 
 
 class Export(NamedTuple):
@@ -48,12 +48,12 @@ def write_export(
     names: Names = "auto",
     as_float32: bool = False,
     max_shard_bytes: int = MAX_SHARD_BYTES,
+    other_files: Mapping[str, bytes] | None = None,
 ) -> Export:
     """Writes ``model.safetensors``, or shards and their index, and PEFT adapters, tensor by tensor.
 
-    Weights that the directory holds under these names are replaced once all new files are
-    complete. Other files are left alone, including a configuration or a tokenizer. So is a base
-    model beside which an adapter is written.
+    An earlier export of the same run is replaced once all new files are complete. Unrelated files
+    are left alone.
 
     Args:
         model: what to write.
@@ -62,50 +62,70 @@ def write_export(
         as_float32: write floating-point tensors in fp32 rather than in the model's dtypes.
         max_shard_bytes: most bytes of tensors in one file; a larger tensor gets its own file. PEFT
             reads no shards, so an adapter is always one file.
+        other_files: a configuration and a tokenizer by file name, in place of the run's.
 
     Raises:
-        UsageError: CONFIG_CONFLICT where the export would replace the base model that it needs.
+        UsageError: CONFIG_CONFLICT if the directory holds another model's files.
         DilocoError: DISK_FULL, STORAGE_FAILED, an error of object storage or of `contents_of`.
     """
     export = Export([], contents_of(model, names, as_float32=as_float32))
-    first = export.forms[0]
-    last = export.forms[-1]
-    if first.adapter_config and not last.adapter_config and _holds_another_model(directory, last):
-        export.forms.pop()
-        first.notes.append(
-            f"{directory} holds the weights of another model, which are kept; to get this run's "
-            f"{MODEL_FILE} too, export into another directory"
-        )
+    export.forms[-1].files.update(other_files or {})
+    folders: dict[Path | Url, dict[str, objects.Blocks]] = {}
     for contents in export.forms:
         folder = directory / contents.folder if contents.folder else directory
+        _check_folder(folder, model, contents.files)
         if contents.adapter_config is None:
-            _check_no_base_model(contents.lacking, (folder / x for x in _weights_in(folder)))
-            shards = _sharded(contents.tensors, max_shard_bytes)
-            files = _weight_files(model, shards)
+            files = _weight_files(model, _sharded(contents.tensors, max_shard_bytes))
         else:
             files = _weight_files(model, {ADAPTER_FILE: contents.tensors})
             files[ADAPTER_CONFIG_FILE] = _json(contents.adapter_config)
-        write_files(folder, files | _missing_files(folder, contents))
         export.files.extend(folder / name for name in files)
+        files |= {name: iter([data]) for name, data in contents.files.items()}
+        folders.setdefault(folder, {}).update(files)
+    for folder, files in folders.items():
+        write_files(folder, files)
     return export
 
 
-def _missing_files(folder: Path | Url, contents: Contents) -> dict[str, objects.Blocks]:
-    """Returns the form's other files that a folder lacks, and notes those that it has otherwise."""
-    if not contents.files:
-        return {}
-    present = _names_in(folder)
-    kept = present & contents.files.keys()
-    differing = {name for name in kept if _read(folder / name) != contents.files[name]}
-    # The files of two tokenizers must not be mixed.
-    if (differing | (present - kept)) & TOKENIZER_FILES:
-        differing |= contents.files.keys() & TOKENIZER_FILES - present
-    if differing:
-        contents.notes.append(
-            f"{folder} has files of its own, which are kept instead of the run's "
-            f"{some_of(sorted(differing))}; to get those, export into another directory"
-        )
-    return {name: iter([x]) for name, x in contents.files.items() if name not in kept | differing}
+def _check_folder(folder: Path | Url, model: PublishedModel, files: Mapping[str, bytes]) -> None:
+    """Refuses a folder in which an export would replace or join another model's files."""
+    if weights := weights_in(folder):
+        # The files beside this run's weights belong to them, even if they have changed since.
+        foreign = [name for name in weights if not _is_export_of(model, folder / name)]
+    else:
+        rivals = {*files, ADAPTER_CONFIG_FILE}
+        if rivals & TOKENIZER_FILES:  # The files of two tokenizers must not be mixed.
+            rivals |= TOKENIZER_FILES
+        present = rivals & _names_in(folder)
+        foreign = [name for name in present if _read(folder / name) != files.get(name)]
+    if foreign:
+        raise occupied(folder / min(foreign))
+
+
+def occupied(path: Path | Url) -> UsageError:
+    """Returns the error for another model's file in the folder of an export."""
+    return UsageError(
+        Reason.CONFIG_CONFLICT,
+        f"{path} is not from an export of this run; export into another directory, or remove that "
+        "model first",
+        path=path,
+    )
+
+
+def _is_export_of(model: PublishedModel, path: Path | Url) -> bool:
+    """Whether a file of weights names this run. Exports up to 0.8.0 have only its id."""
+    try:
+        if isinstance(path, Url):
+            length = int.from_bytes(objects.read(path, 0, 8), "little")
+            header = json.loads(objects.read(path, 8, 8 + min(length, _MAX_HEADER_BYTES)))
+            metadata = header["__metadata__"]
+        else:
+            with storage_errors(path, "reading"), safetensors.safe_open(path, "pt") as file:
+                metadata = file.metadata()
+        uid = metadata.get("diloco_run_uid", model.run_uid)
+        return (metadata["diloco_run_id"], uid) == (model.run_id, model.run_uid)
+    except (safetensors.SafetensorError, ValueError, KeyError, TypeError, AttributeError):
+        return False
 
 
 def _read(path: Path | Url) -> bytes:
@@ -118,8 +138,8 @@ def _read(path: Path | Url) -> bytes:
 def write_files(directory: Path | Url, contents: Mapping[str, objects.Blocks]) -> None:
     """Writes files of a model, none of which appears before all are complete.
 
-    The index and ``config.json`` describe the other files, so they appear last. New weights replace
-    all earlier weights and their index, however those were sharded.
+    The index and the configurations describe the other files, so they appear last. The new weights
+    replace all earlier ones, whether those were shards or an adapter.
 
     Args:
         directory: created where missing, or a folder in object storage.
@@ -128,7 +148,6 @@ def write_files(directory: Path | Url, contents: Mapping[str, objects.Blocks]) -
     Raises:
         DilocoError: DISK_FULL, STORAGE_FAILED, or an error of object storage.
     """
-    has_weights = any(map(_WEIGHTS.fullmatch, contents))
     with ExitStack() as stack:
         if isinstance(directory, Path):
             stack.enter_context(storage_errors(directory, "writing"))
@@ -137,23 +156,15 @@ def write_files(directory: Path | Url, contents: Mapping[str, objects.Blocks]) -
             stack.enter_context(_staged(directory / name, contents[name]))
             for name in sorted(contents, key=lambda name: name in _LAST_FILES)
         ]
-        if has_weights:
-            # Without an index, a crash between two commits leaves no loadable mix of two exports.
-            _remove(directory / INDEX_FILE)
+        # Without these, a crash between two commits leaves no loadable mix of two exports.
+        for name in {INDEX_FILE, ADAPTER_CONFIG_FILE} & _names_in(directory):
+            _remove(directory / name)
         for commit in commits:
             commit()
-        if has_weights:
-            for name in _weights_in(directory) - contents.keys():
-                _remove(directory / name)
+        for name in weights_in(directory) - contents.keys():
+            _remove(directory / name)
         if isinstance(directory, Path):
             fsync_path(directory)
-
-
-def upload_model(directory: Path, url: Url) -> None:
-    """Copies the files of a model's directory to object storage with `write_files`."""
-    with storage_errors(directory, "reading"):
-        paths = filter(Path.is_file, directory.iterdir())
-        write_files(url, {path.name: objects.blocks_of(path) for path in paths})
 
 
 def _sharded(tensors: Iterable[LazyTensor], max_shard_bytes: int) -> dict[str, list[LazyTensor]]:
@@ -181,6 +192,7 @@ def _weight_files(
     metadata = {
         "format": "pt",
         "diloco_run_id": model.run_id,
+        "diloco_run_uid": model.run_uid,
         "diloco_global_step": str(model.global_step),
     }
     # Streamed, because the safetensors library needs all tensors in memory.
@@ -202,38 +214,8 @@ def _json(value: object) -> Iterator[bytes]:
     yield (json.dumps(value, indent=2) + "\n").encode()
 
 
-def _holds_another_model(directory: Path | Url, contents: Contents) -> bool:
-    """Whether a directory's weights have a tensor that would be lost with them."""
-    written = {"__metadata__", *(tensor.name for tensor in contents.tensors)}
-    return not all(written.issuperset(_tensor_names(directory / x)) for x in _weights_in(directory))
-
-
-def _check_no_base_model(lacking: Collection[str], old: Iterable[Path | Url]) -> None:
-    """An export that lacks tensors must not replace what may be their only copy."""
-    for path in old if lacking else ():
-        held = _tensor_names(path)
-        if lost := [name for name in lacking if name in held]:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"{path} holds {some_of(lost)}, which the run does not hold, and the export would "
-                "replace that file; export into another directory",
-                path=path,
-            )
-
-
-def _tensor_names(path: Path | Url) -> Collection[str]:
-    """Returns the names in a safetensors file; none if it is damaged."""
-    try:
-        if isinstance(path, Url):
-            length = int.from_bytes(objects.read(path, 0, 8), "little")
-            return set(json.loads(objects.read(path, 8, 8 + min(length, _MAX_HEADER_BYTES))))
-        with storage_errors(path, "reading"), safetensors.safe_open(path, "pt") as file:
-            return set(file.keys())
-    except (safetensors.SafetensorError, json.JSONDecodeError, UnicodeDecodeError, TypeError):
-        return ()
-
-
-def _weights_in(directory: Path | Url) -> set[str]:
+def weights_in(directory: Path | Url) -> set[str]:
+    """Returns the names of a folder's files that hold a model or an adapter."""
     return set(filter(_WEIGHTS.fullmatch, _names_in(directory)))
 
 

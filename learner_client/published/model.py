@@ -18,6 +18,7 @@ class PublishedModel:
 
     Args:
         run_id: the run.
+        run_uid: tells it from other runs with that id.
         global_step: last committed global step of the cut.
         layout: the run's layout.
         vectors: the published copy of each fragment.
@@ -35,6 +36,7 @@ class PublishedModel:
         self,
         *,
         run_id: str,
+        run_uid: str,
         global_step: int,
         layout: Layout,
         vectors: Sequence[Vector],
@@ -43,6 +45,7 @@ class PublishedModel:
         export_names: str,
     ) -> None:
         self.run_id = run_id
+        self.run_uid = run_uid
         self.global_step = global_step
         self.layout = layout
         self.unshared = unshared

@@ -88,6 +88,7 @@ def served_model(
     """Combines an observer's copy with the description of its run."""
     return PublishedModel(
         run_id=run.settings.run_id,
+        run_uid=run.origin.run_uid,
         global_step=cut.global_step,
         layout=layout,
         vectors=cut.vectors,

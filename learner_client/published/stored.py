@@ -23,7 +23,7 @@ from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.discard_marks import read_marks
 from decoupled_diloco.storage.records import RecordFile, StoredRound
-from decoupled_diloco.storage.run_identity import description_file, uid_at
+from decoupled_diloco.storage.run_identity import description_file, uid_at, uid_of
 from decoupled_diloco.storage.snapshots import MANIFEST, names_among, pending_restore
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
@@ -185,6 +185,7 @@ class _Run(NamedTuple):
     """The part of a run's description that an export needs."""
 
     run_id: str
+    run_uid: str
     layout: Layout
     unshared: tuple[str, ...]
     export_names: str
@@ -196,6 +197,7 @@ class _Run(NamedTuple):
             description = run["description"]
             return cls(
                 run["run_id"],
+                uid_of(run["run_id"], description),
                 names.described_layout(description["layout"]),
                 names.unshared_parameters(description),
                 names.export_names(description),
@@ -253,6 +255,7 @@ def _open_cut(
         ]
     return PublishedModel(
         run_id=run.run_id,
+        run_uid=run.run_uid,
         global_step=cut.record.global_step,
         layout=run.layout,
         vectors=vectors,

@@ -22,10 +22,9 @@ from learner_client.config.command_line import split_command
 from learner_client.config.settings import EvaluatorSettings
 from learner_client.evaluator import Evaluator, PublishedCopy
 from learner_client.launcher.environment import setting_variables
-from learner_client.published.export import upload_model
 from learner_client.train.device import claim_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
-from learner_client.train.export import export_model
+from learner_client.train.export import export_model, upload_model
 from learner_client.train.exporter import run_exporter
 from learner_client.train.model import Model
 from learner_client.train.setup import Setup, setup_of

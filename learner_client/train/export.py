@@ -24,9 +24,11 @@ from torch import Tensor
 from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import storage_errors, write_atomically, write_file
+from decoupled_diloco.storage import objects
+from decoupled_diloco.values.urls import Url
 from learner_client.checkpoint.training_state import sha256_of
 from learner_client.model.safetensors_io import LazyTensor, iter_file
-from learner_client.published.export import MODEL_FILE, write_files
+from learner_client.published.export import MODEL_FILE, occupied, weights_in, write_files
 from learner_client.train.architecture import CONFIG_FILE, GENERATION_FILE, Architecture
 from learner_client.train.hf_model import HFModel, build_hf_model
 from learner_client.train.hub import read_object
@@ -101,6 +103,31 @@ def export_model(
     name = tokenizer.name if tokenizer else ""
     section = _Section(FORMAT_VERSION, shape, checksum, name, dict(metadata))
     describe_model(directory, model.config, tokenizer, {_SECTION: msgspec.structs.asdict(section)})
+
+
+def upload_model(directory: Path, url: Url) -> None:
+    """Copies the result of `export_model` to object storage, in place of its run's last upload.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT if another model is there.
+        DilocoError: an error of object storage.
+    """
+    if weights := weights_in(url):
+        config = objects.read(url / CONFIG_FILE) if objects.exists(url / CONFIG_FILE) else b""
+        if _origin_of(config) != _origin_of((directory / CONFIG_FILE).read_bytes()):
+            raise occupied(url / min(weights))
+    with storage_errors(directory, "reading"):
+        paths = filter(Path.is_file, directory.iterdir())
+        write_files(url, {path.name: objects.blocks_of(path) for path in paths})
+
+
+def _origin_of(config: bytes) -> tuple[object, object] | None:
+    """Returns the run and the corpus that a ``config.json`` names; None if it is not ours."""
+    try:
+        metadata = json.loads(config)[_SECTION]["metadata"]
+        return metadata["run_id"], metadata["corpus_hash"]
+    except (ValueError, KeyError, TypeError):
+        return None
 
 
 def describe_model(

@@ -10,6 +10,7 @@ from safetensors.torch import load_file
 from torch import nn
 from transformers import AutoModelForCausalLM, GPT2Config
 
+from learner_client import UsageError
 from learner_client.model.module_buffers import encode_buffers
 from tests.support.learner.published_kit import StoredRun, bits, run_export
 
@@ -77,18 +78,20 @@ def test_export_also_holds_the_state_dict_and_replaces_its_own(tmp_path):
         trained = {name: x for name, x in model.named_parameters() if x.requires_grad}
         assert bits(load_file(tmp_path / "out/model.safetensors")) == bits(trained)
     run.store.close()
-    run_export(tmp_path / "store", tmp_path / "only", "--names", "adapter")
-    assert not (tmp_path / "only/model.safetensors").exists()
+    run_export(tmp_path / "store", tmp_path / "out", "--names", "adapter")
+    assert not (tmp_path / "out/model.safetensors").exists()
+    run_export(tmp_path / "store", tmp_path / "out", "--names", "state-dict")
+    assert [x.name for x in (tmp_path / "out").iterdir()] == ["model.safetensors"]
 
 
 @pytest.mark.parametrize("max_shard_size", ["1GB", "2KB"])
-def test_export_into_the_folder_of_the_base_model_keeps_it(tmp_path, max_shard_size):
+def test_export_into_the_folder_of_the_base_model_is_refused(tmp_path, max_shard_size):
     base_model().save_pretrained(tmp_path / "out", max_shard_size=max_shard_size)
     before = {x: x.read_bytes() for x in (tmp_path / "out").iterdir()}
     model = peft.get_peft_model(base_model(), lora())
-    assert "another directory" in export(tmp_path, model)
-    assert {x: x.read_bytes() for x in before} == before
-    assert_loads_as(tmp_path / "out", model)
+    with pytest.raises(UsageError, match="another directory"):
+        export(tmp_path, model)
+    assert {x: x.read_bytes() for x in (tmp_path / "out").iterdir()} == before
 
 
 def test_transformers_loads_the_adapter_and_not_the_state_dict(tmp_path):

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from tokenizers import Tokenizer, models
-from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Config, PreTrainedTokenizerFast
+from transformers import (
+    AutoConfig,
+    AutoModelForCausalLM,
+    AutoTokenizer,
+    GPT2Config,
+    PreTrainedTokenizerFast,
+)
 
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.storage.store_format import EXPORT_NAMES_KEY
-from learner_client import ModuleParameters
+from learner_client import ModuleParameters, UsageError
 from learner_client.model import pretrained_files
 from learner_client.model.saved_forms import add_tokenizer, export_names_of
 from learner_client.published.export import write_export
@@ -55,6 +62,25 @@ def test_from_pretrained_gives_the_learners_model(tmp_path, dtype, max_shard_byt
     assert loaded.lm_head.weight is loaded.transformer.wte.weight
 
 
+@pytest.mark.parametrize("is_loaded", [False, True])
+@pytest.mark.parametrize("kind", ["mixtral", "qwen2_moe", "gpt_neox"])
+def test_an_export_has_the_tensors_of_save_pretrained(tmp_path, kind, is_loaded):
+    sizes = {"vocab_size": 32, "hidden_size": 8, "intermediate_size": 12, "num_hidden_layers": 2}
+    sizes |= {"num_attention_heads": 2, "num_key_value_heads": 1, "num_local_experts": 4}
+    sizes |= {"num_experts": 4, "moe_intermediate_size": 6, "shared_expert_intermediate_size": 6}
+    config = AutoConfig.for_model(kind, tie_word_embeddings=kind == "mixtral", **sizes)
+    model = AutoModelForCausalLM.from_config(config)
+    if is_loaded:
+        model.save_pretrained(tmp_path / "base")
+        model = AutoModelForCausalLM.from_pretrained(tmp_path / "base")
+    assert "not included" not in export(tmp_path, model)
+    model.save_pretrained(tmp_path / "own")
+    out, own = (bits(load_file(tmp_path / x / "model.safetensors")) for x in ("out", "own"))
+    assert out == own
+    run_export(tmp_path / "store", tmp_path / "out", "--names", "state-dict")
+    assert bits(load_file(tmp_path / "out/model.safetensors")) == bits(model.state_dict())
+
+
 def test_an_export_in_full_precision_is_loaded_in_it(tmp_path):
     export(tmp_path, gpt2().bfloat16(), "--dtype", "float32")
     assert AutoModelForCausalLM.from_pretrained(tmp_path / "out").dtype is torch.float32
@@ -68,11 +94,12 @@ def test_an_adapter_gets_the_tokenizer_and_no_configuration(tmp_path):
     assert not (tmp_path / "out/config.json").exists()
 
 
-def test_a_tokenizer_in_the_folder_is_kept_whole(tmp_path):
+def test_a_folder_with_another_tokenizer_is_refused(tmp_path):
     own = tokenizer("own", "run")
     own.chat_template = None
     own.save_pretrained(tmp_path / "out")
-    assert "kept instead of the run's" in export(tmp_path, gpt2())
+    with pytest.raises(UsageError, match="another directory"):
+        export(tmp_path, gpt2())
     loaded = AutoTokenizer.from_pretrained(tmp_path / "out")
     assert (loaded.encode("run"), loaded.chat_template) == ([2], None)
 

@@ -24,7 +24,8 @@ def with_own_module(seed: int = 0) -> nn.Module:
 
 @pytest.mark.parametrize("build", [make_model, with_own_module])
 @pytest.mark.parametrize(
-    "wrap", [lambda x: x, DeepSpeedEngine, lambda x: _FabricModule(DeepSpeedEngine(x))]
+    "wrap",
+    [lambda x: x, nn.DataParallel, DeepSpeedEngine, lambda x: _FabricModule(DeepSpeedEngine(x))],
 )
 def test_a_new_run_has_the_names_of_the_model(build, wrap, tmp_path):
     model, plain = build(), build(1)

@@ -23,6 +23,7 @@ from decoupled_diloco.layout import Share, ranges_of
 from decoupled_diloco.storage import objects, records
 from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.range_files import Position, RangeFile, encode_checkpoint
+from decoupled_diloco.storage.run_identity import uid_at
 from decoupled_diloco.values.urls import Url
 from learner_client import Learner, load_published
 from learner_client.published import export, stored
@@ -84,6 +85,7 @@ def test_export_leaves_a_locked_source_and_foreign_files_alone(run, tmp_path):
         assert file.metadata() == {
             "format": "pt",
             "diloco_run_id": "run-1",
+            "diloco_run_uid": uid_at(tmp_path / "run/store"),
             "diloco_global_step": "5",
         }
 
@@ -184,16 +186,32 @@ def test_snapshot_of_range_files_exports_and_names_a_missing_one(run, tmp_path, 
         run_export(f"{scheme}{snapshot}", tmp_path / "out")
 
 
-def test_upload_replaces_earlier_shards_only_if_it_has_weights(run, tmp_path):
-    url = Url(f"file://{tmp_path}/up")
-    run_export(tmp_path / "run", url, "--max-shard-size", "1KB")
-    sharded = set(objects.sizes(url))
-    export.write_files(tmp_path / "out", {"config.json": [b"{}"]})
-    export.upload_model(tmp_path / "out", url)
-    assert set(objects.sizes(url)) == {*sharded, "config.json"}
-    run_export(tmp_path / "run", tmp_path / "out")
-    export.upload_model(tmp_path / "out", url)
-    assert set(objects.sizes(url)) == {"model.safetensors", "config.json"}
+@pytest.mark.parametrize("scheme", ["", "file://"])
+@pytest.mark.parametrize(
+    ("name", "metadata"),
+    [
+        ("model.safetensors", {"diloco_run_id": "run-1", "diloco_run_uid": "a namesake"}),
+        ("model-00001-of-00002.safetensors", {"diloco_run_id": "other"}),
+        ("adapter_model.safetensors", {"format": "pt"}),
+        ("pytorch_model.bin", None),
+        ("adapter_config.json", None),
+    ],
+)
+def test_a_folder_with_another_model_is_refused_and_unchanged(
+    run, tmp_path, scheme, name, metadata
+):
+    (out := tmp_path / "out").mkdir()
+    (out / name).write_bytes(save({"w": torch.ones(2)}, metadata) if metadata else b"0" * 20)
+    before = contents(out)
+    with fails(Reason.CONFIG_CONFLICT, f"{name}.*another directory"):
+        run_export(tmp_path / "run", f"{scheme}{out}")
+    assert contents(out) == before
+
+
+def test_an_export_of_the_last_release_is_replaced(run, tmp_path):
+    (out := tmp_path / "out").mkdir()
+    save_file({"w": torch.ones(2)}, out / "model.safetensors", {"diloco_run_id": "run-1"})
+    assert exported(tmp_path / "run", out) == bits(run.model.state_dict())
 
 
 def test_rounds_removed_after_opening_do_not_matter(run, tmp_path):
@@ -371,11 +389,3 @@ def test_a_failed_export_to_a_url_leaves_the_earlier_one(run, tmp_path, monkeypa
     with fails("UNAVAILABLE", "down"):
         run_export(tmp_path / "run", url, "--max-shard-size=600")
     assert {name: objects.read(url / name) for name in objects.sizes(url)} == before
-
-
-def test_an_export_to_a_url_does_not_replace_the_base_model(run, tmp_path):
-    url = Url(f"memory://{tmp_path}")
-    objects.write(url / "model.safetensors", [save({"frozen": torch.ones(2)})])
-    with stored.open_stored(tmp_path / "run") as model, fails("CONFIG_CONFLICT", "frozen"):
-        model.unshared = ("frozen",)
-        export.write_export(model, url)

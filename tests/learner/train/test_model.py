@@ -13,8 +13,9 @@ import torch
 
 from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.values.urls import Url
 from learner_client.train.evaluate import evaluate
-from learner_client.train.export import export_model, load_model
+from learner_client.train.export import export_model, load_model, upload_model
 from learner_client.train.generate import generate
 from learner_client.train.model import Transformer, build_model, token_loss
 from learner_client.train.model_config import ModelConfig
@@ -321,3 +322,16 @@ def test_a_damaged_or_foreign_model_is_refused(
     with pytest.raises(UsageError) as caught:
         load_model(tmp_path)
     assert caught.value.reason == reason
+
+
+def test_an_upload_replaces_only_the_model_of_its_own_run(model, tmp_path):
+    def upload(run_id, step):
+        metadata = {"run_id": run_id, "corpus_hash": "ab", "global_step": step}
+        export_model(model, tmp_path / "model", tokenizer=ByteTokenizer(), metadata=metadata)
+        upload_model(tmp_path / "model", Url(f"file://{tmp_path}/up"))
+
+    upload("first", 1)
+    upload("first", 2)
+    with pytest.raises(UsageError, match="another directory"):
+        upload("second", 3)
+    assert load_model(tmp_path / "up").metadata["global_step"] == 2
