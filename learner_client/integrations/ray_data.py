@@ -51,7 +51,7 @@ class ShardedDataset:
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for an invalid argument, or a share without any row. At the
-            first batch, ``CONFIG_CONFLICT`` if there are too few files or the run leases data.
+            first batch, ``CONFIG_CONFLICT`` if there are too few files or the learner has no shard.
     """
 
     follows_local_step = True

@@ -17,11 +17,21 @@ if TYPE_CHECKING:
 
 
 class SharePlace(NamedTuple):
-    """The index of a rank's share, the number of shares, and the samples trained from it."""
+    """A rank's share of a source.
+
+    Attributes:
+        shard: the index of the share.
+        num_shards: the number of shares, which is a multiple of ``num_learners``.
+        num_trained: the samples trained from it.
+        num_learners: the run's setting.
+        is_by_files: whether the run deals the files of a stream, however uneven they are.
+    """
 
     shard: int
     num_shards: int
     num_trained: int
+    num_learners: int
+    is_by_files: bool
 
 
 def learner_of(reader: Learner | Island | LearnerCallback) -> Learner | Island:
@@ -46,23 +56,36 @@ def counts_of(reader: Learner | Island | LearnerCallback) -> tuple[SourceCounts,
 
 
 def place_of(reader: Learner | Island | LearnerCallback, meter: SourceMeter) -> SharePlace:
-    """Returns the reader's place in a source. Raises ``CONFIG_CONFLICT`` if data is leased."""
+    """Returns the reader's place in a source. Raises as `check_has_shard`."""
     counts, num_shares = counts_of(reader)
     index, _ = _share_of(reader)
-    return SharePlace(index, num_shares, num_trained=counts.samples_before(meter, num_shares))
+    run = learner_of(reader).settings
+    return SharePlace(
+        index,
+        num_shares,
+        num_trained=counts.samples_before(meter, num_shares),
+        num_learners=run.num_learners,
+        is_by_files=run.data_mode == "shards",
+    )
 
 
 def _share_of(reader: Learner | Island | LearnerCallback) -> tuple[int, int]:
     """Returns the index of the reader's share, and the number of shares."""
     learner = learner_of(reader)
-    if learner.settings.data_mode == "leases":
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "a stream has no indices to lease; serve data_mode = shards, or use FleetBatchSampler",
-        )
+    check_has_shard(learner)
     is_split_later = getattr(reader, "splits_batches", False)
     whole = learner.shard, learner.settings.num_learners
     return whole if is_split_later else learner.rank_shard
+
+
+def check_has_shard(learner: Learner | Island) -> None:
+    """Raises ``CONFIG_CONFLICT`` for a learner beyond those among which the data is divided."""
+    if learner.shard >= (num_learners := learner.settings.num_learners):
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"this data is divided among {num_learners} learners, and all their shards are taken; "
+            "give this learner the id of one that has left, or begin a run with more num_learners",
+        )
 
 
 def check_enough(number: int, what: str, place: SharePlace) -> None:

@@ -117,7 +117,7 @@ def test_streams_continue_at_their_own_consumed_samples(lines, tmp_path, num_wor
     assert seen == [[x % 5 for x in steps], [100 + x for x in steps]]
 
 
-def test_a_loader_that_resumes_drops_no_leased_samples(serve, lines):
+def test_a_loader_that_resumes_drops_no_leased_samples(serve):
     run = serve(data_mode="leases", data_length=20)
     with Learner(ByteModel(), address=run.address, learner_id="a") as learner:
         before, after = sampled(learner), sampled(learner)
@@ -125,8 +125,6 @@ def test_a_loader_that_resumes_drops_no_leased_samples(serve, lines):
         after.load_state_dict(before.state_dict())
         assert sorted(taken + numbers(after, 6)) == list(range(20))
         assert sorted(numbers(sampled(learner, 18), 9)) == list(range(18)), "a source of its own"
-        with pytest.raises(UsageError, match="no indices to lease"):
-            next(iter(ShardedStream(lines, learner, samples_per_step=2)))
 
 
 def test_training_resumes_from_a_checkpoint_bit_for_bit(serve, tmp_path, no_pickle):

@@ -31,11 +31,11 @@ def read(file):
     return SimpleNamespace(context=context, iter_batches=iter_batches)
 
 
-def rank(index=0, count=1, data_mode="shards"):
+def rank(index=0, count=1):
     return SimpleNamespace(
         rank_shard=(index, count),
         shard=index,
-        settings=SimpleNamespace(data_mode=data_mode, num_learners=count),
+        settings=SimpleNamespace(data_mode="leases", num_learners=count),
         record_epochs=lambda _: None,
         _position=DataPosition(),
     )
@@ -121,7 +121,7 @@ def test_a_state_spares_the_earlier_files():
         ({"files": []}, "0 files for 1 shards"),
         ({"files": [[0, 0], [5, 5]]}, "give no row"),
         ({"read": list}, "return a ray.data.Dataset"),
-        ({"learner": rank(data_mode="leases")}, "data_mode = shards"),
+        ({"learner": rank(index=1)}, "more num_learners"),
     ],
 )
 def test_a_mistake_gets_its_remedy(changes, message):
