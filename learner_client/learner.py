@@ -72,10 +72,11 @@ class Learner(Participant):
             loop must not call ``learner.step``. Their state is the default ``inner_state``.
         tokens_per_step: tokens (or samples) per optimizer step, over all accumulated batches, or a
             function that returns them after each step. Required with ``optimizer``.
-        scheduler: one or several learning-rate schedulers, stepped once per global step.
-        scheduler_steps: the length of their schedule, which is then spread over the run by
-            ``progress`` instead. In a run with ``total_tokens``, it defaults to the length that
-            they state, such as ``T_max``.
+        scheduler: one or several learning-rate schedulers, which the learner then steps, so that
+            all sites have the same rate. One that the loop steps itself continues after a restart.
+        scheduler_steps: the length of their schedule, which is spread over the run by ``progress``.
+            It defaults to the length that they state, such as ``T_max``. Without a length, or in a
+            run without one, they are stepped once per global step.
         mode: ``fleet``, or ``local`` to train alone without a synchronizer or outer optimizer. The
             default is ``local`` unless an argument or a variable names a fleet, such as an address.
         settings: run settings for ``mode="local"``, such as ``total_global_steps``.
@@ -254,6 +255,7 @@ class Learner(Participant):
         """Joins like ``__enter__``, but runs the background work in the current event loop."""
         entered_at = time.perf_counter()
         self._root.data.may_wait = False
+        self._own_schedule.before_join(restores_itself=self._restores_itself)
         try:
             await self._root.join_in_loop()
             self._begin(entered_at)

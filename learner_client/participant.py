@@ -44,8 +44,9 @@ from learner_client.services.ending import Ending
 from learner_client.services.fingerprints import SameBatches
 from learner_client.services.frozen_changes import FrozenChanges
 from learner_client.services.hooks import StepHooks
+from learner_client.services.own_schedule import OwnSchedule
 from learner_client.services.replaced_weights import ReplacedWeights
-from learner_client.services.schedule import GlobalSchedule, describe_short_steps
+from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import LoopProbe, Script, ScriptWarning
 from learner_client.services.trainer_record import TrainerRecord
 from learner_client.services.undone_updates import UndoneUpdates
@@ -120,6 +121,9 @@ class Participant(ABC):
         )
         self._same_batches = SameBatches(self._script)
         self._frozen_changes = FrozenChanges(self._script)
+        self._own_schedule = OwnSchedule(
+            self._script, optimizers, lambda: self._step_and_progress[1]
+        )
         self._ending = Ending(options)
         self.trainer_record = TrainerRecord(
             self._script, lambda: self._view, self._call, self._ending
@@ -321,6 +325,7 @@ class Participant(ABC):
         self._ending.on_changed()
         self._frozen_changes.before_step()
         self._same_batches.before_step()
+        self._own_schedule.on_step()
         local_step, _ = self._step_and_progress
         self._position.on_step(local_step + 1)
         is_terminated = self._send_step(step, self._position.encoded, self._script.take_unsent())
@@ -653,6 +658,7 @@ class Participant(ABC):
         with contextlib.ExitStack() as supervision:
             if "signals" in services:
                 supervision.enter_context(self._termination.handling(self._script.warn))
+            self._own_schedule.before_join(restores_itself=self._restores_itself)
             self._join()
             self._begin(entered_at)
             self._termination.timeout_s = self._options.client.stop_timeout_s
@@ -686,13 +692,12 @@ class Participant(ABC):
 
     def _fit_schedule(self) -> None:
         warning = self._schedule.fit(self.settings, self._view.progress)
-        if self._session is None:
-            return
-        layout = self._session.exchange.layout
-        if not warning and self._schedule.has_schedulers and layout is not None:
-            warning = describe_short_steps(self.settings, layout)
-        if warning:
+        if warning and self._session is not None:
             self._session.warn(Reason.SCHEDULE_NOT_FITTED, warning)
+        # A trainer's callback drives its schedulers itself.
+        has_trainer = self._call("enter", lambda session: session.states.has_trainer)
+        if not (has_trainer or self._schedule.has_schedulers):
+            self._own_schedule.on_join(begins_with_branch=self._schedule.is_own)
 
     def _load_position(self) -> None:
         notes, run_uid, is_branch = self._call(
@@ -770,6 +775,7 @@ class Participant(ABC):
         """Leaves the run without waiting for the other ranks."""
         with self._supervision, self.paused():
             self._same_batches.on_leave()
+            self._own_schedule.on_leave()
             self._hooks.remove()
             self._transfers.release()
             if self._session is not None:

@@ -152,16 +152,15 @@ class Registry:
         counts = [float(x[_STEP]) for x in slots if isinstance(x, Mapping) and _STEP in x]
         return (max(counts) or None) if counts else (0 if slots else None)
 
-    def check_step(self) -> list[str]:
-        """Returns warnings about state that the first steps after a restore show to be missing."""
-        warnings = [x for x in [self.objects.rates.after_step()] if x]
-        if lost := self._groups.find_lost():
-            warnings.append(
-                f"the restored optimizer state lacks the values {some_of(lost)} that the optimizer "
-                "learns in its groups, so its steps may be far too short or too long; to take "
-                "a peer's state instead, start this learner again without its checkpoint"
-            )
-        return warnings
+    def check_step(self) -> str:
+        """Returns a warning if the first steps after a restore show that state is missing."""
+        if not (lost := self._groups.find_lost()):
+            return ""
+        return (
+            f"the restored optimizer state lacks the values {some_of(lost)} that the optimizer "
+            "learns in its groups, so its steps may be far too short or too long; to take "
+            "a peer's state instead, start this learner again without its checkpoint"
+        )
 
     def repair(self) -> None:
         """Resets the parts of the optimizer's state that are not finite."""

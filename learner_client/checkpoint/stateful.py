@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, Protocol, runtime_checkable
 
@@ -32,8 +31,6 @@ _DEVICES: Final = "devices"
 """The key of each copied tensor's device. A process without an accelerator writes none."""
 _PEAKS: Final = ("base_lrs", "max_lrs", "eta_min", "min_lrs")
 """The attributes in which schedulers keep rates from the script."""
-_RATE_TOLERANCE: Final = 0.05
-"""A learning rate that goes back by less than this share is not worth a warning."""
 
 
 @runtime_checkable
@@ -54,7 +51,6 @@ class StatefulObjects:
 
     Attributes:
         problems: one sentence for each failure so far.
-        rates: notices a learning-rate schedule that was not restored.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` unless ``given`` maps names to `Stateful` objects.
@@ -79,11 +75,11 @@ class StatefulObjects:
         given = {name: plain_scheduler(x) for name, x in given.items()}
         self._position = position
         self._devices = devices
-        self.rates = RateCheck(optimizers)
+        self._rates = GivenRates(optimizers)
         self._options = _ScheduleOptions(given)
         self._objects: dict[str, Stateful] = {
             "data position": position,
-            "learning rates": self.rates,
+            "learning rates": self._rates,
             "schedule options": self._options,
             **given,
         }
@@ -129,7 +125,7 @@ class StatefulObjects:
                 own = tensors | self._on_devices(OBJECT_MARK + name, value, tensors)
                 state = self._options.applied(name, unflatten(OBJECT_MARK + name, own))
                 if isinstance(value, LRScheduler):
-                    self.rates.load_scheduler(value, state)
+                    self._rates.load_scheduler(value, state)
                 else:
                     value.load_state_dict(state)
             except Exception as error:  # It is the user's code.
@@ -177,21 +173,16 @@ class _ScheduleOptions:
         if not then:
             return state
         saved = _plain_values(state)
-        options = then.keys() & now.keys() - {"_last_lr"}  # `RateCheck` scales that one.
+        options = then.keys() & now.keys() - {"_last_lr"}  # `GivenRates` scales that one.
         constant = (key for key in options if saved.get(key) == then[key])
         return {**state, **{key: copy.deepcopy(now[key]) for key in constant}}
 
 
-class RateCheck:
-    """Notices a schedule that began again at a restart, and a rate that the user has changed.
-
-    An optimizer does not know its schedulers, and a script may compute the rate itself. So this
-    compares this process's rates with the rates of the process that wrote the checkpoint.
-    """
+class GivenRates:
+    """Records the script's learning rates, so that a restart can tell if they have changed."""
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self._optimizers = optimizers
-        self._first: list[float] | None = None
         self._saved: Mapping[str, Any] = {}
         # The current rate of an optimizer that has trained is no longer the one in the script.
         self._given = [
@@ -199,22 +190,6 @@ class RateCheck:
             for each in optimizers
             for group in getattr(each, "param_groups", ())
         ]
-
-    def after_step(self) -> str | None:
-        """Returns a warning if this was the first step and the schedule has begun again."""
-        if self._first is not None:
-            return None
-        self._first = self._rates()
-        if self._first != self._saved.get("first"):
-            return None
-        for first, last in zip(self._first, self._saved["last"], strict=False):
-            if not math.isclose(first, last, rel_tol=_RATE_TOLERANCE):
-                return (
-                    f"the learning rate was {last:.3g} before the restart and has begun again at "
-                    f'{first:.3g}; pass stateful={{"scheduler": scheduler}} to the learner, or '
-                    "compute the rate from learner.global_step"
-                )
-        return None
 
     def load_scheduler(self, scheduler: LRScheduler, state: dict[str, Any]) -> None:
         """Loads a scheduler's position. If the script's rates have changed, it scales to match."""
@@ -231,8 +206,8 @@ class RateCheck:
         apply_rates(scheduler)
 
     def state_dict(self) -> dict[str, object]:
-        """Returns each group's rate in the script, at this process's first step, and now."""
-        return {"given": self._given, "first": self._first, "last": self._rates()}
+        """Returns each group's rate in the script."""
+        return {"given": self._given}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Keeps the rates for comparison, and does not change the optimizer."""
@@ -240,9 +215,6 @@ class RateCheck:
 
     def _groups(self) -> list[dict[str, Any]]:
         return [x for each in self._optimizers for x in getattr(each, "param_groups", ())]
-
-    def _rates(self) -> list[float]:
-        return [x for group in self._groups() if (x := _number(group.get("lr"))) is not None]
 
 
 def _plain_values(values: Mapping[str, Any]) -> dict[str, Any]:

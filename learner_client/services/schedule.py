@@ -5,15 +5,12 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import asdict
 from typing import Any, Final, SupportsFloat
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.layout import Layout, layout_in
-from decoupled_diloco.recipes import has_short_interval
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, RunProgress
 from learner_client.checkpoint.schedulers import (
@@ -23,7 +20,6 @@ from learner_client.checkpoint.schedulers import (
     set_rates,
     step_of,
 )
-from learner_client.core.schedule import position_of
 from learner_client.services.schedule_driver import ScheduleDriver, can_follow
 from learner_client.services.spans import find_span, is_spent
 
@@ -72,7 +68,7 @@ class GlobalSchedule:
             )
         self._num_steps = num_steps
         self._created: list[tuple[LRScheduler, dict[str, Any]]] = []
-        self._is_own = False
+        self._is_own = self._awaits_length = False
 
     @property
     def has_schedulers(self) -> bool:
@@ -85,9 +81,10 @@ class GlobalSchedule:
         self._created = [(x, x.state_dict()) for x in plain if isinstance(x, LRScheduler)]
 
     def fit(self, run: RunSettings, progress: RunProgress) -> str:
-        """Decides where the schedule begins. Returns and raises as `_check_tokens`."""
-        of_tokens = self._check_tokens(run)
-        return self._enter_branch(run, progress) or of_tokens
+        """Decides where the schedule begins. Returns and raises as `_check_length`."""
+        self._awaits_length = run.epochs > 0 and not run.has_end
+        of_length = self._check_length(run)
+        return self._enter_branch(run, progress) or of_length
 
     def _enter_branch(self, run: RunSettings, progress: RunProgress) -> str:
         first = progress.branch_step
@@ -97,6 +94,8 @@ class GlobalSchedule:
         step = self.step_at(at_branch)
         # A fine-tuning's short schedule would be over before its first step, at a rate of 0.
         has_restarted = choice != "own" and any(is_spent(each, step) for each in self._schedulers)
+        # So would one that has just as many steps as the branch, if it counted the parent's too.
+        has_restarted |= choice != "own" and self._stated_steps == progress.last_step - first
         self._is_own = choice == "own" or has_restarted
         has_ended = not self._is_own and 0 < (self._stated_steps or 0) <= step
         for scheduler, created in self._created:
@@ -112,6 +111,11 @@ class GlobalSchedule:
             return f"its schedule has ended before this branch began; {OWN_SCHEDULE_ADVICE}"
         return FINE_TUNING_WARNING if has_restarted else ""
 
+    @property
+    def is_own(self) -> bool:
+        """Whether the schedule begins at the run's branch."""
+        return self._is_own
+
     def part_of(self, progress: RunProgress) -> RunProgress:
         """Returns the part of a run's progress that the schedule covers."""
         return progress.since_branch() if self._is_own else progress
@@ -121,33 +125,39 @@ class GlobalSchedule:
         spans = filter(None, map(find_span, self._schedulers))
         return max((span.length for span in spans), default=None)
 
-    def _check_tokens(self, run: RunSettings) -> str:
-        """Returns a warning if the schedulers cannot follow the run's tokens, or an empty text.
+    def _check_length(self, run: RunSettings) -> str:
+        """Returns a warning if the schedulers cannot end with the run, or an empty text.
+
+        A function of the step can be written for a length in global steps, but for no other.
 
         Raises:
             UsageError: ``CONFIG_CONFLICT`` for a schedule of no steps in such a run.
         """
-        if not (run.total_tokens and self._schedulers) or self._num_steps:
+        if not ((run.total_tokens or self._awaits_length) and self._schedulers) or self._num_steps:
             return ""
         if self._stated_steps is None:
             return (
                 f"its {type(self._schedulers[0]).__name__} states no length, so it is stepped once "
-                "per global step; if it should end with the run's total_tokens, pass its length to "
-                "the learner as scheduler_steps"
+                "per global step; if it should end with the run, pass its length to the learner "
+                "as scheduler_steps"
             )
         if self._stated_steps < 1:
             raise _conflict(
                 f"the schedule has {self._stated_steps} steps, and total_global_steps is 0 in a "
-                "run with total_tokens; give it any length, such as 10000, which is then spread "
-                "over the run"
+                "run with total_tokens or epochs; give it any length, such as 10000, which is then "
+                "spread over the run"
             )
         return ""
 
     def step_at(self, progress: RunProgress) -> int:
         """Returns the schedulers' step for a position in the run."""
-        # In a run of global steps, the script has chosen the scheduler's length to fit them.
-        length = self._num_steps or (progress.total_tokens and self._stated_steps)
-        return int(position_of(progress, length=length or 0))
+        length = self._num_steps or self._stated_steps
+        if length and progress.has_end:
+            return progress.step_of(length)
+        # The first call of ``batches`` may yet set the length. Some schedulers fail past their end.
+        if length and self._awaits_length:
+            return min(progress.global_step, int(length))
+        return progress.global_step
 
     def follow(self, target: int) -> None:
         """Moves the schedulers to a step. If they joined ahead of the run, they wait for it there.
@@ -217,24 +227,3 @@ class GlobalSchedule:
 
 def _conflict(message: str) -> UsageError:
     return UsageError(Reason.CONFIG_CONFLICT, message)
-
-
-def describe_short_steps(run: RunSettings, layout: Layout) -> str:
-    """Returns a warning for a script that has a scheduler, or an empty text.
-
-    A global step lasts H / P inner steps. ``fast`` halves both H and P, but a model with few
-    tensors limits P under either recipe, so its global steps get shorter. That changes how long a
-    script trains only in a run without a length.
-    """
-    if run.has_end or not has_short_interval(asdict(run)):
-        return ""
-    longer = run.with_long_interval()
-    own = run.sync_interval / layout.num_fragments
-    classic = longer.sync_interval / layout_in(longer, layout.tensors).num_fragments
-    if own >= classic:
-        return ""
-    return (
-        f"its scheduler counts global steps, and with this small model each takes {own:.3g} inner "
-        f"steps instead of {classic:.3g} under the recipe classic, so a schedule that was written "
-        "for that ends early; give the run a length, as total_tokens or total_global_steps"
-    )

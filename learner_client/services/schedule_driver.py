@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import bisect
 import heapq
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -33,6 +33,12 @@ _FAR_STEPS: Final = 100
 _MAX_SHARED_STEPS: Final = 1_000_000
 """Schedulers that share an optimizer jump only beyond this step, since a jump drops the others'
 effect. In a schedule stretched to 10**9 steps, stepping would stall the training."""
+
+_PLATEAU_STATE: Final = (
+    *("best", "num_bad_epochs", "cooldown_counter", "last_epoch"),
+    *("num_good_epochs", "warmup_counter"),
+)
+"""The attributes that ``ReduceLROnPlateau`` changes, and those that transformers' GreedyLR adds."""
 
 
 class ScheduleDriver:
@@ -112,11 +118,11 @@ class _Course:
     @property
     def distance(self) -> int:
         """The steps up to the target. It is negative if the scheduler is ahead."""
-        return self.target - _position(self.scheduler)
+        return self.target - count_of(self.scheduler)
 
     def list_steps(self) -> Iterator[tuple[float, LRScheduler]]:
         """Yields a pair for each missing step: its fraction of the target, and the scheduler."""
-        for step in range(_position(self.scheduler), self.target):
+        for step in range(count_of(self.scheduler), self.target):
             yield (step + 1) / max(self.target, 1), self.scheduler
 
 
@@ -131,13 +137,13 @@ class _OptimizerSchedulers:
 
     def add(self, scheduler: LRScheduler) -> _Course:
         if self._courses and self._is_resettable and self._knows_first_rates:
-            moved = (c.scheduler for c in self._courses if _position(c.scheduler) != c.first_step)
+            moved = (c.scheduler for c in self._courses if count_of(c.scheduler) != c.first_step)
             own = [list(map(float, other.get_last_lr())) for other in moved]
             if rates_of(self._optimizer) in [self._first_rates, *own]:
                 self.reset()  # The others may have moved without this one.
             else:  # Its creation has changed the rates since they were saved.
                 self._first_rates = []
-        step = _position(scheduler)
+        step = count_of(scheduler)
         state = scheduler.state_dict() if isinstance(scheduler, LRScheduler) else None
         self._courses.append(_Course(scheduler, step, state, target=step))
         return self._courses[-1]
@@ -258,7 +264,8 @@ def _rewind_waiting(parts: Sequence[LRScheduler]) -> None:
             part.T_i = part.T_0
 
 
-def _position(scheduler: LRScheduler) -> int:
+def count_of(scheduler: LRScheduler) -> int:
+    """Returns the steps that a scheduler has taken, also one of DeepSpeed's."""
     if is_deepspeeds(scheduler):
         return int(vars(scheduler)["last_batch_iteration"]) + 1  # They count from -1.
     return step_of(scheduler)
@@ -285,3 +292,37 @@ def _jump(scheduler: Any, step: int) -> bool:  # noqa: ANN401 - PyTorch has no p
     else:
         return False
     return True
+
+
+def is_plateau(scheduler: object) -> bool:
+    """Whether a scheduler changes the rate when a metric stops improving."""
+    return hasattr(scheduler, "num_bad_epochs") and not can_follow(scheduler)
+
+
+def plateau_state(scheduler: Any) -> dict[str, Any]:  # noqa: ANN401 - they share no base class
+    """Returns what the metric has changed in a scheduler and its rates, as JSON values."""
+    optimizer = scheduler.optimizer
+    return {name: vars(scheduler)[name] for name in _PLATEAU_STATE if name in vars(scheduler)} | {
+        "rates": [float(group["lr"]) for group in optimizer.param_groups],
+        "given_rate": _given_rate(scheduler),
+    }
+
+
+def load_plateau_state(scheduler: Any, state: Mapping[str, Any]) -> None:  # noqa: ANN401
+    """Loads a `plateau_state`. If the script's ``lr`` has changed, the rates scale with it."""
+    vars(scheduler).update({name: state[name] for name in _PLATEAU_STATE if name in state})
+    given_now = _given_rate(scheduler)
+    given_before = state["given_rate"]
+    factor = given_now / given_before if given_now and given_before else 1
+    set_rates(scheduler.optimizer, [rate * factor for rate in state["rates"]])
+    scheduler._last_lr = [group["lr"] for group in scheduler.optimizer.param_groups]
+
+
+def _given_rate(scheduler: LRScheduler) -> float:
+    """Returns the ``lr`` that the script gave the optimizer, or 0 if that is unknown.
+
+    It lies in the defaults, which no checkpoint changes. A tensor there is of no use, because the
+    scheduler changes it in place.
+    """
+    rate = getattr(scheduler.optimizer, "defaults", {}).get("lr")
+    return rate if isinstance(rate, float) else 0.0

@@ -52,13 +52,13 @@ class LoopProbe:
         Args:
             loaders: the record of all ranks' loaders after this step.
         """
-        rate = self._highest_rate() if self.recorded_rate is None else self.recorded_rate
+        rate = self.read_rate() if self.recorded_rate is None else self.recorded_rate
         epochs = self._position.num_passes if self.recorded_epochs is None else self.recorded_epochs
         first = self._position.first_opening
         first = None if first == self.opening else first
         return Signals(rate, self.opening, first, loaders, epochs, self.steps_left)
 
-    def _highest_rate(self) -> float | None:
+    def read_rate(self) -> float | None:
         """Returns the groups' highest rate. It skips rates on a GPU, to avoid waiting for it."""
         highest = None
         for optimizer in self._optimizers:

@@ -116,6 +116,7 @@ class StateManager:
     Attributes:
         saved: the point to resume from, loaded by the script or from a checkpoint.
         source: where the inner state came from, and why; None until the learner has joined.
+        has_trainer: whether `declare_trainer` was called.
 
     Raises:
         UsageError: as `StateOptions.check`.
@@ -166,7 +167,7 @@ class StateManager:
         # None while no last checkpoint may be written: before the first step, or after an error.
         self._last_complete_step: int | None = None
         self._is_progress_void = False
-        self._has_trainer = False
+        self.has_trainer = False
         self._trainer_offer: Offer | None = None
         self._is_memory_checked = False
         self._num_script_steps: float | None = None
@@ -194,7 +195,7 @@ class StateManager:
         A trainer resumes from its newest checkpoint, even if the run has since gone back to a
         snapshot.
         """
-        self._has_trainer = True
+        self.has_trainer = True
 
     def before_join(self) -> None:
         """Notes whether the optimizer has state, for the background thread's choice of a source."""
@@ -212,7 +213,7 @@ class StateManager:
             DilocoError: ``UNAVAILABLE`` if the caller should try again, or an error of
                 ``resume_from``.
         """
-        if self._has_trainer and run.origin and run.origin.restored_snapshot:
+        if self.has_trainer and run.origin and run.origin.restored_snapshot:
             self._demote_trainer_state()
         if (finder := self._finder) is None:
             return
@@ -412,7 +413,7 @@ class StateManager:
         finder = self._finder
         origin = self._exchange.grant.origin
         is_left_to_script = (
-            self._loaded_offer == Offer(StateSource.DECLARED) and not self._has_trainer
+            self._loaded_offer == Offer(StateSource.DECLARED) and not self.has_trainer
         )
         if finder is not None and not is_left_to_script:
             if self._snapshot_read is None:
@@ -457,7 +458,7 @@ class StateManager:
         exchange = self._exchange
         donor = self._donor
         self._last_complete_step = exchange.core.counters.totals.num_steps
-        for warning in () if self._registry is None else self._registry.check_step():
+        if self._registry is not None and (warning := self._registry.check_step()):
             exchange.connection.warn(Reason.FRESH_STATE, warning)
         if self.snapshots.holds_copy or self._is_state_discarded:
             if donor is not None:

@@ -156,24 +156,6 @@ def test_values_that_training_changed_in_a_group_return_but_options_may_change(t
             descend(model, optimizer)
 
 
-@pytest.mark.parametrize("kind", ["unknown", "stateful", "scheduler", "computed", "constant"])
-def test_only_a_schedule_that_begins_again_raises_a_warning(tmp_path, caplog, kind):
-    for _ in range(2):
-        model = make_model()
-        optimizer = AdamW(model.parameters(), 0.08)
-        decay = ExponentialLR(optimizer, 0.5)
-        given = {"stateful": {"stateful": {"decay": decay}}, "scheduler": {"scheduler": decay}}
-        with alone(model, optimizer, checkpoints=tmp_path, **given.get(kind, {})) as learner:
-            for _ in range(3):
-                if kind == "computed":
-                    optimizer.param_groups[0]["lr"] = 0.08 / 2**learner.local_step
-                descend(model, optimizer)
-                if kind in ("unknown", "stateful"):
-                    decay.step()
-    warning = "was 0.01 before the restart and has begun again at 0.08; pass stateful="
-    assert caplog.text.count("FRESH_STATE") == caplog.text.count(warning) == (kind == "unknown")
-
-
 def test_fixed_weights_are_not_saved(tmp_path):
     for local_step in (0, 1):
         model = make_model()

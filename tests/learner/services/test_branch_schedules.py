@@ -23,22 +23,30 @@ def sgd():
 
 
 @pytest.mark.parametrize(
-    ("make", "choice", "rate", "warns"),
+    ("make", "choice", "rate"),
     [
-        (lambda x: CosineAnnealingLR(x, 20), "auto", 0.5, False),
-        (lambda x: LambdaLR(x, lambda t: max(1 - t / 20, 0)), "auto", 0.5, False),
-        (lambda x: PolynomialLR(x, 20), "parent", 0, False),
-        (lambda x: PolynomialLR(x, 200), "auto", 0.45, False),
-        (lambda x: PolynomialLR(x, 200), "own", 0.95, False),
-        (lambda x: LinearLR(x, 1, 0.1, 20), "auto", 0.1, True),
-        (lambda x: LambdaLR(x, lambda t: abs(1 - t / 100)), "auto", 0.1, False),
+        (lambda x: CosineAnnealingLR(x, 20), "auto", 0.5),
+        (lambda x: LambdaLR(x, lambda t: max(1 - t / 20, 0)), "auto", 0.5),
+        (lambda x: PolynomialLR(x, 20), "parent", 0.1),
+        (lambda x: PolynomialLR(x, 200), "auto", 0.085),
+        (lambda x: PolynomialLR(x, 200), "own", 0.5),
+        (lambda x: PolynomialLR(x, 20), "auto", 0.5),
+        (lambda x: LambdaLR(x, lambda t: abs(1 - t / 100)), "auto", 0.1),
     ],
-    ids=["short", "function", "forced", "cool-down", "long", "floor", "second warm-up"],
+    ids=[
+        "short",
+        "function",
+        "forced",
+        "cool-down",
+        "long",
+        "as long as the branch",
+        "second warm-up",
+    ],
 )
-def test_only_a_spent_schedule_begins_with_the_branch_unasked(make, choice, rate, warns):
+def test_only_a_spent_schedule_begins_with_the_branch_unasked(make, choice, rate):
     schedule = GlobalSchedule(scheduler := make(sgd()))
     warning = schedule.fit(settings(branch_schedule=choice), HALFWAY)
-    assert ("has ended" in warning) == warns
+    assert "has ended" not in warning
     schedule.follow(schedule.step_at(schedule.part_of(HALFWAY)))
     assert scheduler.get_last_lr() == [pytest.approx(rate)]
     assert ("fine-tuning, and" in warning) == (choice == "auto" and rate == 0.5)
@@ -46,8 +54,8 @@ def test_only_a_spent_schedule_begins_with_the_branch_unasked(make, choice, rate
 
 @pytest.mark.parametrize("is_saved", [False, True])
 def test_a_schedule_that_ends_above_zero_stays_its_parents_with_a_warning(is_saved):
-    scheduler = LinearLR(sgd(), 1, 0.1, 20)
-    schedule = GlobalSchedule(None if is_saved else scheduler)
+    scheduler = LinearLR(sgd(), 1, 0.1, 30)
+    schedule = GlobalSchedule(None) if is_saved else GlobalSchedule(scheduler, 120)
     if is_saved:
         schedule.watch([scheduler])
         scheduler.last_epoch = 50
