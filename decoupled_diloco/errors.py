@@ -377,11 +377,6 @@ class Reason(StrEnum):
 
     Remedy: Give it the cores, memory or synchronizer shards that the message names.
     """
-    FLATTENING_SLOWS = "FLATTENING_SLOWS"
-    """A new run has the default recipe, but its model looks pretrained or is mostly frozen.
-
-    Remedy: Give `--recipe finetune`, or `--recipe fast` to confirm the default.
-    """
     RELAY_LOST = "RELAY_LOST"
     """A site's relay is gone, so its link carries the traffic of every learner.
 
@@ -567,7 +562,6 @@ CATALOGUE: Final[dict[Reason, Handling]] = {
     Reason.SHARD_SLOW: _DROPPED,
     Reason.SHARD_STALLED: _DROPPED,
     Reason.FLATTENING_SKIPPED: _DROPPED,
-    Reason.FLATTENING_SLOWS: _DROPPED,
     Reason.RELAY_LOST: _DROPPED,
     Reason.RELAY_UNUSED: _DROPPED,
     Reason.STORE_CORRUPT: _STORAGE,

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+AUTO_RECIPE: Final = "auto"
+"""`FAST`, except that rounds do not flatten once the run has found that it is a fine-tuning."""
 FAST: Final = "fast"
 FINETUNE: Final = "finetune"
 CLASSIC: Final = "classic"
@@ -12,7 +14,11 @@ CLASSIC: Final = "classic"
 WIDE_OPTIMIZERS: Final = ("isoloco-dense", "isoloco-wide")
 """The outer optimizers that flatten whole matrices. The rates of `FAST` suit both."""
 
-_SHARED: Final = {
+LONG_INTERVAL: Final[Mapping[str, int]] = {"sync_interval": 24, "num_fragments": 24}
+"""The paper's H and P. They replace a recipe's at the first join, if the hub's memory needs it."""
+
+_FAST: Final = {
+    "outer_optimizer": "isoloco-dense",
     "outer_learning_rate": 0.4,
     "outer_momentum": 0.7,
     "sync_interval": 12,
@@ -20,36 +26,30 @@ _SHARED: Final = {
     "codec_up": "int4",
     "codec_down": "int4",
 }
+_FINETUNE: Final = {**_FAST, "outer_optimizer": "nesterov"}
+_OF_PAPER: Final = {**LONG_INTERVAL, "codec_up": "bf16", "codec_down": "bf16", "weighting": "paper"}
 
 RECIPES: Final[Mapping[str, Mapping[str, object]]] = {
-    FAST: {"outer_optimizer": "isoloco-dense", **_SHARED},
-    FINETUNE: {"outer_optimizer": "nesterov", **_SHARED},
-    CLASSIC: {},
+    AUTO_RECIPE: _FAST,
+    FAST: _FAST,
+    FINETUNE: _FINETUNE,
+    CLASSIC: _FINETUNE | _OF_PAPER,
 }
 """By recipe, the values that take the place of the defaults of `RunSettings`."""
 
-LONG_INTERVAL: Final[Mapping[str, int]] = {"sync_interval": 24, "num_fragments": 24}
-"""Replaces a recipe's H and P at the first join, if the model or the hub needs it."""
-
-DECIDING: Final = (
-    *RECIPES[FAST], "overlap", "merge", "granularity", "outer_tile", "error_feedback",
-)  # fmt: skip
-"""A new run that gives one of these was tuned for `CLASSIC`, unless it also gives the recipe."""
+OF_RECIPES: Final = ("recipe", *RECIPES[CLASSIC])
+"""The names of all settings that a recipe gives a value."""
 
 
 def has_short_interval(values: Mapping[str, object]) -> bool:
-    """Whether settings by name have the recipe `FAST` or `FINETUNE`, with its own H and P."""
-    is_own = all(values.get(x) == _SHARED[x] for x in LONG_INTERVAL)
-    return is_own and values.get("recipe") in (FAST, FINETUNE)
+    """Whether settings by name have the H and P of `FAST`, under any recipe but `CLASSIC`."""
+    is_own = all(values.get(name) == _FAST[name] for name in LONG_INTERVAL)
+    return is_own and values.get("recipe", CLASSIC) != CLASSIC
 
 
-def find_outdated(stored: Mapping[str, object], recipe: str) -> frozenset[str]:
-    """Names the stored settings that give way when a run or its branch takes this recipe.
+def recipe_of_branch(of_parent: Mapping[str, object]) -> dict[str, object]:
+    """Returns the settings by name that a branch inherits.
 
-    Stored values usually outlast a change of the recipe. But `FINETUNE` differs from `FAST` only in
-    the outer optimizer, so a change to it or from it would then do nothing.
+    `FAST` says only that the parent was a pre-training, so its branch decides anew.
     """
-    before = stored.get("recipe", CLASSIC)
-    if not stored or (before == FINETUNE) == (recipe == FINETUNE):
-        return frozenset()
-    return frozenset({"outer_optimizer", "outer_learning_rate", "outer_momentum"})
+    return {**of_parent, **({"recipe": AUTO_RECIPE} if of_parent.get("recipe") == FAST else {})}

@@ -7,12 +7,19 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import Any, Final
 
-from decoupled_diloco.config.fields import Group, check_limits, choice, quantity, setting
+from decoupled_diloco.config.fields import (
+    Group,
+    check_limits,
+    choice,
+    quantity,
+    setting,
+    settings_of,
+)
 from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout.parts import AUTO, Strategy
 from decoupled_diloco.outer_registry import BUILT_IN, load_optimizer
-from decoupled_diloco.recipes import CLASSIC, FAST, LONG_INTERVAL, RECIPES, WIDE_OPTIMIZERS
+from decoupled_diloco.recipes import AUTO_RECIPE, CLASSIC, LONG_INTERVAL, RECIPES, WIDE_OPTIMIZERS
 
 OUTER_OPTIMIZERS: Final = BUILT_IN
 
@@ -24,8 +31,8 @@ LENGTHS: Final = ("total_tokens", "total_global_steps", "epochs")
 class RunSettings:
     """Everything that learners and synchronizer must agree on.
 
-    The defaults of the fields are those of the recipe ``classic``, and the field ``recipe`` sets no
-    other field. `from_recipe` builds the settings of a recipe.
+    The defaults of the fields are those of a new run, and no field sets another. `from_recipe`
+    builds the settings that flags give, in which some defaults follow from other settings.
 
     Callers validate codec names with `codecs.check_codecs`, because the pure cores import this
     module and it must not depend on torch.
@@ -42,10 +49,10 @@ class RunSettings:
         alias="--learners",
     )
     recipe: str = choice(
-        CLASSIC,
-        "the defaults of the outer optimizer, the codecs, H and P. Use fast for pre-training, and "
-        "finetune for a pretrained model. A new run is fast, but classic if it names no recipe and "
-        "gives one of those settings, overlap, merge, granularity, outer_tile or error_feedback",
+        AUTO_RECIPE,
+        "the defaults of the outer optimizer, the codecs, H and P. fast is for pre-training, "
+        "finetune for a pretrained model, and classic follows the paper. auto is fast, but does "
+        "not flatten if the run is a fine-tuning",
         of=tuple(RECIPES),
     )
     quorum: int = setting(
@@ -56,13 +63,14 @@ class RunSettings:
         bounds=(1, inf),
     )
     num_fragments: int = setting(
-        24,
-        "number of fragments (P); reduced if the model has fewer tensors; must exceed overlap",
+        12,
+        "number of fragments (P); reduced if the model has fewer tensors; must exceed overlap. The "
+        "default follows a lower H, because a round takes at least one step",
         Group.ROUNDS,
         bounds=(1, inf),
     )
     sync_interval: int = setting(
-        24,
+        12,
         "inner steps between merges of a fragment (H); a lower value sends data more often",
         Group.ROUNDS,
         bounds=(1, inf),
@@ -116,9 +124,8 @@ class RunSettings:
         of=("rda", "average"),
     )
     weighting: str = choice(
-        "paper",
-        "a push's weight in the merge; paper: its tokens times its tokens per step; tokens: its "
-        "tokens, which suits learners whose batches differ in size",
+        "tokens",
+        "a push's weight in the merge; tokens: its tokens; paper: those times its tokens per step",
         Group.MERGING,
         of=("paper", "tokens"),
     )
@@ -129,7 +136,7 @@ class RunSettings:
         of=("tensor", "fragment", "row"),
     )
     outer_optimizer: str = choice(
-        "nesterov",
+        "isoloco-dense",
         "nesterov; sgd, which ignores outer_momentum; heloco, which corrects stale outer "
         "gradients against the momentum; isoloco-wide, which flattens the singular values of "
         "merged matrices; isoloco-dense, which does so except in lookup tables; isoloco, which "
@@ -158,12 +165,12 @@ class RunSettings:
         bounds=(2, inf),
     )
     codec_up: str = choice(
-        "bf16",
+        "int4",
         "codec of outer gradients: fp32, bf16, int8, int4, e3m0, each also with +zstd; int2; "
         "or auto",
         Group.BANDWIDTH,
     )
-    codec_down: str = choice("bf16", "codec of updates; same choices as codec_up", Group.BANDWIDTH)
+    codec_down: str = choice("int4", "codec of updates; same choices as codec_up", Group.BANDWIDTH)
     error_feedback: bool = setting(
         False,
         "learners add codec_up's rounding error to their next push; uses 4 bytes/parameter",
@@ -284,7 +291,8 @@ class RunSettings:
     branch_schedule: str = choice(
         "auto",
         "where a branch's learning-rate schedule begins: own, at the branch, as for a fine-tuning; "
-        "parent, at global step 0, as for a cool-down; auto is own only for one that would be over",
+        "parent, at global step 0, as for a cool-down; auto is own on new data, or if it would be "
+        "over",
         Group.SAVING,
         of=("auto", "own", "parent"),
     )
@@ -351,24 +359,25 @@ class RunSettings:
             )
 
     @staticmethod
-    def from_recipe(recipe: str = FAST, **values: Any) -> RunSettings:  # noqa: ANN401 - any setting
+    def from_recipe(recipe: str = AUTO_RECIPE, **values: Any) -> RunSettings:  # noqa: ANN401
         """Returns the settings that ``--recipe`` gives, with ``values`` as further flags."""
-        defaults = RunSettings.defaults_of(recipe, values.get("outer_optimizer"))
-        return RunSettings(**defaults | values)
+        given = {"recipe": recipe, **values}
+        return RunSettings(**RunSettings.defaults_given(given) | given)
 
     @staticmethod
-    def defaults_of(recipe: str, outer_optimizer: str | None = None) -> dict[str, Any]:
-        """Returns a recipe's name and values. An optimizer that is not its own brings its rates."""
-        values = {"recipe": recipe, **RECIPES.get(recipe, {})}
-        has_rates = recipe != CLASSIC and outer_optimizer in WIDE_OPTIMIZERS
-        if outer_optimizer and not has_rates:
-            values |= load_optimizer(outer_optimizer).defaults
-        return values
+    def defaults_given(given: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the defaults that follow from the given settings; see `load_settings`.
 
-    @staticmethod
-    def defaults_given(values: Mapping[str, object]) -> Mapping[str, object]:
-        """Returns the defaults that depend on other settings; see `load_settings`."""
-        return dict(load_optimizer(str(values["outer_optimizer"])).defaults)
+        They are the recipe's values, the rates of an outer optimizer that is not the recipe's own,
+        and a number of fragments that suits H and the rounds in flight.
+        """
+        recipe = given.get("recipe", AUTO_RECIPE)
+        defaults: dict[str, Any] = dict(RECIPES.get(recipe, _USUAL))  # `__post_init__` refuses it.
+        values = _USUAL | defaults | dict(given)
+        if recipe == CLASSIC or values["outer_optimizer"] not in WIDE_OPTIMIZERS:
+            defaults |= load_optimizer(values["outer_optimizer"]).defaults
+        per_sync = min(defaults["num_fragments"], values["sync_interval"])
+        return defaults | {"num_fragments": max(per_sync, values["overlap"] + 1)}
 
     def resolved(self, strategy: str = Strategy.BALANCED) -> RunSettings:
         """Returns these settings with ``strategy`` in place of ``auto``.
@@ -396,6 +405,9 @@ class RunSettings:
     def recovery_notice_s(self) -> float:
         """Seconds between the messages that show a peer recovery alive while no state flows."""
         return min(self.heartbeat_interval_s, self.push_timeout_s / 4)
+
+
+_USUAL: Final[dict[str, Any]] = {each.name: each.default for each in settings_of(RunSettings)}
 
 
 def quorum_above_learners(quorum: int, num_learners: int) -> UsageError:

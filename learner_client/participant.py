@@ -341,6 +341,7 @@ class Participant(ABC):
     def _follow_run(self) -> None:
         """Moves the schedulers to the run's progress, and records that progress for a replay."""
         _, whole = self._step_and_progress
+        self._schedule.restart_if_own(whole)
         progress = self._schedule.part_of(whole)
         if self._schedule.has_schedulers:
             self._schedule.follow(self._schedule.step_at(progress))

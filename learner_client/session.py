@@ -16,6 +16,7 @@ from typing import Final
 import torch
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.recipes import AUTO_RECIPE
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.values.endings import SCRIPT_ENDED
 from learner_client.checkpoint.registry import Registry
@@ -167,8 +168,9 @@ class Session:
                 "the run is complete, so this script trains nothing and gets the run's final "
                 "model; to train again, start a new run with an empty store"
             )
-        if self.grant.is_recipe_default and (advice := self._advise_on_recipe()):
-            self.warn(Reason.FLATTENING_SLOWS, advice)
+        # Every learner looks, because the first round may do without any one of them.
+        if self.grant.settings.recipe == AUTO_RECIPE and not self.grant.global_step:
+            self.exchange.is_fine_tuning = self._is_pretrained()
         self._stepped_at = time.perf_counter()
         self._is_training = True
         self._monitor.journal.on_join(self.exchange)
@@ -180,12 +182,12 @@ class Session:
         for observer in self._components.observers:
             observer.on_join(is_trained=is_trained)
 
-    def _advise_on_recipe(self) -> str:
+    def _is_pretrained(self) -> bool:
         if self.module is not None:
-            return pretrained.advise_on_module(self.module)
+            return pretrained.is_pretrained(self.module)
         assert self.exchange.layout is not None, "joined"
         vectors = {i: x for i, x in self.exchange.bases.items() if isinstance(x, torch.Tensor)}
-        return pretrained.advise_on_fragments(self.exchange.layout, vectors)
+        return pretrained.are_pretrained(self.exchange.layout, vectors)
 
     # -- step --------------------------------------------------------------------------------
 

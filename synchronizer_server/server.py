@@ -180,7 +180,6 @@ class Server:
             shards=(shards := self._shards(store, store_runner)),
             check_capacity=partial(check_capacity, settings, shards.views if shards else ()),
             has_room=partial(has_usual_memory, shards.views if shards else ()) if is_open else None,
-            is_recipe_default=self.choice is not None and self.choice.is_recipe_default,
             check_snapshots=self._snapshot_folder.check_before_seed if settings.peers else None,
             max_parts=settings.max_parts,
             scratch=settings.store,
@@ -483,7 +482,7 @@ def _prepare_process(settings: ServerSettings, run: RunSettings | None = None) -
     """Sets up the limits, the allocator and the kernels, and warns if these are the slow ones."""
     open_files.raise_limit()
     tune_allocator(one_heap=True)
-    use_threads(threads_for(settings.threads, run or RunSettings()))
+    use_threads(threads_for(settings.threads, run) if run else settings.threads or 1)
     if this_platform().kernels != "C":
         logger.warning("merging with NumPy: %s", NUMPY_REMEDY)
 

@@ -28,6 +28,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from decoupled_diloco.layout import layout_in
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import OptimizerState, TrainingState
@@ -93,7 +94,7 @@ class SimulatedIsland:
         self._recovers = recovers
         self._files: dict[Path, TrainingState] = {}
         self._network = Network(prod(mesh))
-        settings = RunSettings(num_fragments=num_fragments)
+        settings = RunSettings.from_recipe(CLASSIC, num_fragments=num_fragments)
         self._layout = layout_in(settings, ModuleParameters(self._build(0)[0]).tensors)
         with self._without_data():
             self.seconds = self._network.run(lambda x: timed(self._work(x, *self._build(x.rank))))

@@ -10,6 +10,7 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.harness.output import SEEDS, publish, spread
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.baselines import BASELINES
 from diloco_fleet.planning.model import (
@@ -51,7 +52,9 @@ def merge_rate(run: RunSettings, model: FleetModel) -> float:
 
 def measure(step: int, sites: int) -> list[dict[str, Any]]:
     model = FleetModel(mtbi=math.inf, step=step, latency=1e-3, duration=600.0 * step)
-    base = RunSettings(num_learners=sites, push_floor_s=3600.0, push_timeout_s=3600.0)
+    base = RunSettings.from_recipe(
+        CLASSIC, num_learners=sites, push_floor_s=3600.0, push_timeout_s=3600.0
+    )
     of_data_parallel, *of_codecs = PAPER[step, sites]
     links = [least_link(model, partial(utilisation, "data-parallel", base), x) for x in SHARES]
     found = [{"method": "data-parallel", "links": [links], "paper": of_data_parallel}]

@@ -8,6 +8,7 @@ from statistics import fmean
 from benchmarks.harness.output import SEEDS, publish, spread
 from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.spellings import DAY_S
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import COUNT, FleetModel
 from diloco_fleet.planning.simulate import simulate
@@ -39,7 +40,7 @@ Cell = dict[str, list[float]]
 
 def fleet(name: str, chips: float, seed: int, days: float = 1.0) -> tuple[FleetModel, RunSettings]:
     model = FleetModel(chips=chips, seed=seed, duration=days * DAY_S, elastic=name.isdigit())
-    return model, RunSettings(num_learners=FLEETS[name])
+    return model, RunSettings.from_recipe(CLASSIC, num_learners=FLEETS[name])
 
 
 def measure(name: str, chips: float, seeds: tuple[int, ...] = SEEDS, days: float = 1.0) -> Cell:

@@ -7,6 +7,7 @@ from dataclasses import asdict, replace
 from statistics import fmean
 
 from benchmarks.harness.output import SEEDS, publish, spread
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.baselines import BASELINES
 from diloco_fleet.planning.model import (
@@ -18,10 +19,18 @@ from diloco_fleet.report.text import markdown_table
 
 MODEL = FleetModel(mtbi=math.inf, params=2e9, speed_spread=0.18, step_jitter=0.1, duration=3600.0)
 RUNS = {
-    "K = 8, no grace": (RunSettings(num_learners=8, quorum=8, grace=False), 84),
-    "K = 1, no grace": (RunSettings(num_learners=8, grace=False), 100),
-    "K = 1, no grace, not paced": (RunSettings(num_learners=8, grace=False, sync_interval=1), 100),
-    "K = 1, grace": (RunSettings(num_learners=8), 100),
+    "K = 8, no grace": (
+        RunSettings.from_recipe(CLASSIC, num_learners=8, quorum=8, grace=False),
+        84,
+    ),
+    "K = 1, no grace": (RunSettings.from_recipe(CLASSIC, num_learners=8, grace=False), 100),
+    "K = 1, no grace, not paced": (
+        RunSettings.from_recipe(
+            CLASSIC, num_learners=8, grace=False, sync_interval=1, num_fragments=24
+        ),
+        100,
+    ),
+    "K = 1, grace": (RunSettings.from_recipe(CLASSIC, num_learners=8), 100),
 }
 
 
@@ -45,7 +54,10 @@ def main() -> None:
     for name in ("Streaming DiLoCo", "elastic data-parallel"):
         # A link without bounds leaves only the waiting for the slowest.
         ideal = [replace(model, link=1e15, latency=1e-6) for model in models]
-        data[name] = [asdict(BASELINES[name](x, RunSettings(num_learners=8))) for x in ideal]
+        data[name] = [
+            asdict(BASELINES[name](x, RunSettings.from_recipe(CLASSIC, num_learners=8)))
+            for x in ideal
+        ]
         rows.append([name, spread(100 * x["goodput"] for x in data[name]), "", "", ""])
     axes.set(xlabel="contributors", ylabel="share of rounds")
     axes.legend()

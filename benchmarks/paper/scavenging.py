@@ -7,6 +7,7 @@ from dataclasses import replace
 from statistics import fmean
 
 from benchmarks.harness.output import SEEDS, publish, spread
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.baselines import BASELINES
 from diloco_fleet.planning.model import (
@@ -19,7 +20,7 @@ from diloco_fleet.report.plots import new_figure
 from diloco_fleet.report.text import markdown_table
 
 MODEL = FleetModel(mtbi=math.inf, params=2e9, day=1800.0, step_jitter=0.02)
-RUN = RunSettings(num_learners=4)
+RUN = RunSettings.from_recipe(CLASSIC, num_learners=4)
 PAPER = {1: (0.90, 1.07), 2: (0.83, 1.09), 4: (0.75, 1.02), 12: (0.62, 0.80)}
 """Time of Decoupled DiLoCo and of data-parallel, by scavenged learners."""
 
@@ -33,7 +34,9 @@ def measure(scavenged: int, seed: int) -> dict[str, float]:
     outcome = simulate(model, RUN)
     # Data-parallel: one site by day; at night two, once the second has the whole state.
     pause_s = model.transfer_s(model.params * (PARAMETER_BITS + INNER_STATE_BITS))
-    across = BASELINES["elastic data-parallel"](model, RunSettings(num_learners=2)).goodput
+    across = BASELINES["elastic data-parallel"](
+        model, RunSettings.from_recipe(CLASSIC, num_learners=2)
+    ).goodput
     return {
         "decoupled": RUN.num_learners * model.duration / model.step / outcome.num_steps,
         "data-parallel": (MODEL.day + pause_s + night / across) / (2 * MODEL.day),

@@ -27,6 +27,7 @@ from benchmarks.paper.variants import (
     with_outer_decay,
 )
 from decoupled_diloco.layout import Layout, layout_in
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.planning.model import FleetModel
@@ -66,7 +67,7 @@ SHAPES: Final[dict[str, dict[str, Any]]] = {
 SEQUENCE_LENGTH: Final = 16
 _PACKAGES: Final = ("decoupled_diloco", "synchronizer_server", "learner_client", "diloco_fleet")
 _FLEET: Final = FleetModel(chips=1.2e6, params=2e9, mtbi=math.inf)
-_RUN: Final = RunSettings(num_learners=8, num_fragments=12, sync_interval=12)
+_RUN: Final = RunSettings.from_recipe(CLASSIC, num_learners=8, num_fragments=12, sync_interval=12)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

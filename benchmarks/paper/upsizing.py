@@ -7,6 +7,7 @@ from dataclasses import replace
 from statistics import fmean
 
 from benchmarks.harness.output import SEEDS, publish, spread
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import (
     INNER_STATE_BITS,
@@ -19,7 +20,7 @@ from diloco_fleet.report.text import markdown_table
 
 COPY_STEPS = (1, 2, 4, 6, 8, 12, 24)
 MODEL = FleetModel(mtbi=math.inf, step=1.0, day=100.0, night=1e4, duration=400.0, scavenged=1)
-RUN = RunSettings(num_learners=4)
+RUN = RunSettings.from_recipe(CLASSIC, num_learners=4)
 
 
 def measure(copy_steps: int, seed: int) -> dict[str, float]:

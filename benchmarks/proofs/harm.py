@@ -34,7 +34,7 @@ from benchmarks.quality.corpora import write_corpora
 from benchmarks.quality.report import table_of
 from benchmarks.quality.runs import DENSE
 from decoupled_diloco.files import write_atomically
-from decoupled_diloco.recipes import FAST
+from decoupled_diloco.recipes import CLASSIC, FAST
 from decoupled_diloco.settings import RunSettings
 from learner_client.model.parameters import ModuleParameters
 from learner_client.services.replaced_weights import ReplacedWeights
@@ -53,7 +53,7 @@ MAX_EXCESS = 0.02
 OUTAGES: Final = (5, 20, 100)
 _RUNS: Final = {
     FAST: RunSettings.from_recipe(FAST),
-    "nesterov": RunSettings(num_fragments=P),
+    "nesterov": RunSettings.from_recipe(CLASSIC, num_fragments=P),
 }
 _HELD_OUT_TOKENS: Final = 16_384
 _CONTROL = "none"

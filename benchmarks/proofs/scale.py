@@ -7,6 +7,7 @@ import resource
 from dataclasses import replace
 
 from decoupled_diloco.config.spellings import DAY_S
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import FleetModel
 from diloco_fleet.planning.simulate import Mode, ScaleOutcome, simulate
@@ -16,7 +17,9 @@ SHARED_SEEDS = (0, 1)
 
 
 def show(what: str, model: FleetModel, mode: Mode, num_learners: int = 16) -> ScaleOutcome:
-    outcome = simulate(model, RunSettings(num_learners=num_learners), mode=mode)
+    outcome = simulate(
+        model, RunSettings.from_recipe(CLASSIC, num_learners=num_learners), mode=mode
+    )
     merging = outcome.merging
     cpu_s = outcome.effort.cpu_s
     print(

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from benchmarks.quality.cells import FIRST_RATE, Results, best_of, results_of
 from benchmarks.quality.runs import Run
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from learner_client.train.settings import TrainSettings
 
@@ -29,7 +30,7 @@ _LADDERS: Final = {
 }
 """The values that a search may try."""
 _TRAINER = TrainSettings()
-_RUN = RunSettings()
+_RUN = RunSettings.from_recipe(CLASSIC)
 
 
 def with_values(run: Run, values: Mapping[str, Any]) -> Run:

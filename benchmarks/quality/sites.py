@@ -23,6 +23,8 @@ from benchmarks.paper.training import SEQUENCE_LENGTH
 from benchmarks.quality.corpora import torch_files, write_text
 from benchmarks.quality.optimizers import SEEDS
 from benchmarks.quality.runs import DENSE
+from decoupled_diloco.outer_registry import load_optimizer
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.planning.model import FleetModel
@@ -47,7 +49,7 @@ _INNER: Final[dict[str, dict[str, Any]]] = {
     "isoloco": {"learning_rate": 0.007, "beta1": 0.8},
     ONE_JOB: {"learning_rate": 0.01, "beta1": 0.9},
 }
-_RUN: Final = RunSettings(num_fragments=20)  # The model has no more tensors.
+_RUN: Final = RunSettings.from_recipe(CLASSIC, num_fragments=20)  # The model has no more tensors.
 _HELD_OUT_TOKENS: Final = 1 << 16
 
 
@@ -121,7 +123,7 @@ def record(run: SiteRun, path: Path) -> int:
         return make_timeline(own, index, count)
 
     values: dict[str, Any] = {"outer_optimizer": run.outer, "weighting": run.weighting}
-    values |= RunSettings.defaults_given(values)
+    values |= load_optimizer(run.outer).defaults
     fleet = FleetModel(params=2e9, mtbi=math.inf, sequence_length=SEQUENCE_LENGTH, seed=run.seed)
     fleet = replace(fleet, duration=run.steps * fleet.step)
     tape = SyntheticTape()

@@ -22,7 +22,8 @@ from benchmarks.quality.runs import (
 )
 from benchmarks.quality.search import BETA1, RATE, with_values
 from decoupled_diloco.outer.optimizers.isoloco_wide import MAX_SIDE
-from decoupled_diloco.recipes import CLASSIC, FAST, FINETUNE, RECIPES
+from decoupled_diloco.outer_registry import load_optimizer
+from decoupled_diloco.recipes import CLASSIC, FAST, FINETUNE, LONG_INTERVAL, RECIPES
 from decoupled_diloco.settings import RunSettings
 
 NESTEROV = "nesterov"
@@ -34,8 +35,7 @@ _BATCH: Final = 512
 
 def _outer(name: str) -> dict[str, object]:
     """An outer optimizer with its defaults."""
-    values: dict[str, object] = {"outer_optimizer": name}
-    return values | dict(RunSettings.defaults_given(values))
+    return {"outer_optimizer": name, **load_optimizer(name).defaults}
 
 
 def _fleet(model: str, learners: int, outer: str, rate: float) -> Changes:
@@ -81,8 +81,8 @@ def _flattening() -> Contest:
 
 def _recipe(name: str, learners: int = 2) -> dict[str, object]:
     """A fleet with the rate of its data-parallel job, the usual beta1, and no tuning of its own."""
-    classic = {x: getattr(RunSettings(), x) for x in ("sync_interval", "num_fragments")}
-    return {"learners": learners, BETA1: 0.9, "recipe": name, **classic, **RECIPES[name]}
+    own = {} if name == CLASSIC else RECIPES[name]  # A trial begins with the classic values.
+    return {"learners": learners, BETA1: 0.9, "recipe": name, **LONG_INTERVAL, **own}
 
 
 def _both_recipes(job: Contender, learners: int = 2, band: int = 0) -> tuple[Contender, Contender]:

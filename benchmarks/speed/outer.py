@@ -13,6 +13,7 @@ from benchmarks.speed.measuring import bars, interleaved, summary
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.layout import Layout, Strategy, TensorSpec, build_layout
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Version
@@ -24,10 +25,12 @@ WIDTHS: Final = (1024, 4096)
 REPEATS: Final = 51
 """The planner takes the medians, which a few slow seconds of a shared machine must not move."""
 RUNS: Final = {
-    "nesterov": RunSettings(),
-    "cgad": RunSettings(outer_optimizer="cgad", outer_learning_rate=0.001),
+    "nesterov": RunSettings.from_recipe(CLASSIC),
+    "cgad": RunSettings.from_recipe(CLASSIC, outer_optimizer="cgad", outer_learning_rate=0.001),
     **{
-        f"isoloco, tile {x}": RunSettings(outer_optimizer="isoloco", outer_tile=x)
+        f"isoloco, tile {x}": RunSettings.from_recipe(
+            CLASSIC, outer_optimizer="isoloco", outer_tile=x
+        )
         for x in (8, 16, 32, 64, 128, 256)
     },
 }

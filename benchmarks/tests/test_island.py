@@ -67,7 +67,7 @@ def test_the_plan_is_within_a_quarter_of_what_two_hosts_pay(
     model = FleetModel(params=150e6, speed_spread=0.0)
     paid = hosts.measure(tmp_path, model.params / 1e6, per_replica, 2, *flags)
     island = Hosts(ranks=hosts.NUM_RANKS, ranks_per_replica=per_replica, gpus_per_node=2)
-    rank = size_rank(model, RunSettings(num_learners=1, **settings), island)
+    rank = size_rank(model, RunSettings.from_recipe(num_learners=1, **settings), island)
     per_sync = interval * model.step / 8 / model.params
     planned = hosts.Paid(
         memory=(rank.memory_bytes - rank.checkpoint_bytes) / model.params,

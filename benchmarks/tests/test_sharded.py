@@ -22,6 +22,7 @@ from benchmarks.speed.sharding import Report
 from benchmarks.speed.wire_stubs import prepare
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.layout import layout_in
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import copy_digest
 from learner_client.model.parameters import ModuleParameters
@@ -38,7 +39,10 @@ def test_default_model_has_a_billion_parameters_and_llamas_embedding():
 
 def test_one_changed_bit_of_an_export_is_noticed(tmp_path):
     tensors = llama(0.1)
-    size, layout = num_parameters(tensors), layout_in(RunSettings(strategy="sub-tensor"), tensors)
+    size, layout = (
+        num_parameters(tensors),
+        layout_in(RunSettings.from_recipe(CLASSIC, strategy="sub-tensor"), tensors),
+    )
     model, digests = empty_model(tensors).to_empty(device="cpu").float(), {}
     state = {name: x.normal_() for name, x in model.state_dict().items()}
     for fragment in layout.fragments:
@@ -56,7 +60,10 @@ def test_one_changed_bit_of_an_export_is_noticed(tmp_path):
 
 
 def test_prepared_ranges_hold_the_values_of_the_whole_payload():
-    layout, codec = layout_in(RunSettings(num_fragments=3), llama(2)), get_codec("bf16")
+    layout, codec = (
+        layout_in(RunSettings.from_recipe(CLASSIC, num_fragments=3), llama(2)),
+        get_codec("bf16"),
+    )
     whole, cut = (prepare(layout, shards, codec.name, 1) for shards in ([], ["a", "b"]))
     for (_, payload), (_, ranges) in zip(whole, cut, strict=True):
         assert len(ranges.parts) == 2

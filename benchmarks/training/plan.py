@@ -196,7 +196,7 @@ class Row:
             seed=self.seed,
             **{name: self.values[name] for name in _INNER_SETTINGS if name in self.values},
         )
-        run = RunSettings(num_learners=self.num_learners)
+        run = RunSettings.from_recipe(CLASSIC, num_learners=self.num_learners)
         return Setup(run=run, trainer=trainer, corpus=_corpus(data), config=MODEL)
 
 

@@ -112,7 +112,8 @@ def load_settings(
     """Resolves the settings of one dataclass.
 
     Args:
-        cls: frozen dataclass to fill; it checks its own values in ``__post_init__``.
+        cls: frozen dataclass to fill; it checks its own values in ``__post_init__``. Its optional
+            ``defaults_given`` maps the given values to the defaults that follow from them.
         flags: parameters of the command line by name. None and an empty tuple mean "not given";
             names that are no settings of ``cls`` are left to the caller.
         environ: the environment, usually ``os.environ``.
@@ -155,14 +156,11 @@ def load_settings(
         else:
             origins[name] = "default"
             values[name] = defaults.get(name, setting.default)
-    values |= {k: defaults.get(k, v) for k, v in _implied(cls, values) if origins[k] == "default"}
+    if hasattr(cls, "defaults_given"):
+        decided = {k: v for k, v in values.items() if origins[k] != "default" or k in defaults}
+        values |= cls.defaults_given(decided) | decided  # type: ignore[attr-defined]
     value = _construct(cls, values, origins, prefix)
     return Loaded(value=value, origins=MappingProxyType(origins), section=section)
-
-
-def _implied(cls: type[Any], values: Mapping[str, object]) -> list[tuple[str, object]]:
-    """Returns the defaults that depend on other settings, from an optional ``defaults_given``."""
-    return list(cls.defaults_given(values).items()) if hasattr(cls, "defaults_given") else []
 
 
 def _construct(

@@ -241,6 +241,7 @@ class GetStatusResponse(_message.Message):
     SECONDS_LEFT_FIELD_NUMBER: _builtins.int
     CURVES_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
+    IS_FINE_TUNING_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Id of the run."""
     state: _builtins.str
@@ -271,6 +272,8 @@ class GetStatusResponse(_message.Message):
     """Time until total_tokens at the rate of the last few syncs. In a run without a length, until the
     slowest trainer reaches its limit. Absent while that is unknown.
     """
+    is_fine_tuning: _builtins.bool
+    """True if rounds are not flattened, because the recipe auto has found the run to be a fine-tuning."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """Claim of leadership."""
@@ -364,10 +367,11 @@ class GetStatusResponse(_message.Message):
         seconds_left: _builtins.float | None = ...,
         curves: Global___Curves | None = ...,
         health: Global___RunHealth | None = ...,
+        is_fine_tuning: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "curves", b"curves", "data", b"data", "health", b"health", "pace", b"pace", "replication", b"replication", "seconds_left", b"seconds_left", "snapshot", b"snapshot", "totals", b"totals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "curves", b"curves", "data", b"data", "global_step", b"global_step", "health", b"health", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "num_tokens", b"num_tokens", "pace", b"pace", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "seconds_left", b"seconds_left", "shards", b"shards", "sites", b"sites", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "total_tokens", b"total_tokens", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "curves", b"curves", "data", b"data", "global_step", b"global_step", "health", b"health", "is_fine_tuning", b"is_fine_tuning", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "num_tokens", b"num_tokens", "pace", b"pace", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "seconds_left", b"seconds_left", "shards", b"shards", "sites", b"sites", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "total_tokens", b"total_tokens", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__seconds_left: _TypeAlias = _typing.Literal["seconds_left"]  # noqa: Y015
     _WhichOneofArgType__seconds_left: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left"]  # noqa: Y015

@@ -688,7 +688,6 @@ class JoinResponse(_message.Message):
     MAX_PARTS_FIELD_NUMBER: _builtins.int
     KNOWS_SOURCES_FIELD_NUMBER: _builtins.int
     SOURCES_FIELD_NUMBER: _builtins.int
-    IS_RECIPE_DEFAULT_FIELD_NUMBER: _builtins.int
     layout_fingerprint: _builtins.str
     """Fingerprint of the run's layout."""
     seed: _builtins.bool
@@ -709,8 +708,6 @@ class JoinResponse(_message.Message):
     """For the seed; see Pull."""
     knows_sources: _builtins.bool
     """Read only by release 0.8.0."""
-    is_recipe_default: _builtins.bool
-    """For the seed: true if the run has the recipe fast only because no operator has chosen one."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """Claim of leadership of the synchronizer that answers; its term is the current term."""
@@ -778,11 +775,10 @@ class JoinResponse(_message.Message):
         max_parts: _builtins.int = ...,
         knows_sources: _builtins.bool = ...,
         sources: _abc.Iterable[Global___DataSource] | None = ...,
-        is_recipe_default: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "loaders", b"loaders", "origin", b"origin", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "is_recipe_default", b"is_recipe_default", "knows_sources", b"knows_sources", "layout_fingerprint", b"layout_fingerprint", "loaders", b"loaders", "local_step", b"local_step", "max_parts", b"max_parts", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "sources", b"sources", "wants_trace", b"wants_trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "knows_sources", b"knows_sources", "layout_fingerprint", b"layout_fingerprint", "loaders", b"loaders", "local_step", b"local_step", "max_parts", b"max_parts", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "sources", b"sources", "wants_trace", b"wants_trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -941,6 +937,7 @@ class InnerStep(_message.Message):
     DATA_PLACES_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
     SIGNALS_FIELD_NUMBER: _builtins.int
+    IS_FINE_TUNING_FIELD_NUMBER: _builtins.int
     LOADERS_FIELD_NUMBER: _builtins.int
     num_tokens: _builtins.int
     """Tokens trained since the report before."""
@@ -960,6 +957,10 @@ class InnerStep(_message.Message):
     """The same for every named source in which it has had a lease, as one Zstandard frame that states
     its size. The frame holds the names with spaces between them, a line feed, the lease id of each,
     and the position of each. The numbers are little-endian uint64.
+    """
+    is_fine_tuning: _builtins.bool
+    """True if the run's initial weights look trained, or in a branch, if the learner reads data that
+    the parent has not. The leader heeds it only before the run's first round is committed.
     """
     @_builtins.property
     def clock(self) -> _types_pb2.Clock:
@@ -991,11 +992,12 @@ class InnerStep(_message.Message):
         data_places: _builtins.bytes = ...,
         trace: _trace_pb2.Trace | None = ...,
         signals: Global___TrainingSignals | None = ...,
+        is_fine_tuning: _builtins.bool = ...,
         loaders: Global___LoaderRecord | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "loaders", b"loaders", "loss", b"loss", "signals", b"signals", "trace", b"trace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "data_lease_id", b"data_lease_id", "data_places", b"data_places", "data_position", b"data_position", "loaders", b"loaders", "loss", b"loss", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "overhead_seconds", b"overhead_seconds", "signals", b"signals", "step_seconds", b"step_seconds", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "data_lease_id", b"data_lease_id", "data_places", b"data_places", "data_position", b"data_position", "is_fine_tuning", b"is_fine_tuning", "loaders", b"loaders", "loss", b"loss", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "overhead_seconds", b"overhead_seconds", "signals", b"signals", "step_seconds", b"step_seconds", "trace", b"trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__loss: _TypeAlias = _typing.Literal["loss"]  # noqa: Y015
     _WhichOneofArgType__loss: _TypeAlias = _typing.Literal["_loss", b"_loss"]  # noqa: Y015

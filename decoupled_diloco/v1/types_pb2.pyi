@@ -145,6 +145,7 @@ class Clock(_message.Message):
     FRESH_AT_FIELD_NUMBER: _builtins.int
     NUM_TOKENS_FIELD_NUMBER: _builtins.int
     IS_FINAL_FIELD_NUMBER: _builtins.int
+    HAS_OWN_SCHEDULE_FIELD_NUMBER: _builtins.int
     sender: _builtins.str
     """The sender's learner id or leader id."""
     term: _builtins.int
@@ -165,6 +166,8 @@ class Clock(_message.Message):
     """From a leader: the tokens that all learners had trained when it committed own_step."""
     is_final: _builtins.bool
     """From a leader: true if own_step is the last global step of the run."""
+    has_own_schedule: _builtins.bool
+    """From a leader: true if the run is a branch on new data, whose schedule begins at the branch."""
     @_builtins.property
     def known_global_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Global step of the version known of each fragment, by index; empty before the first."""
@@ -182,10 +185,11 @@ class Clock(_message.Message):
         fresh_at: _builtins.int = ...,
         num_tokens: _builtins.int = ...,
         is_final: _builtins.bool = ...,
+        has_own_schedule: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_progress", b"checkpoint_progress", "fresh_at", b"fresh_at", "is_final", b"is_final", "known_global_steps", b"known_global_steps", "num_tokens", b"num_tokens", "own_step", b"own_step", "process", b"process", "sender", b"sender", "snapshot", b"snapshot", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_progress", b"checkpoint_progress", "fresh_at", b"fresh_at", "has_own_schedule", b"has_own_schedule", "is_final", b"is_final", "known_global_steps", b"known_global_steps", "num_tokens", b"num_tokens", "own_step", b"own_step", "process", b"process", "sender", b"sender", "snapshot", b"snapshot", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

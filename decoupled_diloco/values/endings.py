@@ -33,6 +33,8 @@ class RunProgress(NamedTuple):
         branch_tokens: the tokens at that step.
         num_samples: the samples that all learners have trained, if the script sets the length.
         total_samples: the samples in the passes that the script has asked for so far, or 0.
+        has_own_schedule: whether the leader has found that this branch has new data, so that its
+            schedule begins at the branch.
     """
 
     global_step: int = 0
@@ -43,6 +45,7 @@ class RunProgress(NamedTuple):
     branch_tokens: int = 0
     num_samples: int = 0
     total_samples: int = 0
+    has_own_schedule: bool = False
 
     def since_branch(self) -> RunProgress:
         """Returns the position and the length without the parent's part."""

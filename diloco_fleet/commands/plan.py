@@ -25,7 +25,7 @@ from decoupled_diloco.config.spellings import DAY_S, TIME, TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import write_atomically
 from decoupled_diloco.layout import MAX_SHARDS
-from decoupled_diloco.recipe_choice import explain_recipe, given_in
+from decoupled_diloco.recipe_choice import given_in
 from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.plan import run_flags
@@ -176,7 +176,7 @@ def command(
     For example: diloco plan --params 70e9 --chips 600000 --link 10Gbit. Repeat -M, -K, -H or
     --codec to choose what is compared. Give each once to size a run that you have chosen.
     """
-    # These count as given, so that the plan has the recipe of a run with the same flags.
+    # These count as given, so that the plan has the P of a run with the same flags.
     compared = {
         "sync_interval": min(intervals, default=None),
         "codec_up": min(codecs, default=None),
@@ -216,7 +216,7 @@ def command(
     if as_json:
         click.echo(json.dumps(_document(plan), indent=2))
     else:
-        _print(plan, explain_recipe(loaded, {}), show_all=show_all)
+        _print(plan, show_all=show_all)
     if png is not None:
         save_figure(_draw(model, options, best), png)
     if values_file is not None:
@@ -251,7 +251,7 @@ def _site_shards_document(plan: _Plan, layout: SiteShards) -> dict[str, object]:
 
 
 def _synchronizer_flags(run: RunSettings) -> list[str]:
-    return run_flags(run, without=asdict(run).keys() - {"recipe", *chosen_settings(run)})
+    return run_flags(run, without=asdict(run).keys() - chosen_settings(run))
 
 
 def _learner_flags(run: RunSettings) -> list[str]:
@@ -327,10 +327,10 @@ def _length_text(plan: _Plan) -> str:
     )
 
 
-def _print(plan: _Plan, recipe: str, *, show_all: bool) -> None:
+def _print(plan: _Plan, *, show_all: bool) -> None:
     model, run, hub, hosts, options, best, sized, sizing, site, site_shards = plan
     # A fixed width keeps a narrow terminal from truncating numbers.
-    click.echo(f"{_assumptions(model, run, hub, hosts)}\nThis is for the {recipe}.\n")
+    click.echo(f"{_assumptions(model, run, hub, hosts)}\nThis is for the recipe {run.recipe}.\n")
     Console(width=160).print(_table(options if show_all else best_of_each(options), best))
     click.echo(f"\n{_LEGEND}\n\n{_advice(model, options, best)}")
     if best is not None:
@@ -421,7 +421,7 @@ def _assumptions(model: FleetModel, run: RunSettings, hub: Hub, hosts: Hosts) ->
         "step": with_unit(model.step, TIME),
         "link": with_unit(model.link, RATE),
         "latency": with_unit(model.latency, TIME),
-        **({} if run.recipe == CLASSIC else {"recipe": run.recipe}),
+        "recipe": run.recipe,
         "outer-optimizer": run.outer_optimizer,
         "shard-memory": with_unit(hub.shard_memory, _BYTES),
         "shard-link": with_unit(hub.shard_link, RATE),

@@ -16,7 +16,6 @@ from rich.console import Console
 from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.availability import Availability
 from diloco_fleet.planning.baselines import BASELINES
@@ -48,7 +47,7 @@ _OF_RUN: Final = (
     help="write a synthetic tape for `diloco replay`",
 )
 @click.option("--json", "as_json", is_flag=True, help="print JSON, with full distributions")
-@fleet_options(of_run=_OF_RUN, recipe=CLASSIC)
+@fleet_options(of_run=_OF_RUN)
 def command(
     *, mode: Mode, baselines: bool, tape: Path | None, as_json: bool, config: Path | None,
     **flags: object,
@@ -59,7 +58,7 @@ def command(
     links and faults.
     Quantities take units: --chips 2.4m --duration 2h --link 5Gbit --latency 40ms.
     """
-    model, loaded = load_fleet(flags, config, recipe=CLASSIC)  # It has the paper's H and P.
+    model, loaded = load_fleet(flags, config)
     run = loaded.value
     if tape is not None:
         _check_target(tape)

@@ -174,7 +174,7 @@ class _Planner:
             *("--threads", str(self.merge_threads)),
             *("--journal", str(self.files.metrics_of(name))),
             *more,
-            *run_flags(self.resolved.run.value, self.resolved.left_to_synchronizer),
+            *run_flags(self.resolved.run.value, self.resolved.left_open),
             # A flag would expose the Redis password to every user of the machine.
             **({f"{ENV_PREFIX}REDIS": redis} if redis else {}),
         )

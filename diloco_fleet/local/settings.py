@@ -42,9 +42,9 @@ from decoupled_diloco.recipe_choice import (
     describe_recipe,
     given_in,
     is_interval_open,
-    load_with_recipe,
+    load_over_stored,
 )
-from decoupled_diloco.recipes import CLASSIC, DECIDING, LONG_INTERVAL, find_outdated
+from decoupled_diloco.recipes import CLASSIC, LONG_INTERVAL, OF_RECIPES
 from decoupled_diloco.settings import LENGTHS, RunSettings
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import Restart
@@ -312,19 +312,12 @@ class Resolved:
 
         It leaves out the defaults that would replace a value on which the stored state depends.
         """
-        stored_first = {"strategy", "weighting", "outer_tile"} - given_in(self.run)
+        stored_first = {"strategy", "outer_tile"} - given_in(self.run)
         return self.run.to_toml(without=self.without_recipe().left_open | stored_first)
-
-    @property
-    def left_to_synchronizer(self) -> frozenset[str]:
-        """The run settings that its flags omit. It warns of a default recipe that seems unfit."""
-        of_recipe = frozenset({"recipe", *DECIDING})
-        is_default = bool(self.left_open) and of_recipe.isdisjoint(given_in(self.run))
-        return of_recipe if is_default else self.left_open
 
     def without_recipe(self) -> Resolved:
         """Leaves the recipe to a synchronizer whose store may hold a run that is unknown here."""
-        left_open = frozenset({"recipe", *DECIDING}) - given_in(self.run)
+        left_open = frozenset(OF_RECIPES) - given_in(self.run)
         return replace(self, left_open=left_open)
 
     def with_values(self, section: str, origin: Origin | None = None, **values: object) -> Resolved:
@@ -467,19 +460,14 @@ def resolve(
     trainer, notes = _load_trainer(run.value, sources)
     if prefers_isoloco and not fleet.value.command and _suits_isoloco(run, trainer.value):
         implied["outer_optimizer"] = "isoloco"
-        run = _load("run", sources, implied, replaced)
+        run = _load_run(sources, implied, replaced, begun)
         notes = (*notes, 'run.outer_optimizer = "isoloco"  (for the shipped trainer)')
-    # A stored file that gives the settings which decide the recipe need not name the recipe.
-    is_stored = "outer_optimizer" in read_values(stored, "run") and "recipe" not in sources.given(
-        "run"
-    )
-    recipe = describe_recipe(run, begun or ({"recipe": run.value.recipe} if is_stored else {}))
     _check_together(fleet, run.value)
     return Resolved(
         run=run,
         trainer=trainer,
         fleet=fleet,
-        recipe=recipe,
+        recipe=describe_recipe(run, begun),
         notes=notes,
         left_open=frozenset(LONG_INTERVAL if is_interval_open(run, begun) else ()),
     )
@@ -491,15 +479,15 @@ def _load_run(
     replaced: frozenset[str],
     begun: Mapping[str, Any],
 ) -> Loaded[RunSettings]:
-    """Loads section ``[run]``, without the stored values that a change of the recipe outdates."""
+    """Loads section ``[run]``, without the stored values that the given ones outdate."""
+    stored = {**begun, **read_values(sources.stored, "run")}
 
-    def load(chosen: _Sources) -> Loaded[RunSettings]:
-        return load_with_recipe(lambda x: _load("run", chosen, {**implied, **x}, replaced), begun)
+    def load(kept: Mapping[str, Any]) -> Loaded[RunSettings]:
+        outdated = stored.keys() - kept.keys()
+        defaults = {**implied, **{name: begun[name] for name in begun.keys() - outdated}}
+        return _load("run", replace(sources, unkept=sources.unkept | outdated), defaults, replaced)
 
-    run = load(sources)
-    if outdated := find_outdated(read_values(sources.stored, "run"), run.value.recipe):
-        return load(replace(sources, unkept=sources.unkept | outdated))
-    return run
+    return load_over_stored(load, stored)
 
 
 def _own_variables(environ: Mapping[str, str]) -> dict[str, str]:
@@ -543,7 +531,7 @@ def begun_in(files: RunFiles) -> dict[str, Any]:
     for store in (files.store_of(0), files.store_of(1)):
         with contextlib.suppress(DilocoError):  # Damage is left to the synchronizer.
             if stored := stored_settings(store):
-                return {x: stored[x] for x in ("recipe", *DECIDING) if x in stored}
+                return {x: stored[x] for x in OF_RECIPES if x in stored}
     return {}
 
 
@@ -792,7 +780,7 @@ def _chosen(part: Loaded[Any]) -> list[str]:
     """
     defaults = {x.name: x.default for x in settings_of(type(part.value))}
     if isinstance(part.value, RunSettings):
-        defaults |= RunSettings.defaults_of(part.value.recipe)
+        defaults |= RunSettings.defaults_given({"recipe": part.value.recipe})
     repeated = {
         f"{part.section}.{name}"
         for name, origin in part.origins.items()

@@ -11,8 +11,7 @@ from typing import Final
 import click
 
 from decoupled_diloco.config.loading import CommandT, Loaded, click_options, load_settings
-from decoupled_diloco.recipe_choice import describe_defaults, load_with_recipe
-from decoupled_diloco.recipes import FAST
+from decoupled_diloco.recipe_choice import describe_defaults
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import FleetModel
 
@@ -26,26 +25,21 @@ _OF_RUN: Final = (
 )  # fmt: skip
 
 
-def fleet_options(
-    *, of_run: Collection[str] = (), recipe: str = FAST
-) -> Callable[[CommandT], CommandT]:
-    """Decorates a command with the model's options, those of rounds, and those in ``of_run``.
-
-    The help shows ``recipe`` as the default.
-    """
+def fleet_options(*, of_run: Collection[str] = ()) -> Callable[[CommandT], CommandT]:
+    """Decorates a command with the model's options, those of rounds, and those in ``of_run``."""
     config = click.option(
         "--config", type=click.Path(path_type=Path), help="TOML file with sections [model], [run]"
     )
     run = click_options(
-        RunSettings, include=(*_OF_RUN, *of_run), shown_defaults=describe_defaults(recipe)
+        RunSettings, include=(*_OF_RUN, *of_run), shown_defaults=describe_defaults()
     )
     return lambda command: config(click_options(FleetModel)(run(command)))
 
 
 def load_fleet(
-    flags: Mapping[str, object], file: Path | None, *, recipe: str | None = None
+    flags: Mapping[str, object], file: Path | None
 ) -> tuple[FleetModel, Loaded[RunSettings]]:
-    """Resolves flag > environment > file > default. Without ``recipe``, a new run's applies.
+    """Resolves flag > environment > file > default.
 
     Raises:
         UsageError: as `load_settings`.
@@ -54,6 +48,4 @@ def load_fleet(
         load_settings, flags=flags, environ=os.environ, file=file, others=_SECTIONS,
         prefix=ENV_PREFIX,
     )  # fmt: skip
-    model = load(FleetModel, section="model").value
-    assumed = {"recipe": recipe} if recipe else {}
-    return model, load_with_recipe(lambda x: load(RunSettings, section="run", defaults=x), assumed)
+    return load(FleetModel, section="model").value, load(RunSettings, section="run")

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.recipes import CLASSIC, FAST, RECIPES
+from decoupled_diloco.recipes import AUTO_RECIPE, CLASSIC, FAST, RECIPES
 from decoupled_diloco.rpc.extra_connections import connections_for
 from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS, MIN_STRIPED_BYTES, SEND_BUFFER_BYTES
 from decoupled_diloco.settings import RunSettings
@@ -244,7 +244,11 @@ def _compared(
     def is_open(*names: str) -> bool:
         """The losses behind the additions were measured with the recipe's other values."""
         has_optimizer = run.outer_optimizer == RECIPES[FAST]["outer_optimizer"]
-        return run.recipe == FAST and has_optimizer and not any(x in given for x in names)
+        return (
+            run.recipe in (AUTO_RECIPE, FAST)
+            and has_optimizer
+            and not any(x in given for x in names)
+        )
 
     own = [run.codec_up] if run.recipe != CLASSIC and run.codec_up in CODEC_BITS else CODECS
     names = sorted(set(codecs or own), key=CODEC_BITS.__getitem__, reverse=True)
@@ -322,10 +326,7 @@ def passed_over(options: Sequence[Option], chosen: Option) -> list[Option]:
 def chosen_settings(run: RunSettings) -> dict[str, Any]:
     """Returns by name what the planner chooses, and each other setting that a run must be given."""
     settings = asdict(run)
-    defaults = asdict(RunSettings())
-    defaults |= RunSettings.defaults_given(settings)
-    defaults |= RunSettings.defaults_of(run.recipe, run.outer_optimizer)
-    defaults["recipe"] = CLASSIC  # as for every run that gives H and the codecs
+    defaults = asdict(RunSettings()) | RunSettings.defaults_given(settings)
     chosen = ("num_learners", "quorum", "sync_interval", "codec_up", "codec_down")
     return {name: x for name, x in settings.items() if name in chosen or x != defaults[name]}
 

@@ -42,7 +42,7 @@ The memory is rounded up to the published copy, plus a copy and an update for ea
 EXCHANGE: Final = UnitCost(memory_bytes=1.6, cpu_ns=7.9)
 """What R ranks together add to `ALONE`: R times the busiest rank's figure, less `ALONE`."""
 
-MEASURED_RUN: Final = RunSettings.from_recipe("fast", num_learners=1)
+MEASURED_RUN: Final = RunSettings(num_learners=1)
 
 STATE_COPY_BYTES: Final = 3 * costs.FP32_BYTES
 """Per parameter, the one host copy that checkpoints, snapshots and donations share, with AdamW."""

@@ -202,7 +202,7 @@ def _fragment_traffic(
 
 def check_run(run: RunSettings) -> None:
     """Raises `UsageError` for run settings that the simulator does not support."""
-    if run.data_mode != "shards" or run.snapshot_every:
+    if run.data_mode != "shards" or run.snapshot_every > 0:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             "data leases and snapshots are not simulated at scale; unset data_mode, snapshot_every",

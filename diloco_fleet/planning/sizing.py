@@ -264,7 +264,8 @@ def size_hub(model: FleetModel, run: RunSettings, hub: Hub) -> Sizing:
     needed = _shards_needed(model, run, hub, (params * unit.memory_bytes, busy_cores, bits))
     count = hub.shards or min(max(needed.values()), MAX_SHARDS)
     matrices, sharding_cores = _added_work(model, run, hub, count)
-    snapshots = (run.keep_snapshots + 1) * params  # the oldest goes once the next is complete
+    # The oldest goes once the next is complete. An automatic series thins out if the disk is full.
+    snapshots = ((run.keep_snapshots or 2) + 1) * params
     own_snapshots = snapshots * costs.snapshot_bytes(run) if count == 1 else 0.0
     own_memory = costs.PROCESS_BYTES + matrices.memory_bytes
     holder = Resources(

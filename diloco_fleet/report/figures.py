@@ -351,7 +351,7 @@ def compute_report(
     num_stepped = sum(x.num_tokens for x in _steps(metrics))
     layout = _layout(metrics)
     restarts = count_restarts(metrics)
-    warnings = run_warnings(metrics, settings.get("run", {}).get("recipe", ""))
+    warnings = run_warnings(metrics)
     return Report(
         run_id=run_id,
         outcome=outcome,

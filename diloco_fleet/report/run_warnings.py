@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.recipes import FINETUNE
 from diloco_fleet.report.records import Mark, RunMetrics
 from diloco_fleet.run_files import is_synchronizer
 
@@ -36,7 +35,6 @@ class RunWarning:
         subject: a learner id, or a part of the run.
         message: the cause and the remedy.
         resolved: True if the problem is known to have ended.
-        followed: True if the warning recommends a setting that the run now has.
     """
 
     time: float
@@ -45,32 +43,22 @@ class RunWarning:
     subject: str
     message: str
     resolved: bool = False
-    followed: bool = False
 
     @property
     def is_problem(self) -> bool:
-        """False if its advice was followed, or if it ended and has cost only time or bandwidth."""
-        return not (self.followed or (self.resolved and self.reason in _PASSING))
+        """False if it ended and has cost only time or bandwidth."""
+        return not (self.resolved and self.reason in _PASSING)
 
     def __str__(self) -> str:
         notes = f"global step {self.global_step}" + (", resolved" if self.resolved else "")
         return f"{self.subject}: {self.reason} ({notes}): {self.message}"
 
 
-def run_warnings(metrics: RunMetrics, recipe: str = "") -> tuple[RunWarning, ...]:
-    """Returns the warnings of all terms in the order of their times.
-
-    FLATTENING_SLOWS recommends the recipe finetune, so it is resolved if that is now the run's
-    ``recipe``. The journals do not record this, because a resumed run has a new leader.
-    """
+def run_warnings(metrics: RunMetrics) -> tuple[RunWarning, ...]:
+    """Returns the warnings of all terms in the order of their times."""
     marks = [x for name, own in metrics.marks.items() if is_synchronizer(name) for x in own]
     marks.sort(key=lambda x: x.time)
     found = [*_journaled(marks), *_held_out_spikes(metrics, marks)]
-    if recipe == FINETUNE:
-        found = [
-            replace(x, resolved=True, followed=True) if x.reason == Reason.FLATTENING_SLOWS else x
-            for x in found
-        ]
     return tuple(sorted(found, key=lambda x: x.time))
 
 

@@ -11,7 +11,6 @@ import msgspec
 
 from decoupled_diloco.codecs import AUTO, AUTO_CODECS
 from decoupled_diloco.files import write_file
-from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.telemetry.stepping import GAP_FACTOR
 from decoupled_diloco.telemetry.summary import MAX_GAPS
 from decoupled_diloco.text import printable
@@ -513,8 +512,7 @@ def _remedy_for_late_rounds(run: Mapping[str, Any]) -> str:
     codecs = (run.get(x, "") for x in ("codec_up", "codec_down"))
     if all(x.startswith((smallest, AUTO)) for x in codecs):
         return "Take longer steps, or give the hub more cores or a faster link."
-    # Without its recipe, a new run that is given a codec would become classic.
-    flags = f"--recipe {run.get('recipe', CLASSIC)} --codec-up {smallest} --codec-down {smallest}"
+    flags = f"--codec-up {smallest} --codec-down {smallest}"
     return (
         f"If a link is the limit, try `{flags}` before a higher H. Otherwise take longer "
         "steps, or give the hub more cores."

@@ -10,8 +10,6 @@ learners: 2
 caretaker: {enabled: true}
 
 run:
-  # Choose finetune for a pretrained model. Name the recipe if you set H, a codec or the outer optimizer.
-  # recipe: fast
   total_tokens: "$total_tokens"
   data_mode: leases
   # The first round waits for so many learners. Keep this value when you add more.

@@ -300,6 +300,7 @@ def _round_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
         "fragments with an update not yet applied   in model: the merged share of its work",
         f"quorum {status.quorum}   grace {pace.grace_seconds:.3f} s   inner step "
         f"{pace.step_seconds:.3f} s",
+        *(["a fine-tuning: rounds are not flattened"] if status.is_fine_tuning else []),
     ]
     for round_ in status.rounds:
         wanted = len(round_.pending) + len(round_.accepted)

@@ -1,4 +1,4 @@
-"""Tells a pretrained model from a fresh one by its weights, to recommend the recipe ``finetune``.
+"""Tells a pretrained model from a fresh one by its weights, for the recipe ``auto``.
 
 The largest singular value of a random matrix is close to ``std * (sqrt(rows) + sqrt(columns))``,
 whatever the distribution of its elements. Training raises it above that edge. The *excess* of a
@@ -25,32 +25,28 @@ _MIN_SIDE: Final = 64
 _MAX_SIDE: Final = 512
 _MAX_MATRICES: Final = 15
 
-_ADVICE: Final = (
-    "so this seems to be a fine-tuning. The default recipe is made for pre-training, and its "
-    "flattening can halve what a fine-tuning learns. Start or resume the run with --recipe "
-    "finetune, which is DILOCO_RECIPE in Compose and run.recipe in the chart. A new run with "
-    "--recipe fast gets no warning"
-)
+
+def is_pretrained(module: nn.Module) -> bool:
+    """Whether a model's trainable weights look trained, or are PEFT's adapters on a frozen base.
+
+    Other frozen weights prove nothing. They may be a teacher's, beside a fresh student.
+    """
+    trainable = [weight for weight in module.parameters() if weight.requires_grad]
+    has_adapters = any(hasattr(part, "peft_config") for part in module.modules())
+    total = sum(weight.numel() for weight in module.parameters())
+    if has_adapters and sum(weight.numel() for weight in trainable) < total / 2:
+        return True
+    return measure_excess(local_tensor(weight.detach()) for weight in trainable) > _TRAINED_EXCESS
 
 
-def advise_on_module(module: nn.Module) -> str:
-    """Returns a warning if a model is mostly frozen or looks pretrained, or else an empty text."""
-    parameters = list(module.parameters())
-    total = sum(x.numel() for x in parameters)
-    num_frozen = sum(x.numel() for x in parameters if not x.requires_grad)
-    if num_frozen > total / 2:
-        return f"{num_frozen / total:.0%} of the model is frozen, {_ADVICE}"
-    return _advise(local_tensor(x.detach()) for x in parameters if x.requires_grad)
-
-
-def advise_on_fragments(layout: Layout, vectors: Mapping[int, Tensor]) -> str:
-    """Like `advise_on_module`, for a model of which only the fp32 fragments are known."""
+def are_pretrained(layout: Layout, vectors: Mapping[int, Tensor]) -> bool:
+    """Like `is_pretrained`, for a model of which only the fp32 fragments are known."""
     pieces: list[Tensor] = []
     for index, vector in vectors.items():
         described = layout.fragments[index].pieces
         parts = vector.split_with_sizes([x.num_elements for x in described])
         pieces += (part.view(x.shape) for x, part in zip(described, parts, strict=True))
-    return _advise(pieces)
+    return measure_excess(pieces) > _TRAINED_EXCESS
 
 
 def measure_excess(weights: Iterable[Tensor]) -> float:
@@ -59,12 +55,6 @@ def measure_excess(weights: Iterable[Tensor]) -> float:
     spacing = math.ceil(len(matrices) / _MAX_MATRICES) or 1
     found = [excess for x in matrices[::spacing] if (excess := _excess_of(x))]
     return statistics.median(found) if found else 0.0
-
-
-def _advise(weights: Iterable[Tensor]) -> str:
-    if measure_excess(weights) > _TRAINED_EXCESS:
-        return f"the initial weights look trained, {_ADVICE}"
-    return ""
 
 
 def _is_wide(weight: Tensor) -> bool:

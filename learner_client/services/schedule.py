@@ -68,6 +68,7 @@ class GlobalSchedule:
             )
         self._num_steps = num_steps
         self._created: list[tuple[LRScheduler, dict[str, Any]]] = []
+        self._continued: list[tuple[LRScheduler, dict[str, Any]]] = []
         self._is_own = self._awaits_length = False
 
     @property
@@ -104,8 +105,10 @@ class GlobalSchedule:
                 has_restarted |= not self._is_own
                 scheduler.load_state_dict(dict(created))
                 apply_rates(scheduler)
-            elif is_parents and (span := find_span(scheduler)):
-                has_ended |= 0 < span.length <= step_of(scheduler)
+            elif is_parents:
+                self._continued.append((scheduler, created))
+                if span := find_span(scheduler):
+                    has_ended |= 0 < span.length <= step_of(scheduler)
             setattr(scheduler, _BRANCH_MARK, first)
         if has_ended:
             return f"its schedule has ended before this branch began; {OWN_SCHEDULE_ADVICE}"
@@ -116,9 +119,16 @@ class GlobalSchedule:
         """Whether the schedule begins at the run's branch."""
         return self._is_own
 
+    def restart_if_own(self, progress: RunProgress) -> None:
+        """Resets the schedulers that `fit` left at the parent's step, if the data proves new."""
+        while progress.has_own_schedule and self._continued:
+            scheduler, created = self._continued.pop()
+            scheduler.load_state_dict(dict(created))
+            apply_rates(scheduler)
+
     def part_of(self, progress: RunProgress) -> RunProgress:
         """Returns the part of a run's progress that the schedule covers."""
-        return progress.since_branch() if self._is_own else progress
+        return progress.since_branch() if self._is_own or progress.has_own_schedule else progress
 
     @functools.cached_property
     def _stated_steps(self) -> int | None:

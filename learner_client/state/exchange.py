@@ -82,6 +82,9 @@ class Exchange:
         self.grant: Grant | None = None
         self.layout: Layout | None = None
         self.run_progress = RunProgress()
+        self.is_fine_tuning = False
+        """Whether this learner's weights or data show that; the leader decides."""
+        self._has_own_schedule = False
         """The run's progress as of the newest applied update."""
         self.prefixes = NO_PREFIXES
         """The wrapper's prefixes, such as ``module.``, under which the run knows the tensors."""
@@ -168,6 +171,13 @@ class Exchange:
         with self._lock:
             self._final_global_step = global_step
             self._renew_progress()
+
+    def on_schedule_decided(self, *, is_own: bool) -> None:
+        """Records whether the leader takes this branch's data for new."""
+        if is_own != self._has_own_schedule:
+            with self._lock:
+                self._has_own_schedule = is_own
+                self._renew_progress()
 
     def on_watch_ended(self) -> None:
         """Records that updates may be missed from now on, until a new stream has caught up."""
@@ -397,4 +407,5 @@ class Exchange:
             total_tokens=settings.total_tokens,
             branch_step=branch_step,
             branch_tokens=branch_tokens,
+            has_own_schedule=self._has_own_schedule,
         )

@@ -43,7 +43,6 @@ class Grant:
         num_tokens: the tokens that all learners had trained at that step.
         is_final: whether that step is the last of the run.
         seed: True if this incarnation must upload the initial parameters.
-        is_recipe_default: True if it seeds a run whose operator has not named a recipe.
         snapshot: global step of the newest snapshot that began before this join, and omits it.
         shard_addresses: where the initial parameters go, if the synchronizer has shards.
         max_parts: the most parts into which an island may split one range of those parameters.
@@ -63,7 +62,6 @@ class Grant:
     num_tokens: int = 0
     is_final: bool = False
     seed: bool
-    is_recipe_default: bool = False
     snapshot: int = 0
     shard_addresses: tuple[str, ...] = ()
     max_parts: int = 0

@@ -325,7 +325,6 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         num_tokens=response.clock.num_tokens,
         is_final=response.clock.is_final,
         seed=response.seed,
-        is_recipe_default=response.is_recipe_default,
         snapshot=response.clock.snapshot,
         shard_addresses=tuple(response.shard_addresses),
         max_parts=response.max_parts,

@@ -122,6 +122,8 @@ class Leaser:
         recorded = [answer.source for answer in response.granted]
         if [source.name for source in asked] != [source.name for source in recorded]:
             raise malformed("received leases of other data sources than those asked for")
+        # A branch's first lease decides its schedule, which the step on that data must know.
+        self._link.exchange.on_schedule_decided(is_own=response.clock.has_own_schedule)
         self._link.data.on_granted(source_leases_from(response.granted))
         is_corrected = any(
             (own.length, own.seed) != (run.length, run.seed)

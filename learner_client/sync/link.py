@@ -84,6 +84,7 @@ class LearnerLink:
             step_seconds=report.step_s,
             overhead_seconds=report.overhead_s,
             trace=self.exchange.trace.to_send(),
+            is_fine_tuning=self.exchange.is_fine_tuning,
             signals=_signals_message(self.exchange.signals),
         )
         add_places(step, report.data_places)

@@ -373,6 +373,7 @@ class Watcher:
         """Reads from the leader's clock any new snapshot, the run's tokens and the run's end."""
         self._link.snapshots.observe(clock)
         self._run_tokens = clock.num_tokens
+        self._link.exchange.on_schedule_decided(is_own=clock.has_own_schedule)
         if clock.is_final:
             self._link.exchange.on_last_step(clock.own_step)
 

@@ -7,11 +7,13 @@ classic, and each outer optimizer states its own. A test compares all with their
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from decoupled_diloco.codecs import codec_in_force, get_codec
 from decoupled_diloco.layout import Layout, ranges_of
 from decoupled_diloco.outer import OuterOptimizer
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
 from synchronizer_server.fragments.merger import log_codec
@@ -160,9 +162,10 @@ def relay_cpu_ns(run: RunSettings, num_learners: int) -> float:
 
 
 def _moving_ns(moved: float) -> float:
+    measured = RunSettings.from_recipe(CLASSIC, num_learners=MEASURED_LEARNERS)
     (x0, y0), (x1, y1) = (
-        (_moved_bytes(RunSettings(num_learners=MEASURED_LEARNERS, codec_up=x, codec_down=x)), ns)
-        for x, ns in CPU_NS.items()
+        (_moved_bytes(replace(measured, codec_up=codec, codec_down=codec)), ns)
+        for codec, ns in CPU_NS.items()
     )
     return y0 + (y1 - y0) / (x1 - x0) * (moved - x0)
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from decoupled_diloco.config.fields import settings_of
-from decoupled_diloco.recipes import FAST
+from decoupled_diloco.recipes import CLASSIC, FAST
 from decoupled_diloco.settings import RunSettings
 
 FIRST_SETTINGS: Final = frozenset({
@@ -21,9 +21,12 @@ FIRST_SETTINGS: Final = frozenset({
 })  # fmt: skip
 """The settings that every release knows. A file may lack any other."""
 
+FORMER_VALUES: Final[Mapping[str, Any]] = {"recipe": CLASSIC, "weighting": "paper"}
+"""What these settings stand for in a file that lacks them, although their defaults differ."""
+
 
 def required_settings(found: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
-    """Returns these settings of a file, with the default for each that its writer did not know.
+    """Returns these settings of a file, completed with those that its writer did not know.
 
     Up to release 0.5.0, the file holds only the settings that the state depends on.
 
@@ -31,7 +34,7 @@ def required_settings(found: Mapping[str, Any], names: Iterable[str]) -> dict[st
         KeyError: a setting is missing that every release knows.
     """
     added = (setting for setting in settings_of(RunSettings) if setting.name not in FIRST_SETTINGS)
-    completed = {setting.name: setting.default for setting in added} | dict(found)
+    completed = {setting.name: setting.default for setting in added} | {**FORMER_VALUES, **found}
     return {name: completed[name] for name in names}
 
 

@@ -81,14 +81,18 @@ class AccountRecord(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Extensions:
-    """The part of a record that a term takes over from its first record, and passes on unchanged.
+    """The part of a record that a term takes over from its first record, and passes on.
 
     Attributes:
         term_ends: the term and last global step of each recent term that this record descends from.
+        fine_tuned_from: the first round of the last fine-tuning in the run or an ancestor, or 0.
+        corpus: the start of the hash of the shipped trainer's corpus; empty for a user's script.
         unknown: the JSON text of whatever a later release has added, by its key.
     """
 
     term_ends: tuple[tuple[int, int], ...] = ()
+    fine_tuned_from: int = 0
+    corpus: str = ""
     unknown: Mapping[str, str] = field(default_factory=dict)
 
 

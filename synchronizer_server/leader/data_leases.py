@@ -59,6 +59,7 @@ async def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDa
         )
     )
     require_current(engine, request.learner_id, incarnation)  # it may have lost its leases
+    engine.fine_tuning.observe()
     for source in before:
         _warn_of_new_order(engine, request.learner_id, source, sources[source.name].source)
     recorded = (state.data.announce(source.name) for source in wanted)

@@ -43,6 +43,7 @@ from synchronizer_server.leader.buffers import PublishedBuffers
 from synchronizer_server.leader.curves import RunCurves
 from synchronizer_server.leader.cuts import Cuts
 from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.fine_tuning import FineTuning
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.health.monitor import HealthMonitor
 from synchronizer_server.leader.local_fragments import LocalFragments
@@ -139,6 +140,7 @@ class Engine:
         self.sites = Sites(deps, self.fragments)
         self._site_monitor = SiteMonitor(deps, self.sites)
         self.positions = DataPositions(deps, self.spawn)
+        self.fine_tuning = FineTuning(deps.core.state)
         self.rounds = RoundWork(
             deps,
             self.fragments,
@@ -204,6 +206,7 @@ class Engine:
             snapshot=self.core.snapshots.cut,
             num_tokens=self.core.state.length.num_tokens,
             is_final=self.core.state.finished,
+            has_own_schedule=self.fine_tuning.has_own_schedule,
         )
 
     # -- events in, effects out ------------------------------------------------------------------

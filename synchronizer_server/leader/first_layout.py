@@ -55,13 +55,6 @@ def first_layout(
     level = logging.INFO
     if fingerprint == finer.fingerprint != layout.fingerprint:
         why = "the first learner holds that layout"
-    elif settings.total_global_steps and (
-        settings.sync_interval * finer.num_fragments != longer.sync_interval * layout.num_fragments
-    ):
-        why = (
-            "with so few fragments the lower H would shorten total_global_steps to fewer inner "
-            "steps; give the length as total_tokens to keep the lower H"
-        )
     elif not has_room(layout, settings):
         why = "the hub has too little memory for the larger fragments"
         level = logging.WARNING

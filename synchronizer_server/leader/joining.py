@@ -102,7 +102,6 @@ class JoinHandler:
         parent: the parent run, in a branch. Data shards resume at the parent's positions, and keep
             their learner ids if possible.
         has_room: see `first_layout`.
-        is_recipe_default: whether the seeder should check that the recipe suits its model.
     """
 
     def __init__(
@@ -115,9 +114,7 @@ class JoinHandler:
         *,
         parent: Parent | None = None,
         has_room: RoomCheck | None = None,
-        is_recipe_default: bool = False,
     ) -> None:
-        self._is_recipe_default = is_recipe_default
         self._has_room = has_room
         self._inherited_shards = parent.shards if parent else {}
         self._inherited_steps = parent.local_steps if parent else {}
@@ -526,10 +523,9 @@ class JoinHandler:
         response = pb.JoinResponse(
             claim=engine.claim(),
             incarnation=incarnation_to(incarnation),
-            settings=settings_to_proto(settings_for_learners(state)),
+            settings=settings_to_proto(engine.fine_tuning.settle(settings_for_learners(state))),
             layout_fingerprint=engine.layout.fingerprint,
             seed=is_seeder,
-            is_recipe_default=is_seeder and self._is_recipe_default,
             shard=learner.shard,
             local_step=local_step,
             addresses=engine.deps.addresses,

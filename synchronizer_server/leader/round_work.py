@@ -24,6 +24,7 @@ from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.fine_tuning import spares_flattening
 from synchronizer_server.leader.fragments import Fragments, Handle
 from synchronizer_server.leader.frozen import FrozenPieces
 from synchronizer_server.leader.laggards import warn_of_laggards
@@ -44,7 +45,7 @@ _SOURCES_PER_ROUND: Final = 4
 
 _PLAIN_STEPS: Final = (
     "rounds take Nesterov's plain step, which learns less per token, because {}. A new run with "
-    "recipe = classic needs no flattening"
+    "recipe = finetune needs no flattening"
 )
 
 
@@ -130,6 +131,8 @@ class RoundWork:
         deps = self.deps
         if not may_skip_flattening(deps.settings):
             return False
+        if spares_flattening(deps.core.state):
+            return True
         assert self._budget is not None, "it was estimated when the layout became known"
         hub = self.fragments.hub
         before = self._budget.problem

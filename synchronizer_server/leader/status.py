@@ -15,6 +15,7 @@ from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.waits import Waiting
 from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.fine_tuning import spares_flattening
 from synchronizer_server.leader.health.verdict import health_to, judge_engine
 from synchronizer_server.leader.laggards import name_shards
 from synchronizer_server.leader.sites.monitor import learners_by_site
@@ -49,6 +50,7 @@ def status_message(
         num_tokens=state.num_tokens,
         seconds_left=_seconds_left(engine, now),
         quorum=state.quorum,
+        is_fine_tuning=spares_flattening(state),
         waits=_waits(engine, waits, now),
         rounds=[_round(r) for r in state.rounds],
         learners=_learners(engine, now, labels, releases or {}),

@@ -83,7 +83,6 @@ class Resources:
             It may raise to end the server.
         check_capacity: raises DilocoError if a new run's model does not fit. It may block.
         has_room: see `first_layout`; None unless the first join may replace the recipe's H and P.
-        is_recipe_default: see `SettingsChoice`.
         check_snapshots: raises DilocoError if a new run cannot use the folder of snapshots.
         opener: opens the gRPC channels to other synchronizers.
         rng: draws the term of a forced promotion.
@@ -114,7 +113,6 @@ class Resources:
     on_other_settings: Callable[[RunSettings], None] | None = None
     check_capacity: CapacityCheck = lambda _layout, _settings: None
     has_room: RoomCheck | None = None
-    is_recipe_default: bool = False
     check_snapshots: Callable[[], Awaitable[None]] | None = None
     opener: ChannelOpener = open_channel
     rng: random.Random = field(default_factory=random.SystemRandom)
@@ -241,6 +239,7 @@ def _join_handler(engine: Engine, resources: Resources, loaded: Loaded | None) -
         origin.ancestor_uids.extend(parent.uids)
         origin.branch_step = SnapshotName.parse(parent.snapshot).global_step
         origin.branch_tokens = inherited_tokens(description)
+    engine.fine_tuning.begin(origin.branch_step)
     checks = resources.check_capacity, resources.check_snapshots
     return JoinHandler(
         engine,
@@ -249,7 +248,6 @@ def _join_handler(engine: Engine, resources: Resources, loaded: Loaded | None) -
         origin,
         parent=parent,
         has_room=resources.has_room,
-        is_recipe_default=resources.is_recipe_default,
     )
 
 

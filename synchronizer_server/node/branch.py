@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.recipes import recipe_of_branch
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage import objects, presence
 from decoupled_diloco.storage.discard_marks import MARK_SUFFIX
@@ -115,6 +116,10 @@ def with_own_data(
         return record
     if settings.data_mode == "leases" and settings.data_length in (0, record.data.length):
         return record
+    if settings.data_mode == "leases" and record.data.length:
+        # Once that data is dropped, nothing shows that the branch's is new.
+        extensions = dataclasses.replace(record.extensions, fine_tuned_from=record.global_step + 1)
+        record = dataclasses.replace(record, extensions=extensions)
     return drop_data(record, keep_named=settings.data_mode == "leases")
 
 
@@ -151,6 +156,8 @@ def _relabelled(
         local_steps=dict(envelope.record.local_steps),
     )
     own = parent.describe_branch(description, run_id, salt)
+    if isinstance(began := own.get("recipe"), dict):
+        own["recipe"] = recipe_of_branch(began)
     own[INHERITED_TOKENS_KEY] = tokens_at(folder, manifest.name)
     # The branch has a fleet of its own. Without participants, the restore frees all data leases.
     record = dataclasses.replace(

@@ -14,12 +14,12 @@ from typing import Any, Final
 
 from decoupled_diloco.config.fields import settings_of, toml_value
 from decoupled_diloco.errors import DilocoError, UsageError
-from decoupled_diloco.recipe_choice import Load, describe_recipe, given_in, load_with_recipe
+from decoupled_diloco.recipe_choice import Load, describe_recipe, given_in, load_over_stored
 from decoupled_diloco.recipes import (
     CLASSIC,
-    DECIDING,
     FAST,
     LONG_INTERVAL,
+    OF_RECIPES,
     RECIPES,
     has_short_interval,
 )
@@ -28,14 +28,15 @@ from synchronizer_server.compat.stores import FIRST_SETTINGS, former_defaults
 from synchronizer_server.store.stored_settings import (
     ALWAYS_KEPT,
     check_settings,
-    reached_lengths,
     stored_settings,
 )
 
 logger = logging.getLogger(__name__)
 
 _DEFAULTS: Final = {x.name: x.default for x in settings_of(RunSettings)}
-_IN_EVERY_LISTING: Final = FIRST_SETTINGS - {"strategy", "trainer_json", *DECIDING}
+_IN_EVERY_LISTING: Final = FIRST_SETTINGS - {
+    "strategy", "trainer_json", "overlap", "merge", "granularity", "error_feedback", *OF_RECIPES,
+}  # fmt: skip
 """`diloco prepare` of every release writes these, and may omit the others unless they are given."""
 
 _KEPT_IN_LISTINGS: Final = frozenset(ALWAYS_KEPT) - {
@@ -77,11 +78,6 @@ class SettingsChoice:
         """Whether the first join may replace H and P, because they are the recipe's."""
         return has_short_interval(asdict(self.run)) and self.given.isdisjoint(LONG_INTERVAL)
 
-    @property
-    def is_recipe_default(self) -> bool:
-        """Whether the run has the recipe `FAST` although the operator has not asked for it."""
-        return self.run.recipe == FAST and "recipe" not in self.given
-
     def log(self) -> None:
         """Logs the notes. Call it once the store has accepted the settings."""
         for level, text in self.notes:
@@ -118,24 +114,24 @@ def choose_settings(load: Load, store: Path, tape_dir: Path | None = None) -> Se
         DilocoError: as ``load`` and `stored_settings`.
     """
     stored = stored_settings(store, tape_dir)
-    dropped = dict.fromkeys(reached_lengths(store, stored), "the run has reached that length")
+    dropped: set[str] = set()
     while True:
         try:
             kept = {name: x for name, x in stored.items() if name not in dropped}
-            loaded = load_with_recipe(load, kept)
+            loaded = load_over_stored(load, kept)
             break
         except UsageError as error:
             # A length in tokens replaces a stored one in steps, for example.
             named = set(re.findall(r"\w+", error.message)) & stored.keys()
             if not (yielding := named - {*ALWAYS_KEPT, *dropped}):
                 raise
-            dropped |= dict.fromkeys(yielding, "it conflicts with a given setting")
+            dropped |= yielding
     given = given_in(loaded)
     if given >= _IN_EVERY_LISTING:
         # The chart and Compose list all settings, so a missing one was removed there.
-        loaded = load_with_recipe(load, _kept_in_listing(stored, loaded.value.recipe, given))
+        loaded = load_over_stored(load, _kept_in_listing(stored, loaded.value.recipe, given))
         # A new store learns the run's recipe from its leader, if there is one.
-        given |= _DEFAULTS.keys() - (() if stored else ("recipe", *DECIDING))
+        given |= _DEFAULTS.keys() - (() if stored else OF_RECIPES)
     recipe = logging.INFO, describe_recipe(loaded, stored)
     notes = recipe, *_notes(stored, loaded.value, given, dropped)
     return SettingsChoice(
@@ -160,16 +156,16 @@ def _kept_in_listing(
 
 
 def _notes(
-    stored: Mapping[str, Any], run: RunSettings, given: frozenset[str], dropped: Mapping[str, str]
+    stored: Mapping[str, Any], run: RunSettings, given: frozenset[str], dropped: set[str]
 ) -> Iterator[tuple[int, str]]:
     kept = []
-    defaults = _DEFAULTS | RunSettings.defaults_of(run.recipe)
+    defaults = _DEFAULTS | RunSettings.defaults_given({"recipe": run.recipe})
     for name, before in stored.items():
         now = getattr(run, name)
         if name in _OPEN_DEFAULTS and now == _DEFAULTS[name]:
             continue
         if now != before and name in dropped and name not in given:
-            why = f"it is left out, and {dropped[name]}"
+            why = "it is left out, and it conflicts with a given setting"
             yield logging.WARNING, f"{_change(name, before, now)}: {why}"
         elif now != before:
             yield logging.INFO, _change(name, before, now)

@@ -6,7 +6,7 @@ keys ``data`` and ``leases``. The rest is in ``extensions``, which omits what is
 - ``seed``, ``trained`` and ``details`` complete the unnamed source.
 - ``sources`` has the `SourceRecord.text` of each named source, and ``source_details`` its details.
 - ``merged_to`` and ``seeds_agree`` are the fields of `DataRecord`.
-- ``term_ends`` is the field of `Extensions`.
+- ``term_ends``, ``fine_tuned_from`` and ``corpus`` are the fields of `Extensions`.
 
 Records are validated as untrusted input. Every key must be present, no other key is allowed, and
 types must match exactly. Only ``extensions`` may have unknown keys, which a reader preserves, so
@@ -100,6 +100,8 @@ def record_to_json(record: RoundRecord) -> str:
         "merged_to": _PLACES.write(data.merged_to),
         "seeds_agree": dict(data.seeds_agree),
         "term_ends": record.extensions.term_ends,
+        "fine_tuned_from": record.extensions.fine_tuned_from,
+        "corpus": record.extensions.corpus,
     }
     unknown = {key: json.loads(text) for key, text in record.extensions.unknown.items()}
     leases = ",".join([lease.text for lease in unnamed.leases])
@@ -132,15 +134,22 @@ def record_from_dict(value: object) -> RoundRecord:
     """
     fields = _in_todays_format(value)
     extensions = dict(take(fields, "extensions", form_of(dict), "record"))
-    ends = convert(extensions.pop("term_ends", []), _TermEnds, "record.extensions.term_ends")
+    where = "record.extensions"
+    own = Extensions(
+        term_ends=convert(extensions.pop("term_ends", []), _TermEnds, f"{where}.term_ends"),
+        fine_tuned_from=convert(
+            extensions.pop("fine_tuned_from", 0), Count, f"{where}.fine_tuned_from"
+        ),
+        corpus=convert(extensions.pop("corpus", ""), str, f"{where}.corpus"),
+    )
     try:
         data = _take_data(fields, extensions)
         unknown = {key: canonical_json(value) for key, value in extensions.items()}
     except ValueError as error:
-        raise corrupt("record.extensions", str(error)) from error
+        raise corrupt(where, str(error)) from error
     record: RoundRecord = _PLAIN_FIELDS.read(fields, "record")
     _check_versions(record)
-    return replace(record, data=data, extensions=Extensions(term_ends=ends, unknown=unknown))
+    return replace(record, data=data, extensions=replace(own, unknown=unknown))
 
 
 def _in_todays_format(value: object) -> dict[str, object]:

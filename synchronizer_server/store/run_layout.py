@@ -8,9 +8,10 @@ from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import AUTO, Layout, Strategy, layout_in
-from decoupled_diloco.recipes import CLASSIC, FAST, LONG_INTERVAL, RECIPES, has_short_interval
+from decoupled_diloco.recipes import CLASSIC, LONG_INTERVAL, OF_RECIPES, has_short_interval
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.store_format import described_tensors
+from synchronizer_server.compat.stores import FORMER_VALUES
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.envelope import decode_run
 from synchronizer_server.store.files import read_if_exists
@@ -18,7 +19,6 @@ from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.remembering import remembering_last
 
 _RECIPE_KEY: Final = "recipe"
-_OF_RECIPE: Final = ("recipe", *RECIPES[FAST])
 
 _decoded = remembering_last(decode_run)
 
@@ -27,7 +27,7 @@ def describe_recipe_values(settings: RunSettings) -> RunDescription:
     """Returns the keys that record a run's recipe in its description; none for a classic run."""
     if settings.recipe == CLASSIC:
         return {}
-    return {_RECIPE_KEY: {name: getattr(settings, name) for name in _OF_RECIPE}}
+    return {_RECIPE_KEY: {name: getattr(settings, name) for name in OF_RECIPES}}
 
 
 def recipe_values(description: RunDescription | None) -> dict[str, Any]:
@@ -35,7 +35,7 @@ def recipe_values(description: RunDescription | None) -> dict[str, Any]:
     found = (description or {}).get(_RECIPE_KEY)
     if not isinstance(found, dict):
         return {"recipe": CLASSIC}
-    return {name: found[name] for name in _OF_RECIPE if name in found}
+    return {**FORMER_VALUES, **{name: found[name] for name in OF_RECIPES if name in found}}
 
 
 def is_lengthened(description: RunDescription | None, values: Mapping[str, Any]) -> bool:

@@ -10,18 +10,17 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict
-from operator import itemgetter
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.outer_registry import MissingOptimizerError
-from decoupled_diloco.recipes import LONG_INTERVAL, has_short_interval
+from decoupled_diloco.recipes import CLASSIC, LONG_INTERVAL, has_short_interval
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage import presence
-from decoupled_diloco.storage.run_identity import inherited_tokens, parent_of
+from decoupled_diloco.storage.run_identity import parent_of
 from synchronizer_server.compat.stores import required_settings
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RunDescription
@@ -88,27 +87,6 @@ def stored_settings(store: Path, tape_dir: Path | None = None) -> dict[str, Any]
     return values
 
 
-def reached_lengths(store: Path, stored: Mapping[str, Any]) -> list[str]:
-    """Returns the names of the lengths in `stored_settings` that the run has reached.
-
-    Rounds that a restore has just discarded count, so that the run can go on beyond them.
-
-    Raises:
-        DilocoError: as `read_run`.
-    """
-    lengths = {x: stored[x] for x in ("total_global_steps", "total_tokens") if stored.get(x)}
-    paths = StorePaths(store, group=0)
-    by_step = sorted(paths.records(), key=itemgetter(1)) if lengths else []
-    if (record := _last_readable(by_step)) is None:
-        return []
-    inherited = inherited_tokens(read_run(paths, record.run_id))
-    reached = {
-        "total_global_steps": record.global_step,
-        "total_tokens": inherited + sum(record.tokens_processed_by_learner.values()),
-    }
-    return [name for name, length in lengths.items() if reached[name] >= length]
-
-
 def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = None) -> None:
     """Refuses settings under which the state in a store would mean something else.
 
@@ -169,14 +147,14 @@ def _conflicts(stored: Mapping[str, Any], settings: RunSettings) -> Iterator[str
     for name in _FIXED[mode]:
         if name in stored and stored[name] != (given := getattr(settings, name)):
             yield f"{name} = {stored[name]}, not {given}"
-    before = _trainer(stored.get("trainer_json", ""))
-    now = _trainer(settings.trainer_json)
+    before = trainer_values(stored.get("trainer_json", ""))
+    now = trainer_values(settings.trainer_json)
     for name in _FIXED_OF_TRAINER[mode]:
         if name in before and name in now and before[name] != now[name]:
             yield f"the trainer's {name} = {before[name]}, not {now[name]}"
 
 
-def _trainer(text: str) -> dict[str, Any]:
+def trainer_values(text: str) -> dict[str, Any]:
     """Returns the trainer's non-empty settings. Invalid JSON is left for learners to report."""
     try:
         return {name: value for name, value in dict(json.loads(text)).items() if value != ""}
@@ -232,7 +210,7 @@ def _layout_settings(description: RunDescription | None, num_found: int) -> dict
 
     A layout of ``num_found`` fragments may stem from a higher ``num_fragments``.
     """
-    usual = RunSettings()
+    usual = RunSettings.from_recipe(CLASSIC)  # Any other recipe describes its own P.
     kept: Any = (description or {}).get("layout")
     for num_fragments in (usual.num_fragments, num_found):
         with contextlib.suppress(DilocoError, KeyError, TypeError):
@@ -241,7 +219,7 @@ def _layout_settings(description: RunDescription | None, num_found: int) -> dict
                 "num_fragments": num_fragments,
                 "overlap": min(usual.overlap, max(num_found - 1, 1)),
             }
-            layout_from(description, RunSettings(**values))
+            layout_from(description, replace(usual, **values))
             return values
     return {}
 

@@ -13,6 +13,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.tape_pb2 import TapeRecord, TapeTerm
+from synchronizer_server.compat.stores import FORMER_VALUES
 from synchronizer_server.tape.frames import SUFFIX, read_file
 
 
@@ -119,7 +120,7 @@ def settings_in(term: TapeTerm) -> RunSettings:
         for setting in known:
             if not (setting.kind is float and type(values[setting.name]) is float):
                 check_native(setting, values[setting.name], setting.name)
-        return RunSettings(**{x.name: values[x.name] for x in known})
+        return RunSettings(**{**FORMER_VALUES, **{x.name: values[x.name] for x in known}})
     except MissingOptimizerError:
         raise
     except (ValueError, TypeError, RecursionError, UsageError) as error:

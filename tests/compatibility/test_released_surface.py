@@ -27,6 +27,7 @@ RETIRED = {
     "diloco run --owners",
     "[fleet] owners",
     "diloco_owners",
+    "FLATTENING_SLOWS = FLATTENING_SLOWS",  # A warning, which no program can catch.
     "RunSettings.unknown",
     "LeasedData.claims",  # The manual shows only a wait reason of that name.
     "transport=",  # Likewise, a check of the doctor.

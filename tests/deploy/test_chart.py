@@ -167,11 +167,7 @@ def test_the_schema_has_every_setting_that_a_user_may_give():
         ({"run": {"merge": "mean"}}, 'run.merge is "mean"'),
         ({"trainer": {"precision": "fp16"}}, 'trainer.precision is "fp16"'),
         ({"run": {"outer_momentum": 1}}, "outer_momentum"),
-        ({"run": {"overlap": RunSettings().num_fragments}}, "raise run.num_fragments"),
-        (
-            {"run": {"recipe": "fast", "overlap": RunSettings.from_recipe().num_fragments}},
-            "raise run.num_fragments",
-        ),
+        ({"run": {"overlap": 12, "num_fragments": 12}}, "raise run.num_fragments"),
         ({"run": {"num_fragments": RunSettings().overlap}}, "raise run.num_fragments"),
         ({"run": {"codec_down": "int3"}}, 'run.codec_down is "int3"'),
         (HUB | CERT_MANAGER, "role hub needs datacenters"),

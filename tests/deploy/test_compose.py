@@ -381,7 +381,7 @@ def test_the_example_names_every_variable_and_its_default() -> None:
     assert not differing
     defaults = {
         s.name: s.default for name in ("run", "trainer") for s in settings_of(SECTIONS[name])
-    } | SECTIONS["run"].defaults_of("fast")
+    }
     for variable in passed - {"DILOCO_TOTAL_GLOBAL_STEPS", "DILOCO_EPOCHS"}:
         assert named[variable] == str(defaults[variable.removeprefix(ENV_PREFIX).lower()])
 

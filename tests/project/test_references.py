@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 import tomllib
-from dataclasses import asdict, make_dataclass
+from dataclasses import make_dataclass
 
 import pytest
 
 from decoupled_diloco.config.fields import parse_value, settings_of
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.recipes import RECIPES
 from learner_client.config.environment import ScriptSettings
 from scripts.docs_site import linked_files, menu
 from scripts.write_docs import (
@@ -67,7 +67,7 @@ def test_every_reason_code_is_explained_once():
 @pytest.mark.parametrize("section", SECTIONS)
 def test_every_setting_is_listed_with_a_default_that_reads_back_from_a_file(section):
     table = configuration().split(f"## [{section}]")[1].split("\n## ")[0]
-    of_a_new_run = asdict(RunSettings.from_recipe("fast")) if section == "run" else {}
+    classic = RECIPES["classic"] if section == "run" else {}
     shown = dict(re.findall(r"(?m)^\| `(\w+)` \| [^|]+ \| (.*?) \|", table))
     for setting in settings_of(SECTIONS[section]):
         if setting.default is None:
@@ -75,8 +75,8 @@ def test_every_setting_is_listed_with_a_default_that_reads_back_from_a_file(sect
             continue
         texts = re.findall(r"`(.*?)`", shown[setting.name])
         values = [parse_value(setting, tomllib.loads(f"x = {x}")["x"], section) for x in texts]
-        assert values[0] == of_a_new_run.get(setting.name, setting.default)
-        assert values[-1] == setting.default or setting.name == "recipe"
+        assert values[0] == setting.default
+        assert values[-1] == classic.get(setting.name, setting.default)
 
 
 def test_a_setting_without_a_description_is_refused():

@@ -2,10 +2,10 @@
 run:
   run_id: {"default": "run"}
   num_learners: {"default": 4}
-  recipe: {"default": "classic", "choices": ["fast", "finetune", "classic"]}
+  recipe: {"default": "auto", "choices": ["auto", "fast", "finetune", "classic"]}
   quorum: {"default": 1}
-  num_fragments: {"default": 24}
-  sync_interval: {"default": 24}
+  num_fragments: {"default": 12}
+  sync_interval: {"default": 12}
   overlap: {"default": 2}
   strategy: {"default": "auto", "choices": ["auto", "layer", "tensor", "balanced", "sub-tensor"]}
   grace: {"default": true}
@@ -14,14 +14,14 @@ run:
   startup_wait_s: {"default": 60.0}
   smoothing: {"default": 0.2}
   merge: {"default": "rda", "choices": ["rda", "average"]}
-  weighting: {"default": "paper", "choices": ["paper", "tokens"]}
+  weighting: {"default": "tokens", "choices": ["paper", "tokens"]}
   granularity: {"default": "tensor", "choices": ["tensor", "fragment", "row"]}
-  outer_optimizer: {"default": "nesterov"}
+  outer_optimizer: {"default": "isoloco-dense"}
   outer_learning_rate: {"default": 0.4}
   outer_momentum: {"default": 0.7}
   outer_tile: {"default": 64}
-  codec_up: {"default": "bf16"}
-  codec_down: {"default": "bf16"}
+  codec_up: {"default": "int4"}
+  codec_down: {"default": "int4"}
   error_feedback: {"default": false}
   error_feedback_decay: {"default": 1.0}
   retained_updates: {"default": 4}

@@ -135,8 +135,7 @@
 {{- if and (include "diloco.isElastic" .) (include "diloco.hasLearners" .) (semverCompare "<1.31.0-0" .Capabilities.KubeVersion.Version) }}
 {{- fail "learner.minPods needs the success policy of Kubernetes 1.31, without which a Job that lacks a pod never completes; upgrade the cluster, or remove the value" }}
 {{- end }}
-{{- $usual := ternary 12 $declared.run.num_fragments.default (has (lower ($run.DILOCO_RECIPE | default "")) (list "fast" "finetune")) }}
-{{- $fragments := atoi ($run.DILOCO_NUM_FRAGMENTS | default (toString $usual)) }}
+{{- $fragments := atoi ($run.DILOCO_NUM_FRAGMENTS | default "0") }}
 {{- $overlap := atoi ($run.DILOCO_OVERLAP | default (toString $declared.run.overlap.default)) }}
 {{- if and $fragments (ge $overlap $fragments) }}
 {{- fail (printf "run.overlap is %d, but each round in flight needs one of the %d fragments; lower it, or raise run.num_fragments" $overlap $fragments) }}

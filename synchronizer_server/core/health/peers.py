@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from statistics import fmean, median, median_low
 from typing import Final, NamedTuple
 
-from decoupled_diloco.recipes import CLASSIC, FAST, FINETUNE
+from decoupled_diloco.recipes import AUTO_RECIPE, CLASSIC, FAST, FINETUNE
 
 _MIN_PERIOD: Final = 5
 _REMEMBERED_PERIODS: Final = 16
@@ -44,7 +44,7 @@ _SIZE_FACTOR: Final = 3.0
 _HARMFUL_SIZE_FACTOR: Final = 10.0
 """A site with its own language keeps pushing about three times as far as its peers."""
 
-_PEER_RISE: Final = {CLASSIC: 0.1, FINETUNE: 0.1, FAST: 0.05}
+_PEER_RISE: Final = {CLASSIC: 0.1, FINETUNE: 0.1, FAST: 0.05, AUTO_RECIPE: 0.05}
 """By recipe, the rise of the peers' loss that shows harm. Under `FAST`, pushes that cost the shared
 model 15 % raise the loss of the peers' own copies by less than 10 %."""
 

@@ -59,4 +59,4 @@ def test_the_settings_of_diloco_init_reach_the_containers(tmp_path, monkeypatch)
     assert prepare["command"] == ["--data-mode=leases"]
     run = (prepare["environment"][f"DILOCO_{x}"] for x in ("TOTAL_TOKENS", "SNAPSHOT_EVERY"))
     assert list(run) == ["20B", "1000"]
-    assert not prepare["environment"].get("DILOCO_RECIPE"), "it would silence FLATTENING_SLOWS"
+    assert not prepare["environment"].get("DILOCO_RECIPE"), "the run decides whether to flatten"

@@ -269,14 +269,11 @@ def test_help_lists_the_everyday_commands_first() -> None:
     assert sorted(names) == sorted(cli.COMMANDS)
 
 
-@pytest.mark.parametrize(
-    ("words", "recipe"),
-    [("run --help-all", "fast"), ("plan --help", "fast"), ("simulate --help", "classic")],
-)
-def test_help_shows_the_recipe_that_the_command_takes(words: str, recipe: str) -> None:
+@pytest.mark.parametrize("words", ["run --help-all", "plan --help", "simulate --help"])
+def test_help_shows_the_same_defaults_in_every_command(words: str) -> None:
     text = " ".join(diloco(*words.split()).output.split())
-    assert f"[one of fast, finetune, classic] [default: {recipe}]" in text
-    assert "must exceed overlap [default: 12 with recipe fast or finetune, 24 with classic]" in text
+    assert "[one of auto, fast, finetune, classic] [default: auto]" in text
+    assert "at least one step [default: 12, 24 with recipe classic]" in text
 
 
 def test_run_help_all_shows_every_flag_once() -> None:

@@ -84,7 +84,7 @@ def test_invalid_input_is_refused_in_one_line(diloco, line: str, words: str) -> 
 
 
 def test_the_plan_recommends_what_fits_the_link(diloco) -> None:
-    plan = json.loads(diloco(f"{PLAN} -M 1 -M 4 -K 1 -H 24 -H 48 --json"))
+    plan = json.loads(diloco(f"{PLAN} -M 1 -M 4 -K 1 -H 24 -H 48 --recipe classic --json"))
     assert len(plan["options"]) == 2 * 2 * 3
     assert plan["options"][0]["objection"] == "link too slow"
     best = plan["recommended"]
@@ -121,11 +121,11 @@ def test_reliable_chips_are_not_split_into_learners(diloco, tmp_path) -> None:
 
 def test_the_default_plan_and_its_values_have_the_recipe_of_a_new_run(diloco, tmp_path) -> None:
     text = diloco("plan --chips 8 --params 1B --duration 1h -M 2 -K 1 --values plan.yaml")
-    assert "recipe fast (the default" in text
+    assert "the recipe auto" in text
     assert re.search(r"flattening keeps .* cores busy.*With fewer cores", " ".join(text.split()))
     values = yaml.safe_load((tmp_path / "plan.yaml").read_text())["run"]
     run = resolve(values | {"total_global_steps": 0}, {}, None, default_run_id="run").run.value
-    assert run == RunSettings.from_recipe("fast")
+    assert run == RunSettings()
 
 
 @pytest.mark.parametrize(
@@ -136,10 +136,10 @@ def test_the_default_plan_and_its_values_have_the_recipe_of_a_new_run(diloco, tm
         ("--speed-spread 1", 6, 6, "int4"),
         ("--shard-memory 2.4GB", 12, 12, "int4"),
         ("--shard-memory 2.4GB --shards 2", 4, 4, "int4"),
-        ("--recipe fast --num-fragments 12", 12, 12, "int4"),
+        ("--num-fragments 12", 12, 12, "int4"),
         ("--link 12Mbit", 12, 12, "int2"),
         ("--link 6Mbit", 24, 12, "int2"),
-        ("--link 12Mbit --recipe fast --codec int4", 24, 12, "int4"),
+        ("--link 12Mbit --codec int4", 24, 12, "int4"),
     ],
 )
 def test_diloco_run_takes_the_h_and_codec_that_the_plan_chooses(
@@ -150,7 +150,6 @@ def test_diloco_run_takes_the_h_and_codec_that_the_plan_chooses(
     given = run_command.command.make_context("run", printed.split()).params
     assert given["recover"] == ("checkpoint" if interval < 12 else None)
     assert resolve(given, {}, None, default_run_id="run").run.value == RunSettings.from_recipe(
-        "fast",
         num_learners=8,
         total_tokens=9 * 10**9,
         sync_interval=interval,
@@ -180,9 +179,9 @@ def test_the_plans_flags_start_the_hub_that_it_has_sized(diloco) -> None:
 
 
 def test_a_short_h_is_told_to_take_fewer_fragments(diloco) -> None:
-    command = f"{SMALL} -M 2 -K 1 -H 4 --recipe fast"
-    assert "Try --num-fragments 4" in diloco(command)
-    assert "Nothing is recommended" not in diloco(f"{command} --num-fragments 4")
+    command = f"{SMALL} -M 2 -K 1 -H 4"
+    assert "Try --num-fragments 4" in diloco(f"{command} --num-fragments 12")
+    assert "Nothing is recommended" not in diloco(command)
 
 
 FOUR_SITES = "plan --duration 5min --params 8B --chips 64 -M 4 -K 1 --step 4"
@@ -275,7 +274,7 @@ def test_the_link_is_not_blamed_for_what_the_ranks_lack(diloco) -> None:
     assert "faster link" not in output
 
 
-SIZED = "plan --duration 1h --learners 8 -K 1 -H 24 --codec bf16 --step 2 --link 1Tbit"
+SIZED = "plan --duration 1h -M 8 -K 1 --recipe classic -H 24 --codec bf16 --step 2 --link 1Tbit"
 
 
 def test_the_plan_sizes_the_relays_and_the_link_of_a_site(diloco) -> None:
@@ -370,7 +369,7 @@ def test_the_plan_names_the_shards_and_the_source_of_its_figures(diloco, flags, 
         assert expected in text
 
 
-FAR = "plan --duration 1h -M 2 -K 1 --params 8e9 --chips 32 --codec int8"
+FAR = "plan --duration 1h -M 2 -K 1 --params 8e9 --chips 32 --recipe classic --codec int8"
 
 
 @pytest.mark.parametrize(
@@ -484,7 +483,8 @@ def test_the_plan_recommends_only_what_the_ranks_sustain(diloco, flags, objectio
 
 
 def test_the_plan_raises_h_until_the_ranks_keep_up(diloco) -> None:
-    line = "plan --duration 1h -M 2 -K 1 --codec int4 --params 70e9 --link 1Tbit --json"
+    line = "plan --duration 1h -M 2 -K 1 --recipe classic --codec int4 --params 70e9 --link 1Tbit"
+    line += " --json"
     line += " --rank-memory 256GiB --ranks"
     few, many = (json.loads(diloco(f"{line} {x}"))["recommended"] for x in (8, 64))
     assert few["sync_interval"] > many["sync_interval"] == 24

@@ -116,7 +116,7 @@ def test_a_store_of_another_user_is_named(monkeypatch):
 
 def test_show_reports_no_match_and_summarizes_long_records():
     assert "no record matches" in said("tape show fleet.tape --learner 1")
-    assert "at 0 applies 24 updates" in said("tape show fleet.tape --kind trace")
+    assert "at 0 applies 12 updates" in said("tape show fleet.tape --kind trace")
 
 
 def test_invalid_tape_path_is_refused_before_the_simulation(records, monkeypatch):

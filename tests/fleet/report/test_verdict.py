@@ -52,7 +52,7 @@ def test_the_settings_say_where_the_default_checkpoints_are(fleet, shown):
         ({"tokens_discarded": 30}, "30.0% of the trained tokens"),
         ({"goodput": 0.2}, "20.0% of the time"),
         ({"measured_h": 50.0}, "50 inner steps instead of 12"),
-        ({"measured_h": 50.0}, "`--recipe classic --codec-up int2 --codec-down int2` before"),
+        ({"measured_h": 50.0}, "`--codec-up int2 --codec-down int2` before"),
         ({"training_loss_last": 6.0}, "got worse"),
         ({"evaluations": {"evaluation loss": (Point(0, 0, 3), Point(1, 1, math.nan))}}, "to nan"),
     ],

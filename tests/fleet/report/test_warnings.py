@@ -40,19 +40,6 @@ def test_every_warning_is_a_problem_but_a_stall_that_ended():
     assert summary_lines(report)[-1].endswith(report.problems[1])
 
 
-@pytest.mark.parametrize(("recipe", "is_open"), [("fast", True), ("finetune", False)])
-def test_advice_on_the_recipe_is_no_problem_once_it_is_followed(recipe, is_open):
-    advice = warning("FLATTENING_SLOWS", "learner-0")
-    report = report_from({"run": {"recipe": recipe}}, synchronizer=[advice])
-    assert [x.resolved for x in report.warnings] == [not is_open]
-    assert bool(report.problems) == is_open
-
-
-def test_advice_that_a_leader_of_0_7_0_resolved_stays_a_problem():
-    events = [warning("FLATTENING_SLOWS", "model", x) for x in ("warning", "warning_resolved")]
-    assert report_from({"run": {"recipe": "fast"}}, synchronizer=events).problems
-
-
 def test_held_out_spike_names_its_fault():
     report = report_from(synchronizer=[FAULT], evaluator=evaluations([2.8, 2.63, 4.43, 2.9]))
     assert report.problems == (f"model: LOSS_SPIKE (global step 30): {SPIKE}",)

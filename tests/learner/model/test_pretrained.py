@@ -8,7 +8,7 @@ from torch import nn
 
 from decoupled_diloco.layout import layout_in
 from learner_client.model.parameters import ModuleParameters
-from learner_client.model.pretrained import advise_on_fragments, advise_on_module
+from learner_client.model.pretrained import are_pretrained, is_pretrained
 from tests.support.run_settings import paper_settings
 
 INITIALIZATIONS = {
@@ -44,30 +44,36 @@ def train(model):
     return model
 
 
-def advise_without_module(model):
+def judge_without_module(model):
     parameters = ModuleParameters(model)
     layout = layout_in(paper_settings(num_fragments=3), parameters.tensors)
     vectors = {x.index: torch.empty(x.num_elements) for x in layout.fragments}
     for fragment in layout.fragments:
         parameters.read_fragment(fragment, vectors[fragment.index])
-    return advise_on_fragments(layout, vectors)
+    return are_pretrained(layout, vectors)
 
 
 @pytest.mark.parametrize("name", INITIALIZATIONS)
-def test_fresh_weights_get_no_advice(name):
-    assert not advise_on_module(make_model(INITIALIZATIONS[name]))
+def test_fresh_weights_are_not_pretrained(name):
+    assert not is_pretrained(make_model(INITIALIZATIONS[name]))
 
 
-@pytest.mark.parametrize("advise", [advise_on_module, advise_without_module])
-def test_trained_weights_get_the_advice_unless_their_matrices_are_narrow(advise):
-    assert not advise(make_model())
-    assert "look trained" in advise(train(make_model()))
-    assert not advise(train(make_model(width=32)))
+@pytest.mark.parametrize("judge", [is_pretrained, judge_without_module])
+def test_trained_weights_are_recognized_unless_their_matrices_are_narrow(judge):
+    assert not judge(make_model())
+    assert judge(train(make_model()))
+    assert not judge(train(make_model(width=32)))
 
 
-def test_a_mostly_frozen_model_gets_the_advice_although_its_adapter_is_fresh():
+def test_a_fresh_student_beside_a_frozen_teacher_is_not_pretrained():
+    teachers = [train(make_model()).requires_grad_(False) for _ in range(2)]
+    assert not is_pretrained(nn.ModuleList([*teachers, make_model()]))
+
+
+def test_fresh_adapters_of_peft_count_if_most_of_the_model_is_frozen():
     model = make_model()
+    model.peft_config = {}
     model[0].requires_grad_(False)
-    assert not advise_on_module(model)
+    assert not is_pretrained(model)
     model[1].requires_grad_(False)
-    assert "67% of the model is frozen" in advise_on_module(model)
+    assert is_pretrained(nn.Sequential(model))

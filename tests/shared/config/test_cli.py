@@ -58,7 +58,7 @@ def test_help_shows_what_a_setting_does_and_its_default():
 
     text = " ".join(CliRunner().invoke(command, ["--help"]).output.split())
     assert "--sync-interval INTEGER inner steps between merges of a fragment (H)" in text
-    assert "[default: 24]" in text
+    assert "[default: 12]" in text
     assert "--grace / --no-grace" in text
     assert "[default: true]" in text
 

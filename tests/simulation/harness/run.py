@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from decoupled_diloco.recipes import CLASSIC, FAST
+from decoupled_diloco.recipes import CLASSIC, FAST, RECIPES
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.store import Durability
 from tests.simulation.harness.cold_start import ColdStarts
@@ -159,7 +159,7 @@ def _draw(
     num_synchronizers = 3 if rng.random() < (0.5 if is_hub_lost else 0.2) else 2
     drawn = draw_settings(rng, profile, settings["recipe"])
     if random.Random(f"interval {seed}").random() < _SHARE_WITH_RECIPE_INTERVAL:
-        own = RunSettings.defaults_of(drawn.recipe)
+        own = _values_of(drawn.recipe)
         drawn = replace(drawn, **{x: own[x] for x in _INTERVAL if x in own})
     num_shards = 0
     if has_shards:
@@ -239,8 +239,13 @@ def draw_settings(rng: random.Random, profile: Profile, recipe: str = FAST) -> R
         push_floor_s=0.4,
         push_timeout_s=2.5,
     )
-    own = RunSettings.defaults_of(recipe)
+    own = _values_of(recipe)
     return replace(drawn, **{x: own[x] for x in own if x not in _INTERVAL})
+
+
+def _values_of(recipe: str) -> dict:
+    """Returns the values that a recipe puts in place of drawn ones. Classic runs keep them all."""
+    return {} if recipe == CLASSIC else {"recipe": recipe, **RECIPES[recipe]}
 
 
 def draw_sharded_settings(rng: random.Random, settings: RunSettings) -> RunSettings:

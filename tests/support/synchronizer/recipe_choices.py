@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from decoupled_diloco.config.loading import load_settings
-from decoupled_diloco.recipes import DECIDING
+from decoupled_diloco.recipes import OF_RECIPES
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.settings import resolve
 from synchronizer_server.node.run_settings import choose_settings
@@ -27,4 +27,4 @@ def listing(folder, **values):
 
 
 def of_recipe(run):
-    return {name: getattr(run, name) for name in ("recipe", *DECIDING)}
+    return {name: getattr(run, name) for name in OF_RECIPES}

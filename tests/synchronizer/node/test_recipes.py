@@ -1,4 +1,4 @@
-"""A new run gets the recipe fast, and every other run keeps what it has."""
+"""A flag changes only its own setting, and a stored run keeps what it has."""
 
 from __future__ import annotations
 
@@ -24,63 +24,51 @@ from diloco_fleet.local.plan import run_flags
 from diloco_fleet.local.prepare import write_settled
 from diloco_fleet.local.restore import begun_at
 from diloco_fleet.local.settings import resolve, resolve_resumed
+from diloco_fleet.planning.options import load_fleet
 from diloco_fleet.run_files import RunFiles
 from synchronizer_server.leader.first_layout import first_layout
-from synchronizer_server.leader.status import status_message
 from synchronizer_server.node.run_settings import SettingsAdopted
 from synchronizer_server.replication import messages
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.run_layout import layout_from, read_run, with_settled_interval
 from synchronizer_server.store.stored_settings import check_settings
 from synchronizer_server.tape.reader import Tape
+from tests.support.run_settings import paper_settings
 from tests.support.synchronizer.recipe_choices import choose, listing, of_recipe
 from tests.support.synchronizer.replication_kit import claim_of
 from tests.support.synchronizer.shard_kit import Replica
 
 RELEASES = sorted((Path(__file__).parents[2] / "compatibility").glob("*/finished"))
-FAST, CLASSIC = RunSettings.from_recipe("fast"), RunSettings()
+USUAL, CLASSIC = RunSettings(), RunSettings.from_recipe("classic")
 
 
 @pytest.mark.parametrize(
-    ("given", "expected", "reason"),
+    ("given", "implied"),
     [
-        ({}, FAST, "recipe fast (the default"),
-        ({"quorum": 2}, dataclasses.replace(FAST, quorum=2), "recipe fast (the default"),
-        ({"recipe": "classic"}, CLASSIC, "recipe classic (as given)"),
-        (
-            {"recipe": "finetune"},
-            dataclasses.replace(FAST, recipe="finetune", outer_optimizer="nesterov"),
-            "recipe finetune (as given)",
-        ),
-        (
-            {"recipe": "fast", "outer_optimizer": "isoloco-wide"},
-            dataclasses.replace(FAST, outer_optimizer="isoloco-wide"),
-            "recipe fast (as given): isoloco-wide at rate 0.4",
-        ),
-        ({"codec_up": "bf16"}, CLASSIC, "recipe classic (because codec_up is given"),
-        ({"overlap": 12}, RunSettings(overlap=12), "recipe classic (because overlap is given"),
-        (
-            {"recipe": "fast", "codec_up": "int8"},
-            dataclasses.replace(FAST, codec_up="int8"),
-            "recipe fast (as given)",
-        ),
-        (
-            {"recipe": "fast", "outer_optimizer": "isoloco"},
-            RunSettings.from_recipe(outer_optimizer="isoloco", outer_learning_rate=0.7),
-            "recipe fast (as given): isoloco at rate 0.7",
-        ),
+        ({}, {}),
+        ({"quorum": 2}, {}),
+        ({"sync_interval": 12}, {}),
+        ({"sync_interval": 48, "codec_up": "bf16", "merge": "average"}, {}),
+        ({"sync_interval": 4}, {"num_fragments": 4}),
+        ({"sync_interval": 1}, {"num_fragments": 3}),
+        ({"sync_interval": 4, "num_fragments": 12}, {}),
+        ({"overlap": 12}, {"num_fragments": 13}),
+        ({"outer_optimizer": "isoloco-wide"}, {}),
+        ({"outer_optimizer": "isoloco"}, {"outer_learning_rate": 0.7}),
+        ({"recipe": "fast"}, {}),
+        ({"recipe": "finetune"}, {"outer_optimizer": "nesterov"}),
+        ({"recipe": "classic"}, of_recipe(paper_settings())),
     ],
+    ids=str,
 )
-def test_every_way_to_begin_a_run_gives_the_same_recipe(given, expected, reason, tmp_path):
+def test_every_way_to_begin_a_run_gives_the_same_settings(given, implied, tmp_path):
+    expected = RunSettings(**given | implied)
+    assert RunSettings.from_recipe(**given) == load_fleet(given, None)[1].value == expected
     launched = resolve(given, {}, None, default_run_id="run")
     assert of_recipe(launched.run.value) == of_recipe(expected)
-    assert launched.describe()[0].startswith(reason)
+    assert launched.describe()[0].startswith(f"recipe {expected.recipe}: ")
     for choice in (choose(tmp_path, **given), choose(tmp_path, listing(tmp_path, **given))):
         assert choice.run == expected
-        assert choice.notes[0][1].startswith(reason)
-        assert choice.is_recipe_default == ("the default" in reason)
-    flags = run_flags(launched.run.value, launched.left_to_synchronizer)
-    assert {"--recipe", "--codec-up"}.isdisjoint(flags) == ("the default" in reason)
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda x: x.parent.name)
@@ -93,39 +81,38 @@ def test_a_released_run_and_its_snapshots_stay_classic(release, tmp_path):
         for file in (None, listing(tmp_path)):
             run = choose(store, file).run
             assert (run.recipe, run.codec_down, run.sync_interval) == ("classic", "bf16", 24)
+            assert run.weighting == "paper"
     begun = begun_at(release / "snapshots", "latest")
-    branch = resolve({}, {}, None, default_run_id="a", prefers_isoloco=True, begun=begun).run.value
-    assert (branch.recipe, branch.outer_optimizer) == ("classic", "isoloco")
+    branch = resolve({}, {}, None, default_run_id="a", begun=begun).run.value
+    assert (branch.recipe, branch.outer_optimizer) == ("classic", "nesterov")
 
 
 @pytest.mark.parametrize("is_listed", [False, True])
-@pytest.mark.parametrize("sends_all", [False, True], ids=["0.4.0", "0.5.0"])
-def test_a_new_standby_takes_the_recipe_of_a_classic_leader(is_listed, sends_all, tmp_path):
-    message = settings_to_proto(CLASSIC)
-    message.others_json = message.others_json.replace('"recipe": "classic", ', "") * sends_all
+@pytest.mark.parametrize(
+    "leader", [CLASSIC, RunSettings(recipe="fast", weighting="paper")], ids=["classic", "0.8.0"]
+)
+def test_a_new_standby_takes_the_recipe_of_its_leader(is_listed, leader, tmp_path):
+    message = settings_to_proto(leader)
     standby = choose(tmp_path, listing(tmp_path) if is_listed else None)
     with pytest.raises(SettingsAdopted) as caught:
         standby.adopt(settings_from_proto(message))
-    assert caught.value.run == CLASSIC
+    assert caught.value.run == leader
     adopted = dataclasses.replace(standby, run=caught.value.run)
     assert adopted.adopt(settings_from_proto(message)) is None
-    assert not adopted.may_lengthen
+    assert adopted.may_lengthen == (leader != CLASSIC)
 
 
-@pytest.mark.parametrize("num_tensors", [3, 12, 13, 18, 23, 24, 40])
-def test_a_global_step_is_as_many_inner_steps_under_both_recipes(num_tensors):
+@pytest.mark.parametrize("num_tensors", [3, 18, 40])
+def test_h_does_not_depend_on_how_the_length_is_given(num_tensors):
     tensors = [TensorSpec(name=f"w{i}", shape=(4, 4), dtype="float32") for i in range(num_tensors)]
-    run = dataclasses.replace(FAST, total_global_steps=100)
-    layout, settled, *_ = first_layout(run, tensors, "", lambda *_: True)
-    assert settled.sync_interval / layout.num_fragments == 24 / min(num_tensors, 24)
-    assert settled.sync_interval == settled.num_fragments == (12 if num_tensors >= 24 else 24)
-    assert first_layout(FAST, tensors, "", lambda *_: True).settings == FAST
+    for run in (USUAL, RunSettings(total_global_steps=100), RunSettings(total_tokens=100)):
+        assert first_layout(run, tensors, "", lambda *_: True).settings == run
 
 
 def test_a_layout_is_not_logged_before_the_run_takes_it(caplog):
     """Every join computes one, while the leader waits for its shards."""
     caplog.set_level("INFO")
-    first_layout(FAST, [TensorSpec(name="w", shape=(4, 4), dtype="float32")], "", lambda *_: True)
+    first_layout(USUAL, [TensorSpec(name="w", shape=(4, 4), dtype="float32")], "", lambda *_: True)
     assert "takes H" not in caplog.text
 
 
@@ -143,30 +130,11 @@ async def served(store, **flags):
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize("flags", [{}, {"recipe": "fast"}], ids=["default", "asked for"])
-async def test_only_the_seeder_of_a_run_without_a_recipe_recommends_finetune(
-    flags, tmp_path, caplog
-):
-    model = nn.Sequential(nn.Linear(8, 64), nn.Linear(8, 8), nn.Linear(8, 8))
-    model[0].requires_grad_(False)
-    async with served(tmp_path, num_learners=1, **flags) as replica:
-        for _ in range(2):
-            learner = replica.learner(model, "a")
-            await asyncio.to_thread(learner.__enter__)
-            await asyncio.to_thread(learner.__exit__, None, None, None)
-        warnings = status_message(replica.engine, {}).warnings
-    advice = [x.message for x in warnings if x.reason == "FLATTENING_SLOWS"]
-    assert ["--recipe finetune" in x for x in advice] == ([] if flags else [True])
-    learner_lines = [x for x in caplog.records if x.name == "learner_client"]
-    assert sum("FLATTENING_SLOWS" in x.getMessage() for x in learner_lines) == len(advice)
-
-
-@pytest.mark.asyncio
-@pytest.mark.parametrize("why", ["shorten total_global_steps", "too little memory", ""])
+@pytest.mark.parametrize("why", ["too little memory", ""])
 async def test_the_interval_of_the_first_join_lasts(why, tmp_path, monkeypatch, caplog):
     caplog.set_level("INFO")
     store, interval = tmp_path / "store", 24 if why else 12
-    flags = {"num_learners": 1, "total_global_steps": 99 * ("steps" in why)}
+    flags = {"num_learners": 1, "total_global_steps": 99}
     if "memory" in why:
         monkeypatch.setattr(machine, "memory_limit", lambda: 10**8)
     launched = resolve(flags, {}, None, default_run_id="run")
@@ -179,7 +147,7 @@ async def test_the_interval_of_the_first_join_lasts(why, tmp_path, monkeypatch, 
         await until(lambda: replica.engine.core.state.seeded)
         run = learner.settings
         await asyncio.to_thread(learner.__exit__, None, None, None)
-    assert (run.recipe, run.sync_interval, run.num_fragments) == ("fast", interval, interval)
+    assert (run.recipe, run.sync_interval, run.num_fragments) == ("auto", interval, interval)
     assert why in caplog.text
     assert caplog.text.count("takes H") == 1
     assert Tape(store / "tape").settings == run
@@ -211,20 +179,39 @@ async def test_the_interval_of_the_first_join_lasts(why, tmp_path, monkeypatch, 
     assert of_recipe(choose(store).run) == of_recipe(run)
 
 
+NESTEROV = {"outer_optimizer": "nesterov", "outer_learning_rate": 0.4}
+DENSE = {"outer_optimizer": "isoloco-dense"}
+
+
 @pytest.mark.parametrize(
-    ("began", "given", "optimizer"),
+    ("began", "given", "implied"),
     [
-        ({}, {"recipe": "finetune"}, "nesterov"),
-        ({}, {"recipe": "finetune", "outer_optimizer": "sgd"}, "sgd"),
-        ({"outer_optimizer": "isoloco"}, {"recipe": "finetune"}, "nesterov"),
-        ({"recipe": "finetune"}, {"recipe": "fast"}, "isoloco-dense"),
-        ({"recipe": "finetune", "outer_optimizer": "sgd"}, {"recipe": "finetune"}, "sgd"),
-        ({"recipe": "fast", "outer_optimizer": "isoloco-wide"}, {"recipe": "fast"}, "isoloco-wide"),
-        ({}, {"recipe": "classic"}, "isoloco-dense"),
+        ({}, {"recipe": "finetune"}, NESTEROV),
+        ({}, {"recipe": "finetune", "outer_optimizer": "sgd"}, {}),
+        ({"outer_optimizer": "isoloco"}, {"recipe": "finetune"}, NESTEROV),
+        ({"recipe": "finetune"}, {"recipe": "fast"}, DENSE),
+        ({"recipe": "finetune", "outer_optimizer": "sgd"}, {"recipe": "finetune"}, {}),
+        ({"outer_optimizer": "isoloco-wide"}, {"recipe": "fast"}, {}),
+        ({"outer_learning_rate": 0.5, "weighting": "paper"}, {"recipe": "fast"}, {}),
+        (
+            {"recipe": "classic", "codec_up": "int8"},
+            {"recipe": "auto"},
+            DENSE | {"codec_down": "int4", "weighting": "tokens"},
+        ),
+        ({}, {"outer_optimizer": "cgad"}, {"outer_learning_rate": 0.001, "outer_momentum": 0.9}),
+        ({}, {"outer_optimizer": "isoloco", "outer_learning_rate": 0.5}, {}),
+        (
+            {"outer_optimizer": "cgad"},
+            {"outer_optimizer": "nesterov"},
+            NESTEROV | {"outer_momentum": 0.7},
+        ),
+        ({"outer_learning_rate": 0.5}, DENSE, {}),
+        ({}, {"sync_interval": 4}, {}),
     ],
+    ids=str,
 )
-def test_only_a_change_to_or_from_finetune_replaces_a_stored_optimizer(
-    began, given, optimizer, tmp_path, monkeypatch
+def test_a_new_recipe_or_optimizer_brings_its_values_to_a_resumed_run(
+    began, given, implied, tmp_path, monkeypatch
 ):
     first = resolve(began, {}, None, default_run_id="run")
     stored = of_recipe(first.run.value)
@@ -235,8 +222,7 @@ def test_only_a_change_to_or_from_finetune_replaces_a_stored_optimizer(
         resolve(given, {}, None, default_run_id="run", stored=file, begun=stored).run.value,
         choose(tmp_path, **given).run,
     ):
-        assert (run.outer_optimizer, run.outer_learning_rate) == (optimizer, 0.4)
-        assert run.num_fragments == stored["num_fragments"]
+        assert of_recipe(run) == stored | given | implied
 
 
 @pytest.mark.parametrize(
@@ -245,14 +231,14 @@ def test_only_a_change_to_or_from_finetune_replaces_a_stored_optimizer(
 def test_the_chart_keeps_a_stored_flattening_unless_it_names_finetune(
     given, optimizer, tmp_path, monkeypatch
 ):
-    stored = of_recipe(RunSettings.from_recipe(outer_optimizer="isoloco-wide"))
+    stored = of_recipe(RunSettings.from_recipe("fast", outer_optimizer="isoloco-wide"))
     monkeypatch.setattr("synchronizer_server.node.run_settings.stored_settings", lambda *_: stored)
     assert choose(tmp_path, listing(tmp_path, **given)).run.outer_optimizer == optimizer
 
 
-def test_a_launched_synchronizer_claims_no_given_recipe_and_no_unsettled_interval(tmp_path):
+def test_a_launched_synchronizer_claims_no_unsettled_interval(tmp_path):
     launched = resolve({}, {}, None, default_run_id="run")
     flags = {k: x for k, x in of_recipe(launched.run.value).items() if k not in launched.left_open}
     line = choose(tmp_path, **flags).notes[0][1]
-    assert line.startswith("recipe fast: ")
+    assert line.startswith("recipe auto: ")
     assert "H = " not in line + launched.recipe

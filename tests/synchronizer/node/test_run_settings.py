@@ -19,9 +19,7 @@ from decoupled_diloco.errors import UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from diloco_fleet.local.settings import resolve
-from synchronizer_server.node.restore import restore_snapshot
 from synchronizer_server.node.run_settings import SettingsAdopted, choose_settings
-from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.stored_settings import (
     ALWAYS_KEPT,
@@ -77,26 +75,13 @@ def test_the_file_of_all_settings_opens_whole(store):
 
 
 @pytest.mark.parametrize("name", ["total_tokens", "total_global_steps"])
-def test_a_length_is_lifted_once_it_is_reached(name, store, caplog):
+def test_a_length_is_kept_once_it_is_reached(name, store, caplog):
     record = newest_record(StorePaths(store, group=0))
     tokens = sum(record.tokens_processed_by_learner.values())
-    reached = tokens if name == "total_tokens" else record.global_step
-    run = remember(store, **{name: reached + 1})
+    run = remember(store, **{name: tokens if name == "total_tokens" else record.global_step})
     assert choose(store).run == run
-    run = remember(store, **{name: reached})
-    assert choose(store, **{name: reached}).run == run
     assert "changes" not in caplog.text
-    assert not choose(store).run.has_end
-    assert f"{name} changes from {reached} to 0" in caplog.text
-
-
-def test_a_length_that_was_reached_before_a_restore_is_lifted(store):
-    run = remember(store, total_global_steps=newest_record(StorePaths(store, group=0)).global_step)
-    shutil.copytree(RELEASED / "a54f390/finished/snapshots", store / "snapshots")
-    with contextlib.closing(DiskStore(store, run.run_id)) as opened:
-        restored = restore_snapshot(opened, str(opened.snapshots.complete()[0].name))
-    assert restored.num_given_up
-    assert not choose(store).run.has_end
+    assert not choose(store, **{name: 0}).run.has_end
 
 
 @pytest.mark.parametrize(
