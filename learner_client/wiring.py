@@ -23,7 +23,7 @@ from learner_client.data.leased_data import LeasedData
 from learner_client.model.module_buffers import buffers_of
 from learner_client.model.observers import WeightObserver
 from learner_client.model.parameters import KnowsModel, Parameters, module_parameters_in
-from learner_client.model.saved_forms import export_names_of
+from learner_client.model.saved_forms import add_tokenizer, export_names_of
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.monitoring.metrics import LearnerCollector, serve_metrics
 from learner_client.monitoring.overhead import OverheadMeter
@@ -209,13 +209,9 @@ class Components:
             self.data.begin(settings)
             return LocalRun(self.exchange, self._carrier, settings, self.states.saved, frozen)
         assert self.search is not None, "a learner of a fleet"
-        self.buffers.copy_initial()
-        identity = dataclasses.replace(
-            self._identity,
-            frozen=frozen,
-            export_names=export_names_of(self._parameters),
-            tokenizer=self._options.tokenizer,
-        )
+        export_names = export_names_of(self._parameters)
+        self.buffers.copy_initial(add_tokenizer(export_names, self._options.tokenizer))
+        identity = dataclasses.replace(self._identity, frozen=frozen, export_names=export_names)
         return Worker(
             exchange=self.exchange,
             data=self.data,

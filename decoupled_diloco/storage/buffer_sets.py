@@ -1,15 +1,16 @@
 """A model's persistent buffers as one payload, as it is sent, averaged and stored.
 
-Buffers are not part of the layout. The run keeps one set at a time.
+Buffers are not part of the layout. The run keeps one set at a time. Its metadata also describes the
+model for exports, because that may change while the run's own description cannot.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar
 
 import numpy as np
 import safetensors
@@ -27,6 +28,8 @@ MAX_PAYLOAD_BYTES: Final = 256 << 20
 
 FloatArrays = Mapping[str, NDArray[Any]]
 """By name, the buffers that can hold NaN or infinity."""
+
+_Value = TypeVar("_Value")
 
 _DTYPES: Final = {
     "BOOL": "u1", "U8": "u1", "I8": "i1", "U16": "<u2", "I16": "<i2", "U32": "<u4", "I32": "<i4",
@@ -107,17 +110,22 @@ class BufferSet:
         global_step: the learner's global step when they were copied.
         payload: safetensors, by the names of the model's ``state_dict``.
         digest: SHA-256 of the payload.
+        constants: the CRC-32 of the names of those that have the script's values; None if unknown.
     """
 
     global_step: int
     payload: bytes = field(repr=False)
     digest: bytes
+    constants: frozenset[int] | None = None
 
     def header(self) -> buffers_pb2.BufferHeader:
         """The message that announces it."""
-        return buffers_pb2.BufferHeader(
+        header = buffers_pb2.BufferHeader(
             global_step=self.global_step, payload_bytes=len(self.payload), digest=self.digest
         )
+        if self.constants is not None:
+            header.constants.CopyFrom(buffers_pb2.ConstantBuffers(name_checksums=self.constants))
+        return header
 
     def messages(self) -> Iterator[buffers_pb2.FetchBuffersResponse]:
         """Its header, then its chunks."""
@@ -146,11 +154,17 @@ class BufferSet:
         """Returns the names of the buffers that are merged. Raises as `omitted`."""
         return self._listed("merged")
 
+    def export_names(self) -> str:
+        """Returns the learner's `ExportNames` as JSON; empty without any. Raises as `omitted`."""
+        return self._metadata("export", "", str)
+
     def _listed(self, key: str) -> tuple[str, ...]:
+        return self._metadata(key, "[]", lambda text: tuple(map(str, json.loads(text))))
+
+    def _metadata(self, key: str, default: str, parse: Callable[[str], _Value]) -> _Value:
         try:
             header = json.loads(self.payload[8 : self.data_offset])
-            names = json.loads((header.get("__metadata__") or {}).get(key, "[]"))
-            return tuple(map(str, names))
+            return parse((header.get("__metadata__") or {}).get(key, default))
         except (ValueError, TypeError, AttributeError, RecursionError) as error:
             raise not_safetensors(error) from error
 
@@ -175,7 +189,8 @@ class BufferSet:
     def file_parts(self) -> tuple[bytes, bytes]:
         """The contents of its file in a store: a sealed line of JSON, then the payload."""
         facts = {"global_step": self.global_step, "sha256": self.digest.hex()}
-        return seal({"format": STORE_FORMAT, **facts}), self.payload
+        known = {} if self.constants is None else {"constants": sorted(self.constants)}
+        return seal({"format": STORE_FORMAT, **facts, **known}), self.payload
 
     @classmethod
     def from_file(cls, data: bytes, path: object) -> Self:
@@ -197,7 +212,15 @@ class BufferSet:
                 "to continue without the model's buffers",
                 path=path,
             ) from error
-        return cls(global_step=facts["global_step"], payload=payload, digest=digest)
+        constants = frozenset(facts["constants"]) if "constants" in facts else None
+        return cls(
+            global_step=facts["global_step"], payload=payload, digest=digest, constants=constants
+        )
+
+
+def constants_in(header: buffers_pb2.BufferHeader) -> frozenset[int] | None:
+    """Returns the `BufferSet.constants` that a header announces."""
+    return frozenset(header.constants.name_checksums) if header.HasField("constants") else None
 
 
 class BufferReceiver:
@@ -228,7 +251,12 @@ class BufferReceiver:
         if self._stager.num_bytes < header.payload_bytes:
             return None
         payload = bytes(self._stager.finish())
-        return BufferSet(global_step=header.global_step, payload=payload, digest=header.digest)
+        return BufferSet(
+            global_step=header.global_step,
+            payload=payload,
+            digest=header.digest,
+            constants=constants_in(header),
+        )
 
 
 def not_safetensors(error: Exception) -> DilocoError:

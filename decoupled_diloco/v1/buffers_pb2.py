@@ -25,23 +25,25 @@ _sym_db = _symbol_database.Default()
 from decoupled_diloco.v1 import types_pb2 as decoupled__diloco_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!decoupled_diloco/v1/buffers.proto\x12\x13\x64\x65\x63oupled_diloco.v1\x1a\x1f\x64\x65\x63oupled_diloco/v1/types.proto\"J\n\x0c\x42ufferHeader\x12\x13\n\x0bglobal_step\x18\x01 \x01(\x04\x12\x15\n\rpayload_bytes\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\"\xc6\x01\n\x0b\x42ufferOffer\x12\x12\n\nlearner_id\x18\x01 \x01(\t\x12\x35\n\x0bincarnation\x18\x02 \x01(\x0b\x32 .decoupled_diloco.v1.Incarnation\x12\x32\n\x07\x62uffers\x18\x03 \x01(\x0b\x32!.decoupled_diloco.v1.BufferHeader\x12\x0f\n\x07is_last\x18\x04 \x01(\x08\x12\x13\n\x0bhas_payload\x18\x05 \x01(\x08\x12\x12\n\nnum_tokens\x18\x06 \x01(\x04\"~\n\x13OfferBuffersRequest\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32 .decoupled_diloco.v1.BufferOfferH\x00\x12+\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x1a.decoupled_diloco.v1.ChunkH\x00\x42\x06\n\x04kind\"=\n\x14OfferBuffersResponse\x12\x15\n\rneeds_payload\x18\x01 \x01(\x08\x12\x0e\n\x06merges\x18\x02 \x01(\x08\"U\n\x13\x46\x65tchBuffersRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\t\x12\x12\n\nlearner_id\x18\x02 \x01(\t\x12\x1a\n\x12merge_wait_seconds\x18\x03 \x01(\x01\"\x80\x01\n\x14\x46\x65tchBuffersResponse\x12\x33\n\x06header\x18\x01 \x01(\x0b\x32!.decoupled_diloco.v1.BufferHeaderH\x00\x12+\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x1a.decoupled_diloco.v1.ChunkH\x00\x42\x06\n\x04kindb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!decoupled_diloco/v1/buffers.proto\x12\x13\x64\x65\x63oupled_diloco.v1\x1a\x1f\x64\x65\x63oupled_diloco/v1/types.proto\"\x83\x01\n\x0c\x42ufferHeader\x12\x13\n\x0bglobal_step\x18\x01 \x01(\x04\x12\x15\n\rpayload_bytes\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x37\n\tconstants\x18\x04 \x01(\x0b\x32$.decoupled_diloco.v1.ConstantBuffers\")\n\x0f\x43onstantBuffers\x12\x16\n\x0ename_checksums\x18\x01 \x03(\x07\"\xc6\x01\n\x0b\x42ufferOffer\x12\x12\n\nlearner_id\x18\x01 \x01(\t\x12\x35\n\x0bincarnation\x18\x02 \x01(\x0b\x32 .decoupled_diloco.v1.Incarnation\x12\x32\n\x07\x62uffers\x18\x03 \x01(\x0b\x32!.decoupled_diloco.v1.BufferHeader\x12\x0f\n\x07is_last\x18\x04 \x01(\x08\x12\x13\n\x0bhas_payload\x18\x05 \x01(\x08\x12\x12\n\nnum_tokens\x18\x06 \x01(\x04\"~\n\x13OfferBuffersRequest\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32 .decoupled_diloco.v1.BufferOfferH\x00\x12+\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x1a.decoupled_diloco.v1.ChunkH\x00\x42\x06\n\x04kind\"=\n\x14OfferBuffersResponse\x12\x15\n\rneeds_payload\x18\x01 \x01(\x08\x12\x0e\n\x06merges\x18\x02 \x01(\x08\"U\n\x13\x46\x65tchBuffersRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\t\x12\x12\n\nlearner_id\x18\x02 \x01(\t\x12\x1a\n\x12merge_wait_seconds\x18\x03 \x01(\x01\"\x80\x01\n\x14\x46\x65tchBuffersResponse\x12\x33\n\x06header\x18\x01 \x01(\x0b\x32!.decoupled_diloco.v1.BufferHeaderH\x00\x12+\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x1a.decoupled_diloco.v1.ChunkH\x00\x42\x06\n\x04kindb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'decoupled_diloco.v1.buffers_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_BUFFERHEADER']._serialized_start=91
-  _globals['_BUFFERHEADER']._serialized_end=165
-  _globals['_BUFFEROFFER']._serialized_start=168
-  _globals['_BUFFEROFFER']._serialized_end=366
-  _globals['_OFFERBUFFERSREQUEST']._serialized_start=368
-  _globals['_OFFERBUFFERSREQUEST']._serialized_end=494
-  _globals['_OFFERBUFFERSRESPONSE']._serialized_start=496
-  _globals['_OFFERBUFFERSRESPONSE']._serialized_end=557
-  _globals['_FETCHBUFFERSREQUEST']._serialized_start=559
-  _globals['_FETCHBUFFERSREQUEST']._serialized_end=644
-  _globals['_FETCHBUFFERSRESPONSE']._serialized_start=647
-  _globals['_FETCHBUFFERSRESPONSE']._serialized_end=775
+  _globals['_BUFFERHEADER']._serialized_start=92
+  _globals['_BUFFERHEADER']._serialized_end=223
+  _globals['_CONSTANTBUFFERS']._serialized_start=225
+  _globals['_CONSTANTBUFFERS']._serialized_end=266
+  _globals['_BUFFEROFFER']._serialized_start=269
+  _globals['_BUFFEROFFER']._serialized_end=467
+  _globals['_OFFERBUFFERSREQUEST']._serialized_start=469
+  _globals['_OFFERBUFFERSREQUEST']._serialized_end=595
+  _globals['_OFFERBUFFERSRESPONSE']._serialized_start=597
+  _globals['_OFFERBUFFERSRESPONSE']._serialized_end=658
+  _globals['_FETCHBUFFERSREQUEST']._serialized_start=660
+  _globals['_FETCHBUFFERSREQUEST']._serialized_end=745
+  _globals['_FETCHBUFFERSRESPONSE']._serialized_start=748
+  _globals['_FETCHBUFFERSRESPONSE']._serialized_end=876
 # @@protoc_insertion_point(module_scope)

@@ -3,12 +3,15 @@
 isort:skip_file
 A model's persistent buffers, such as BatchNorm statistics. The run keeps one set at a time, as
 a safetensors payload. It is one learner's, except that the buffers which the payload's metadata
-lists under "merged" become the mean over all learners.
+lists under "merged" become the mean over all learners. The metadata's "export" replaces
+JoinRequest.export_names_json, and adds the tokenizer.
 """
 
+from collections import abc as _abc
 from decoupled_diloco.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -29,26 +32,56 @@ class BufferHeader(_message.Message):
     GLOBAL_STEP_FIELD_NUMBER: _builtins.int
     PAYLOAD_BYTES_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
+    CONSTANTS_FIELD_NUMBER: _builtins.int
     global_step: _builtins.int
     """Global step at which it was copied."""
     payload_bytes: _builtins.int
     """Bytes of the payload."""
     digest: _builtins.bytes
     """SHA-256 of the payload."""
+    @_builtins.property
+    def constants(self) -> Global___ConstantBuffers:
+        """Its constants; absent if they are unknown. The run keeps those on which all offers agree."""
+
     def __init__(
         self,
         *,
         global_step: _builtins.int = ...,
         payload_bytes: _builtins.int = ...,
         digest: _builtins.bytes = ...,
+        constants: Global___ConstantBuffers | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["constants", b"constants"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "global_step", b"global_step", "payload_bytes", b"payload_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["constants", b"constants", "digest", b"digest", "global_step", b"global_step", "payload_bytes", b"payload_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BufferHeader: _TypeAlias = BufferHeader  # noqa: Y015
+
+@_typing.final
+class ConstantBuffers(_message.Message):
+    """The buffers that still have the values that the script gave them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_CHECKSUMS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def name_checksums(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """CRC-32 of each name, since the names of a quantized model would not fit into a message."""
+
+    def __init__(
+        self,
+        *,
+        name_checksums: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name_checksums", b"name_checksums"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConstantBuffers: _TypeAlias = ConstantBuffers  # noqa: Y015
 
 @_typing.final
 class BufferOffer(_message.Message):

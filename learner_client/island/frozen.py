@@ -43,6 +43,7 @@ class IslandFrozen:
         columns_by_tensor = ranks.share_table(is_spread).grouped(model.name_of)
         # Whether every rank with frozen weights wants the run to distribute them.
         self._wants_sharing = all(ranks.share(own.shares_frozen or not own.frozen))
+        self._resized = {model.name_of(name) for name in own.resized}
         self._names = list(columns_by_tensor)
         self._local_names: dict[str, str] = {}
         """The whole tensors that this rank hashes: its own name for each, by the model's name."""
@@ -74,7 +75,7 @@ class IslandFrozen:
                 name=name,
                 digest=digests[name],
                 spec=specs.get(name),
-                shared=self._wants_sharing and name in specs,
+                shared=(self._wants_sharing or name in self._resized) and name in specs,
             )
             for name in self._names
             if name in digests

@@ -68,6 +68,8 @@ class IslandBuffers(ModuleBuffers):
             for name, rank in self._owners.items()
             if rank != ROOT_RANK
         }
+        statistics_by_stage, _ = ranks.share_distinct(self._statistics)
+        self._statistics = [name for names in statistics_by_stage for name in names]
         # Registers the methods that rank 0 may have the other ranks call.
         ranks.orders.add(self._receive, self._start_own_copy, self._send_own_copy)
 

@@ -29,7 +29,7 @@ class Adapter:
 class ExportNames:
     """The differences between a model's saved forms and its parameters and buffers.
 
-    The run's first learner sends it, and the run's description keeps it.
+    Learners send it with their buffers. The run's description keeps the first learner's too.
 
     Attributes:
         removed: names of the parameters and buffers that ``state_dict()`` does not have as such.

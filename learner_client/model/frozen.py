@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from math import prod
-from typing import Final
+from typing import Any, Final
 
 import torch
 import xxhash
@@ -63,6 +65,32 @@ def shares_frozen(
         num_frozen + num_trainable,
     )
     return False
+
+
+def resized_embeddings(model: nn.Module) -> list[nn.Parameter]:
+    """Returns the frozen embeddings of a PEFT model if they have rows that its base model lacks.
+
+    Only the learners have those rows, so the run must hold these tensors for its adapter.
+    """
+    tuned: Any = next((module for module in model.modules() if "peft_config" in vars(module)), None)
+    if not getattr(tuned, "name_or_path", ""):
+        return []
+    size = getattr(tuned.config.get_text_config(), "vocab_size", 0)
+    if size <= (_base_vocabulary_size(tuned.config.get_config_dict, tuned.name_or_path) or size):
+        return []
+    layers = filter(None, (tuned.get_input_embeddings(), tuned.get_output_embeddings()))
+    named = (pair for layer in layers for pair in layer.named_parameters())
+    # With `modules_to_save`, a trained copy takes the place of the original.
+    return [x for name, x in named if not x.requires_grad and "original_module" not in name]
+
+
+@cache
+def _base_vocabulary_size(read_config: Callable[[str], Any], name_or_path: str) -> int:
+    """Reads a base model's configuration, as PEFT does when it saves. Returns 0 without one."""
+    values: dict[str, Any] = {}
+    with contextlib.suppress(OSError, ValueError):
+        values, _ = read_config(name_or_path)
+    return int(values.get("text_config", values).get("vocab_size", 0))
 
 
 def can_share(parameter: Tensor) -> bool:

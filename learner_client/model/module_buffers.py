@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import cache
-from typing import Final
+from typing import Any, Final
 
 import safetensors.torch
 import torch
@@ -29,7 +29,7 @@ from learner_client.errors import some_of
 from learner_client.model.devices import LateCopy, has_streams, write_small
 from learner_client.model.parameters import ModuleParameters, plain_name
 from learner_client.model.tensors import local_tensor
-from learner_client.private_names import has_names
+from learner_client.private_names import has_names, private_name
 
 _LOG = logging.getLogger("learner_client")
 
@@ -45,6 +45,9 @@ _MIN_STREAK: Final = 3
 _SMOOTHING: Final = 0.25
 _SIGNLESS: Final = frozenset({"_u", "_v", "weight_u", "weight_v"})
 """The singular vectors of spectral normalization, whose signs have no effect."""
+_MIN_TESTED: Final = 4
+_MIN_T_VALUE: Final = 5.0
+"""The t statistic from which a correlation is no accident."""
 
 
 @dataclass(slots=True)
@@ -100,6 +103,26 @@ class DriftCheck:
         return [name for name, trend in self._trends.items() if trend.streak >= _MIN_STREAK]
 
 
+def is_deliberate(own: Tensor, other: Tensor) -> bool:
+    """Whether a script's value of a constant is a setting, rather than a placeholder or a draw.
+
+    All zeros and all ones are placeholders. A table that a formula gives, such as rotary
+    frequencies, keeps its pattern when a hyperparameter changes, whereas two draws are unrelated.
+    """
+    if own.shape != other.shape or not own.numel():
+        return False
+    real = [torch.view_as_real(side) if side.is_complex() else side for side in (own, other)]
+    # A mask may consist of zeros and infinities, which `_sample` would not tell apart.
+    finite = [side.float().nan_to_num(0.0, 2.0, -2.0) for side in real]
+    samples = torch.stack([_sample(side) for side in finite]).double()
+    if not samples[0].any() or samples[0].eq(1).all():
+        return False
+    if own.numel() < _MIN_TESTED or samples.eq(samples[:, :1]).all():
+        return True
+    explained = float(torch.corrcoef(samples)[0, 1]) ** 2
+    return explained * (samples.shape[1] - 2) >= _MIN_T_VALUE**2 * (1 - explained)
+
+
 def _is_judged(name: str, tensor: Tensor) -> bool:
     is_vector = tensor.is_floating_point() and tensor.numel() > 1
     return is_vector and name.rpartition(".")[2] not in _SIGNLESS
@@ -141,6 +164,21 @@ def persistent_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
     }
 
 
+def running_statistics(model: nn.Module) -> dict[str, torch.Tensor]:
+    """Returns those `persistent_buffers` that belong to torch's batch and instance norm layers."""
+    layers = [module for module in model.modules() if isinstance(module, _norm_layer())]
+    held = {id(buffer) for layer in layers for buffer in (layer.running_mean, layer.running_var)}
+    return {
+        name: buffer for name, buffer in persistent_buffers(model).items() if id(buffer) in held
+    }
+
+
+@cache
+def _norm_layer() -> Any:  # noqa: ANN401 - a private class
+    without = "running statistics are averaged only if merged_buffers names them"
+    return private_name("torch.nn.modules.batchnorm:_NormBase", without=without) or ()
+
+
 @cache
 def _knows_persistence() -> bool:
     without = "buffers are neither shared nor saved"
@@ -156,11 +194,14 @@ class ModuleBuffers:
     Attributes:
         module: the model.
         merged: names of the buffers that are averaged over the learners.
+        reserved_bytes: the room in a set that its description for exports takes.
     """
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module
         self.merged: tuple[str, ...] = ()
+        self.reserved_bytes = 0
+        self._statistics = list(running_statistics(module))
         self._started: tuple[list[str], LateCopy] | None = None
 
     def __bool__(self) -> bool:
@@ -168,7 +209,7 @@ class ModuleBuffers:
         return bool(self._sizes())
 
     def merge(self, patterns: Collection[str]) -> None:
-        """Sets `merged` to the buffers that match names or shell-style patterns.
+        """Sets `merged` to the running statistics, and what names or shell-style patterns match.
 
         Raises:
             UsageError: ``CONFIG_INVALID`` if a pattern matches nothing, or a buffer that cannot be
@@ -188,6 +229,7 @@ class ModuleBuffers:
                 f"{MAX_PAYLOAD_BYTES >> 20} MiB in total can be merged; hold larger or sharded "
                 'state as frozen parameters, and pass frozen_weights="shared"',
             )
+        self.merged = tuple(sorted(merged | {*self._statistics} & {*self._shared(sizes)}))
 
     def read_ahead(self) -> bool:
         """On a GPU, starts the copy for a `read` at the next step. Returns whether it did."""
@@ -261,7 +303,7 @@ class ModuleBuffers:
         room = MAX_PAYLOAD_BYTES - sum(
             _HEADER_BYTES_PER_TENSOR + len(name.encode()) for name in sizes
         )
-        room -= sum(len(name.encode()) for name in merged)
+        room -= self.reserved_bytes + sum(len(name.encode()) for name in merged)
         ranked = sorted((name not in merged, n, name) for name, n in sizes.items() if n is not None)
         totals = itertools.accumulate(num_bytes for _, num_bytes, _ in ranked)
         return [name for (*_, name), total in zip(ranked, totals, strict=True) if total <= room]
@@ -291,8 +333,7 @@ def buffers_of(parameters: object, merged: str | Collection[str] = ()) -> Module
     if isinstance(parameters, ModuleParameters):
         buffers = ModuleBuffers(parameters.module)
     if isinstance(buffers, ModuleBuffers):
-        if merged:
-            buffers.merge([merged] if isinstance(merged, str) else merged)
+        buffers.merge([merged] if isinstance(merged, str) else merged)
         return buffers
     if merged:
         raise UsageError(
@@ -336,10 +377,12 @@ def encode_buffers(
     global_step: int,
     omitted: Sequence[str] = (),
     merged: Sequence[str] = (),
+    export_names: str = "",
 ) -> BufferSet:
-    """Encodes contiguous CPU tensors, and the names of the omitted and the merged buffers."""
+    """Encodes contiguous CPU tensors, and the metadata that `BufferSet` reads."""
     lists = {"omitted": omitted, "merged": merged}
     metadata = {key: json.dumps(list(names)) for key, names in lists.items() if names}
+    metadata |= {"export": export_names} if export_names else {}
     payload = safetensors.torch.save(dict(tensors), metadata or None)
     return BufferSet(global_step=global_step, payload=payload, digest=digest_of(payload))
 

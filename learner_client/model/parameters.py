@@ -29,6 +29,7 @@ from learner_client.model.frozen import (
     can_share,
     check_frozen_mode,
     digest_of_weights,
+    resized_embeddings,
     shares_frozen,
 )
 from learner_client.model.observers import WeightObserver
@@ -151,6 +152,7 @@ class ModuleParameters:
         is_trained: whether each required a gradient when it was last read. Any thread may use it.
         frozen: the frozen parameters that learners compare, by name.
         shares_frozen: whether a new run is to merge those too.
+        resized: names of those that it merges in any case, because an adapter needs them.
         module: the model.
         optimizers: as given.
         frozen_weights: as given.
@@ -205,6 +207,8 @@ class ModuleParameters:
         self.shares_frozen = shares_frozen(
             frozen_weights, model, names, has_optimizer=bool(optimizers)
         )
+        resized = resized_embeddings(model) if frozen_weights in ("auto", None) else []
+        self.resized = {names[parameter][0] for parameter in resized}
         self.copies = WeightCopies(optimizers, weight_copies)
         self.is_trained = {name: each.requires_grad for name, each in self.named.items()}
         self._dtypes = {name: each.dtype for name, each in self.named.items()}
@@ -233,7 +237,7 @@ class ModuleParameters:
                 name=name,
                 digest=digest,
                 spec=self.specs.get(name),
-                shared=self.shares_frozen and name in self.specs,
+                shared=(self.shares_frozen or name in self.resized) and name in self.specs,
             )
             for name, parameter in self.frozen.items()
             if (digest := digest_of_weights(whole(name, parameter))) is not None

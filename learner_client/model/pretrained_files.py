@@ -1,6 +1,6 @@
 """The files beside the weights that ``from_pretrained`` reads: configuration and tokenizer.
 
-They travel in the run's description, so an export needs neither the model's code nor a learner's
+They travel with the model's buffers, so an export needs neither the model's code nor a learner's
 disk. Only the names listed here are packed or unpacked. None of them holds code or a pickle.
 """
 
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import copy
-import json
 import sys
 import tempfile
 from collections.abc import Mapping
@@ -33,13 +32,9 @@ TOKENIZER_FILES: Final = frozenset(
     }
 )
 
-MAX_PACKED_BYTES: Final = 5 << 19
-"""For a tokenizer after compression. It shares one message with the list of tensors."""
 MAX_FILE_BYTES: Final = 64 << 20
 """For all files of a run together, which bounds what a description can make an export write."""
-_MAX_CONFIG_BYTES: Final = 1 << 17
-_QUICK_LEVEL: Final = 3
-_THOROUGH_LEVEL: Final = 19
+_MAX_CONFIG_BYTES: Final = 1 << 20
 
 
 def pretrained_model(model: nn.Module) -> Any:  # noqa: ANN401 - an optional library
@@ -86,25 +81,13 @@ def pack_tokenizer(tokenizer: Any) -> dict[str, str]:  # noqa: ANN401 - an optio
         paths = sorted(Path(folder).iterdir())
         if others := [x.name for x in paths if x.name not in TOKENIZER_FILES]:
             raise ValueError(f"it saves {some_of(others)}, which a run does not carry")
-        return _pack({x.name: x.read_bytes() for x in paths}, MAX_PACKED_BYTES)
+        return _pack({x.name: x.read_bytes() for x in paths}, MAX_FILE_BYTES - _MAX_CONFIG_BYTES)
 
 
 def _pack(files: Mapping[str, bytes], max_bytes: int) -> dict[str, str]:
-    if sum(map(len, files.values())) > MAX_FILE_BYTES - (1 << 20):
-        raise ValueError(f"its files exceed {(MAX_FILE_BYTES >> 20) - 1} MiB")
-    frames = {name: zstandard.compress(data, _QUICK_LEVEL) for name, data in files.items()}
-    if sum(map(len, frames.values())) > max_bytes:
-        frames = {name: _squeeze(name, data) for name, data in files.items()}
-    if sum(map(len, frames.values())) > max_bytes:
-        raise ValueError(f"its files exceed {max_bytes / 2**20:g} MiB after compression")
-    return {name: base64.b85encode(frame).decode() for name, frame in frames.items()}
-
-
-def _squeeze(name: str, data: bytes) -> bytes:
-    """Takes seconds for a large vocabulary, half of whose file is indentation."""
-    if name.endswith(".json"):
-        data = json.dumps(json.loads(data), ensure_ascii=False, separators=(",", ":")).encode()
-    return zstandard.compress(data, _THOROUGH_LEVEL)
+    if sum(map(len, files.values())) > max_bytes:
+        raise ValueError(f"its files exceed {max_bytes >> 20} MiB")
+    return {name: base64.b85encode(zstandard.compress(x)).decode() for name, x in files.items()}
 
 
 def unpack(packed: Mapping[str, str]) -> dict[str, bytes]:

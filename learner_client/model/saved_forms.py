@@ -20,11 +20,13 @@ from torch import Tensor, nn
 
 from learner_client.errors import some_of
 from learner_client.model.export_names import Adapter, ExportNames
+from learner_client.model.frozen import resized_embeddings
 from learner_client.model.module_buffers import persistent_buffers
 from learner_client.model.parameters import ModuleParameters, plain_name
 from learner_client.model.parts import module_of
 from learner_client.model.placed import PlacedModel
 from learner_client.model.pretrained_files import (
+    TOKENIZER_FILES,
     defined_class,
     pack_config,
     pack_tokenizer,
@@ -86,8 +88,27 @@ def export_names_of(parameters: object) -> str:
 
 
 def add_tokenizer(export_names: str, tokenizer: object) -> str:
-    """Adds a tokenizer's files to the result of `export_names_of`. It can take many seconds."""
-    return _encode(_with_tokenizer(ExportNames.from_json(export_names), tokenizer))
+    """Adds the files of a tokenizer, unless it is None, to the result of `export_names_of`."""
+    if tokenizer is None:
+        return export_names
+    names = ExportNames.from_json(export_names)
+    try:
+        names = dataclasses.replace(names, files=names.files | pack_tokenizer(tokenizer))
+    except Exception as error:  # The export says so, and training does not depend on it.
+        _LOG.debug("the tokenizer cannot be kept for exports", exc_info=True)
+        names = dataclasses.replace(names, tokenizer_problem=str(error)[:200] or repr(error))
+    return names.to_json()
+
+
+def inherit_tokenizer(export_names: str, earlier: str) -> str:
+    """Gives a description without a tokenizer that of an earlier one. Both are JSON."""
+    with contextlib.suppress(ValueError):  # An export reports a description that it cannot read.
+        names = ExportNames.from_json(export_names)
+        if not (names.tokenizer_problem or names.files.keys() & TOKENIZER_FILES):
+            files = ExportNames.from_json(earlier).files
+            inherited = {name: files[name] for name in sorted(files.keys() & TOKENIZER_FILES)}
+            return dataclasses.replace(names, files=names.files | inherited).to_json()
+    return export_names
 
 
 def _encode(names: ExportNames) -> str:
@@ -99,14 +120,6 @@ def _encode(names: ExportNames) -> str:
     return ExportNames(
         state_dict_problem=problem, adapter_problem=problem if names.adapters else ""
     ).to_json()
-
-
-def _with_tokenizer(names: ExportNames, tokenizer: object) -> ExportNames:
-    try:
-        return dataclasses.replace(names, files=names.files | pack_tokenizer(tokenizer))
-    except Exception as error:  # The export says so, and training does not depend on it.
-        _LOG.debug("the tokenizer cannot be kept for exports", exc_info=True)
-        return dataclasses.replace(names, tokenizer_problem=str(error)[:200] or repr(error))
 
 
 def _tensors_of(model: nn.Module) -> dict[str, Tensor]:
@@ -235,7 +248,7 @@ def _describe_adapters(model: nn.Module, shapes: Shapes) -> dict[str, Adapter]:
         return {}
     inner = _tensors_of(tuned)
     learned = {id(x) for x in tensors.values() if x.requires_grad}
-    learned |= {id(x) for x in _running_statistics(tuned)}
+    learned |= {id(x) for x in (*_running_statistics(tuned), *resized_embeddings(tuned))}
     if not learned <= set(map(id, inner.values())):
         raise ValueError("the model trains tensors outside of its PEFT model")
     recorder = RecipeRecorder()
@@ -248,7 +261,7 @@ def _describe_adapters(model: nn.Module, shapes: Shapes) -> dict[str, Adapter]:
         name: {id(tensors[source]) for recipe in recipes.values() for source in sources_of(recipe)}
         for name, recipes in saved.items()
     }
-    # PEFT does not save what was unfrozen by hand, but it loads any tensor of the model.
+    # PEFT has not saved resized embeddings or what was unfrozen by hand, but it loads them.
     unsaved = learned.difference(*used.values())
     extra = {name: recorder.recipe_of(state[name]) for name, x in inner.items() if id(x) in unsaved}
     prefix = "" if isinstance(tuned, peft.PeftModel) else _PEFT_PREFIX
@@ -274,7 +287,7 @@ def _saved_by_peft(
     state: Mapping[str, Tensor],
     recorder: RecipeRecorder,
 ) -> dict[str, Recipe]:
-    # "auto" would ask the Hub whether the embeddings were resized. Trained ones are added anyway.
+    # "auto" would also save frozen embeddings that the base model has, and the run does not hold.
     with torch.no_grad(), recorder.recording():
         saved = peft.get_peft_model_state_dict(
             tuned, dict(state), adapter_name=name, save_embedding_layers=False

@@ -10,6 +10,7 @@ import torch
 from decoupled_diloco.layout import Layout, Piece, TensorSpec
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from learner_client.model.module_buffers import decode_buffers
+from learner_client.model.saved_forms import inherit_tokenizer
 from learner_client.model.vector_file import Vector, values_of
 
 
@@ -24,7 +25,7 @@ class PublishedModel:
         vectors: the published copy of each fragment.
         buffers: the run's persistent buffers; None where it holds none.
         unshared: names of the frozen parameters whose values the run does not hold.
-        export_names: the first learner's `ExportNames` as JSON; empty if it sent none.
+        export_names: the first learner's `ExportNames` as JSON, if ``buffers`` has no newer.
 
     Attributes:
         buffers: persistent buffers by name.
@@ -49,7 +50,8 @@ class PublishedModel:
         self.global_step = global_step
         self.layout = layout
         self.unshared = unshared
-        self.export_names = export_names
+        newer = "" if buffers is None else buffers.export_names()
+        self.export_names = inherit_tokenizer(newer, export_names) if newer else export_names
         self.buffers, self.omitted_buffers = (
             ({}, ()) if buffers is None else decode_buffers(buffers)
         )

@@ -38,7 +38,6 @@ from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.compat.prefixes import NO_PREFIXES, layout_matching, prefixes_in
 from learner_client.core.learner_core import LearnerCore
 from learner_client.core.origin import Origin
-from learner_client.model.saved_forms import add_tokenizer
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
 from learner_client.sync.lease_messages import add_claims
@@ -61,8 +60,6 @@ class Admission:
         self._link = link
         self._search = search
         self._saved = saved
-        self._export_names = link.identity.export_names
-        self._tokenizer_to_pack = link.identity.tokenizer
         if saved is not None and saved.leases is not None:
             link.data.restore(saved.leases)
         self._request_id = f"{link.runtime.rng.getrandbits(128):032x}"
@@ -106,7 +103,6 @@ class Admission:
         if self._saved is not None:
             # ``held`` lacks the fragments whose checkpoint has a version but no values.
             held = self._saved.versions | held
-        await self._pack_tokenizer()
         try:
             response = await link.transport.join(self._build_request(held))
         except DilocoError as error:
@@ -128,20 +124,6 @@ class Admission:
         link.data.begin(grant.settings, grant.sources)
         link.exchange.on_joined(grant)
         return grant
-
-    async def _pack_tokenizer(self) -> None:
-        """Adds the tokenizer's files to the join if the run has no model yet.
-
-        Packing them is slow, and a run that has its model would ignore them.
-        """
-        if (tokenizer := self._tokenizer_to_pack) is None or self._link.exchange.grant is not None:
-            return
-        run = await _fetch_if_served(self._link.transport)
-        if run is None or not run.seeded:
-            self._export_names = await self._link.runtime.offload(
-                lambda: add_tokenizer(self._export_names, tokenizer)
-            )
-            self._tokenizer_to_pack = None
 
     async def _adopt_run_prefixes(self) -> bool:
         """Adopts a wrapper's prefix, such as ``module.``, if the run's tensor names have one.
@@ -184,7 +166,7 @@ class Admission:
             for tensor in link.identity.frozen
             if tensor.name not in merged_names
         )
-        # Only a new run reads the export names, which may include megabytes of a tokenizer.
+        # Only a new run reads the export names, which may take megabytes.
         has_run_advanced = last_grant is not None and any(x.global_step for x in held.values())
         leases = link.data.list_claims()
         previous, snapshot = self._find_predecessor(has_leases=bool(leases))
@@ -200,7 +182,7 @@ class Admission:
             layout_fingerprint="" if layout is None else layout.fingerprint,
             tensors=tensors_to([prefixes.spec(spec) for spec in tensors]),
             frozen=frozen_to(frozen),
-            export_names_json="" if has_run_advanced else self._export_names,
+            export_names_json="" if has_run_advanced else link.identity.export_names,
             held=held_to(held),
             clock=link.clock(),
             previous_incarnation=None if previous is None else incarnation_to(previous),

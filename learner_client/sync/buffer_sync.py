@@ -1,14 +1,16 @@
 """Shares a model's persistent buffers: uploads this learner's, and downloads the run's.
 
 The training thread copies and writes buffers between steps. A background task encodes, sends and
-fetches them, so a step never waits for the network. For a model without persistent buffers every
-method returns at once.
+fetches them, so a step never waits for the network.
 
 Buffers, such as BatchNorm's statistics, belong to no fragment. The learner instead uploads them as
 an *offer* once per sync. The leader keeps one set for the run. It averages the *merged* buffers,
-which the user names, and copies the other buffers from one learner. After an offer, the learner
-fetches the run's set for a *review*: it adopts the merged buffers, and warns if the other buffers
-have drifted away from its own.
+which are the running statistics and what the user names, and copies the other buffers from one
+learner. After an offer, the learner fetches the run's set for a *review*: it adopts the merged
+buffers, and warns if the other buffers have drifted away from its own.
+
+An offer also carries the model's configuration and tokenizer, so an export has those of the script
+that trained last. For a model with neither these nor buffers, every method returns at once.
 
 A buffer that has turned NaN or infinite is never offered. It is reset to its last *sound* value.
 """
@@ -20,10 +22,11 @@ import contextlib
 import logging
 import threading
 import time
+import zlib
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 import torch
@@ -35,13 +38,16 @@ from decoupled_diloco.v1 import buffers_pb2
 from learner_client.core.connection import State
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
 from learner_client.errors import some_of
+from learner_client.model.frozen import digest_of_weights
 from learner_client.model.module_buffers import (
     DriftCheck,
     ModuleBuffers,
     decode_buffers,
     encode_buffers,
     float_arrays,
+    is_deliberate,
 )
+from learner_client.model.saved_forms import inherit_tokenizer
 from learner_client.state.exchange import Exchange
 from learner_client.sync.link import LearnerLink
 from learner_client.transport.buffers import download_buffers, upload_buffers
@@ -64,10 +70,12 @@ Tensors = dict[str, torch.Tensor]
 
 
 class Fetched(NamedTuple):
-    """The run's buffers, and the global step at which they were offered. Empty if it has none."""
+    """The run's buffers, with the facts of their `BufferSet`. Empty if it has none."""
 
     tensors: Tensors
     global_step: int = 0
+    constants: frozenset[int] = frozenset()
+    export_names: str = ""
 
 
 class _Fetch(NamedTuple):
@@ -99,6 +107,8 @@ class BufferSync:
         self._buffers = buffers or None  # A model without any counts as None too.
         self._exchange = exchange
         self._last_sound: Tensors = {}
+        self._initial_digests: dict[str, bytes | None] = {}
+        self._export_names = ""
         self._omitted_names: list[str] = []
         self._has_trained_since_offer = False
         self._is_reading_ahead = False
@@ -119,10 +129,19 @@ class BufferSync:
 
     # -- training thread -------------------------------------------------------------------
 
-    def copy_initial(self) -> None:
-        """Before joining: copies the buffers, which become the initial ones if the run is new."""
+    def copy_initial(self, export_names: str) -> None:
+        """Before joining: copies the buffers, which become the initial ones if the run is new.
+
+        Args:
+            export_names: the model's `ExportNames` as JSON, with the tokenizer.
+        """
+        self._export_names = export_names
+        if self._buffers is None and export_names:
+            self._buffers = ModuleBuffers(torch.nn.Module())
         if self._buffers is not None:
+            self._buffers.reserved_bytes = 2 * len(export_names)  # JSON escapes its quotes.
             self._last_sound = self._read(self._buffers)
+            self._initial_digests = {k: digest_of_weights(v) for k, v in self._last_sound.items()}
 
     def fetch(self, merge_wait_s: float = 0.0) -> Future[Fetched]:
         """Requests the run's buffers, which are fetched after any pending offer has been sent.
@@ -145,7 +164,9 @@ class BufferSync:
         A restored learner keeps its unmerged buffers, which fit its own data.
         """
         if self._buffers is not None:
-            self._write(self._select_merged(fetched) if is_restored else fetched.tensors)
+            self._export_names = inherit_tokenizer(self._export_names, fetched.export_names)
+            shared = self._select_merged(fetched) if is_restored else fetched.tensors
+            self._write(shared | self._choose_constants(fetched))
             self._offered_full_sync = self._current_full_sync()
             self._offered_at = time.monotonic()
 
@@ -192,7 +213,7 @@ class BufferSync:
 
         If they do not arrive within ``timeout_s``, the model keeps its own.
         """
-        if self._buffers is None or not (is_finished or self._merged_names):
+        if not self._buffers or not (is_finished or self._merged_names):
             return
         try:
             if is_finished:
@@ -224,6 +245,29 @@ class BufferSync:
         if self._buffers is not None and tensors:
             self._buffers.write(tensors)
             self._last_sound = self._last_sound | tensors
+
+    def _choose_constants(self, fetched: Fetched) -> Tensors:
+        """Returns the values of the run's constants: the script's, if it has changed them.
+
+        A new site takes the run's values, because it may have computed its own from its data. If
+        they differ, its offers say so, and the buffer is no constant from then on.
+        """
+        grant = self._exchange.grant
+        assert grant is not None, "joined"
+        begins_branch = grant.is_branch and fetched.global_step <= grant.branch_point[0]
+        if not (grant.local_step or begins_branch):
+            return {}
+        theirs = {k: v for k, v in fetched.tensors.items() if _checksum(k) in fetched.constants}
+        changed = {
+            name: own
+            for name, own in self._last_sound.items()
+            if name in theirs
+            and not _are_equal(own, theirs[name])
+            and is_deliberate(own, theirs[name])
+        }
+        if changed:
+            _LOG.info("%s: keeping its new values of %s", self._learner_id, some_of(list(changed)))
+        return theirs | changed  # A checkpoint may hold older values of either.
 
     def _select_merged(self, fetched: Fetched) -> Tensors:
         return {
@@ -270,7 +314,8 @@ class BufferSync:
             merged = set(self._merged_names)
             unmerged = {name: x for name, x in offered.items() if name not in merged}
             self._drift.observe(self._offered_full_sync, unmerged)
-            syncs_per_comparison = 1 + sum(x.nbytes for x in offered.values()) // _COMPARED_BYTES
+            num_bytes = len(self._export_names) + sum(x.nbytes for x in offered.values())
+            syncs_per_comparison = 1 + num_bytes // _COMPARED_BYTES
             is_due |= (
                 self._drift.has_changes and self._offered_full_sync % syncs_per_comparison == 0
             )
@@ -447,12 +492,18 @@ class BufferSync:
             for model_name, tensor in tensors.items()
             for index, name in enumerate(add_prefixes(model_name))
         }
-        return encode_buffers(
+        encoded = encode_buffers(
             named,
             global_step,
             add_prefixes(*self._omitted_names),
             add_prefixes(*self._merged_names),
+            self._export_names,
         )
+        initial = self._initial_digests
+        constants = (
+            name for name in tensors if digest_of_weights(tensors[name]) == initial.get(name)
+        )
+        return replace(encoded, constants=frozenset(map(_checksum, constants)))
 
     async def _receive(self, link: LearnerLink, merge_wait_s: float) -> Fetched:
         assert self._exchange.grant is not None, "joined"
@@ -462,7 +513,12 @@ class BufferSync:
             return Fetched({})
         tensors, _ = await link.runtime.offload(lambda: decode_buffers(found))
         own = {self._exchange.prefixes.removed(name): x for name, x in tensors.items()}
-        return Fetched(own, found.global_step)
+        export_names = await link.runtime.offload(found.export_names)
+        return Fetched(own, found.global_step, found.constants or frozenset(), export_names)
+
+
+def _checksum(name: str) -> int:
+    return zlib.crc32(name.encode())
 
 
 def _are_equal(tensor: torch.Tensor, other: torch.Tensor | None) -> bool:

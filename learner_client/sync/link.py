@@ -29,7 +29,6 @@ class Identity:
         fingerprints: texts by name, which the synchronizer compares with the run's.
         frozen: the model's frozen tensors, which the synchronizer compares with the run's.
         export_names: the model's `ExportNames` as JSON, which a new run stores.
-        tokenizer: the script's tokenizer, whose files a new run stores too; None without one.
     """
 
     learner_id: str
@@ -39,7 +38,6 @@ class Identity:
     fingerprints: dict[str, str] = field(default_factory=dict)
     frozen: tuple[FrozenTensor, ...] = ()
     export_names: str = ""
-    tokenizer: object = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,9 +4,12 @@ Buffers belong to no fragment. Each learner instead *offers* its whole set of bu
 and again when it leaves. The leader stores the first offer of a sync at once, serves it to the
 learners and sends it to the standbys.
 
-The user may name buffers to be merged. The leader then averages those buffers in memory over the
+A set names the buffers to be merged. The leader averages those buffers in memory over the
 learners' offers, weighted by their tokens, and stores the result in place of the first offer.
 Because the first offer is already stored, a failover during the averaging still leaves a valid set.
+
+The run's *constants* are the buffers that have had their script's values in every offer. Only those
+may be changed by a learner that returns.
 """
 
 from __future__ import annotations
@@ -20,7 +23,12 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.wire import incarnation_from
-from decoupled_diloco.storage.buffer_sets import BufferMean, BufferSet, newly_non_finite
+from decoupled_diloco.storage.buffer_sets import (
+    BufferMean,
+    BufferSet,
+    constants_in,
+    newly_non_finite,
+)
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1.buffers_pb2 import BufferOffer
 from synchronizer_server.leader.dependencies import Dependencies
@@ -119,6 +127,20 @@ class PublishedBuffers:
         """
         await _shielded(self._accept(offer, offered))
 
+    async def narrow_constants(self, offer: BufferOffer) -> None:
+        """Drops the constants that an offer lacks, whether or not its payload is wanted.
+
+        Raises:
+            DilocoError: UNAVAILABLE where the store fails.
+        """
+        await _shielded(self._narrow_constants(constants_in(offer.buffers)))
+
+    async def _narrow_constants(self, offered: frozenset[int] | None) -> None:
+        async with self._lock:
+            current = self.current
+            if offered is not None and current and not offered >= (current.constants or set()):
+                await self._keep(dataclasses.replace(current, constants=offered))
+
     async def finish_merge(self, wait_s: float) -> None:
         """Waits up to ``wait_s`` for the missing offers of a mean, then stores the mean.
 
@@ -183,6 +205,10 @@ class PublishedBuffers:
         committer = self._deps.committer
         if self._is_closed():
             raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again")
+        # A mean that began before `narrow_constants` must not bring a dropped constant back.
+        known = self.current.constants if self.current and self._deps.core.state.seeded else None
+        if known is not None and buffers.constants is not None:
+            buffers = dataclasses.replace(buffers, constants=known & buffers.constants)
         try:
             await committer.store_runner.submit(lambda: committer.store.keep_buffers(buffers))
         except DilocoError as error:

@@ -62,6 +62,7 @@ async def _handle_offer(
     check_id(offer.learner_id, "learner_id")
     incarnation = incarnation_from(offer.incarnation)
     require_current(engine, offer.learner_id, incarnation)
+    await buffers.narrow_constants(offer)
     digest = offer.buffers.digest
     current = buffers.current
     is_awaited = buffers.awaits(offer)

@@ -10,9 +10,9 @@ from safetensors.torch import load_file
 from torch import nn
 from transformers import AutoModelForCausalLM, GPT2Config
 
-from learner_client import UsageError
+from learner_client import Learner, ModuleParameters, UsageError
 from learner_client.model.module_buffers import encode_buffers
-from tests.support.learner.published_kit import StoredRun, bits, run_export
+from tests.support.learner.published_kit import StoredRun, bits, run_export, synchronizer
 
 peft = pytest.importorskip("peft", reason="`make test-lowest` installs none")
 
@@ -100,6 +100,26 @@ def test_transformers_loads_the_adapter_and_not_the_state_dict(tmp_path):
     export(tmp_path, model)
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path / "out")
     assert torch.equal(loaded(TOKENS).logits, model.eval()(TOKENS).logits)
+
+
+@pytest.mark.parametrize("is_tied", [False, True])
+@pytest.mark.parametrize("options", [{}, {"target_modules": ["c_attn", "wte"]}], ids=["", "wte"])
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_adapter_has_the_rows_that_were_added_to_frozen_embeddings(tmp_path, is_tied, options):
+    def resized(seed, size=36):
+        torch.manual_seed(seed)
+        model = AutoModelForCausalLM.from_pretrained(tmp_path / "base")
+        model.resize_token_embeddings(size, mean_resizing=False)
+        return model
+
+    config = GPT2Config(n_layer=1, n_head=2, n_embd=8, vocab_size=32, tie_word_embeddings=is_tied)
+    AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path / "base")
+    assert not ModuleParameters(peft.get_peft_model(resized(0, 32), lora(**options))).resized
+    model = peft.get_peft_model(resized(0), lora(**options)).eval()
+    with synchronizer() as fleet, Learner(model, address=fleet.address, learner_id="a"):
+        assert "not included" not in run_export(fleet.address, tmp_path / "out")
+    loaded = peft.PeftModel.from_pretrained(resized(1), tmp_path / "out")
+    assert torch.equal(loaded(TOKENS + 28).logits, model(TOKENS + 28).logits)
 
 
 def test_adapter_has_a_layer_that_was_unfrozen_by_hand(tmp_path):

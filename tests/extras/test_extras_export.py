@@ -105,7 +105,9 @@ def test_a_folder_with_another_tokenizer_is_refused(tmp_path):
 
 
 def test_a_tokenizer_that_is_too_large_is_left_out_with_a_note(tmp_path, monkeypatch):
-    monkeypatch.setattr(pretrained_files, "MAX_PACKED_BYTES", 100)
+    monkeypatch.setattr(
+        pretrained_files, "_MAX_CONFIG_BYTES", pretrained_files.MAX_FILE_BYTES - 100
+    )
     assert "not included: the tokenizer (its files exceed" in export(tmp_path, gpt2())
     assert not list((tmp_path / "out").glob("tokenizer*"))
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from learner_client.model.module_buffers import DriftCheck
+from learner_client.model.module_buffers import DriftCheck, is_deliberate
 
 
 def drifted(models, step, speeds=(8, 8), lag=0) -> set[str]:
@@ -71,3 +71,38 @@ def test_constant_buffers_need_no_comparison():
     for full_sync in range(3):
         check.observe(full_sync, {"mask": torch.tensor([0.0, -torch.inf]), "none": torch.ones(0)})
     assert not check.has_changes
+
+
+def rotary(base: float) -> torch.Tensor:
+    return base ** -(torch.arange(32) / 32)
+
+
+def rotations(base: float) -> torch.Tensor:
+    return torch.polar(torch.ones(2048, 32), torch.arange(2048.0)[:, None] * rotary(base))
+
+
+def window(width: int) -> torch.Tensor:
+    return torch.ones(64, 64).tril().triu(-width).log()
+
+
+def drawn(seed: int) -> torch.Tensor:
+    return torch.randn(64, generator=torch.Generator().manual_seed(seed))
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "expected"),
+    [
+        (rotary(5e5), rotary(1e4), True),
+        (rotary(1e4) / 8, rotary(1e4), True),
+        (rotations(5e5), rotations(1e4), True),
+        (window(32), window(8), True),
+        (torch.full((8,), 0.5), torch.full((8,), 0.7), True),
+        (torch.tensor(0.5), torch.tensor(0.7), True),
+        (drawn(0), drawn(1), False),
+        (torch.ones(64), drawn(0) > 0, False),
+        (torch.full((64,), 1e-3), drawn(0), False),
+        (torch.tensor(0), torch.tensor(900), False),
+    ],
+)
+def test_a_changed_setting_is_told_from_a_draw_and_a_placeholder(own, other, expected):
+    assert is_deliberate(own, other) == expected

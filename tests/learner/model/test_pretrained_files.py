@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import base64
+import random
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+import torch
 import zstandard
 
+from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
 from decoupled_diloco.storage.store_format import EXPORT_NAMES_KEY
 from learner_client import DilocoError, Learner, Reason, UsageError
 from learner_client.model import pretrained_files
@@ -51,18 +56,25 @@ def test_a_tokenizer_that_cannot_save_itself_is_refused():
         Learner(tied_model(), mode="local", tokenizer="gpt2")
 
 
-def test_only_the_learner_that_begins_a_run_packs_its_tokenizer(tmp_path):
-    class Tokenizer:
-        num_saves = 0
+def test_an_export_has_the_tokenizer_of_the_last_script_that_trained_with_one(tmp_path):
+    def train(vocabulary, num_steps):
+        def save(folder):
+            Path(folder, "vocab.txt").write_bytes(vocabulary)
 
-        def save_pretrained(self, folder):
-            self.num_saves += 1
-            Path(folder, "vocab.txt").write_text("word")
+        tokenizer = vocabulary and SimpleNamespace(save_pretrained=save)
+        model = tied_model()
+        model.register_buffer("count", torch.zeros(1))
+        with Learner(model, address=fleet.address, learner_id="a", tokenizer=tokenizer) as learner:
+            last_step = learner.global_step + num_steps
+            while learner.global_step < last_step:
+                model.count += 1
+                learner.step(num_tokens=1)
+                time.sleep(0.001)
+        run_export(fleet.address, tmp_path)
+        return (tmp_path / "vocab.txt").read_bytes()
 
-    tokenizer = Tokenizer()
-    with synchronizer() as fleet:
-        for name in "aba":
-            with Learner(tied_model(), address=fleet.address, learner_id=name, tokenizer=tokenizer):
-                assert tokenizer.num_saves == 1
-        run_export(fleet.address, tmp_path / "out")
-    assert (tmp_path / "out/vocab.txt").read_text() == "word"
+    large = random.Random(0).randbytes(MAX_MESSAGE_BYTES + 1)
+    with synchronizer(num_learners=1) as fleet:
+        assert train(b"first", 0) == train(b"untrained", 0) == b"first"
+        assert train(b"second", 2) == train(None, 2) == b"second"
+        assert train(large, 4) == large

@@ -43,13 +43,13 @@ def buffers(model: nn.Module) -> dict:
     return {k: v for k, v in state(model).items() if k not in dict(model.named_parameters())}
 
 
-def train_until(learner: Learner, model: nn.Module, done) -> None:
+def train_until(learner: Learner, model: nn.Module, done, step=None) -> None:
     give_up = time.monotonic() + 30
     while not done():
         assert time.monotonic() < give_up
         model(torch.randn(8, 4) + 3)
         model[2].bias.data += 0.01
-        learner.step(num_tokens=8)
+        step() if step else learner.step(num_tokens=8)
         time.sleep(0.002)
 
 
@@ -78,7 +78,7 @@ def test_joiner_starts_with_the_seeders_buffers_and_keeps_non_persistent_ones():
     assert torch.equal(second.scratch, scratch)
 
 
-def test_joiner_takes_trained_statistics_and_a_restored_learner_keeps_its_own():
+def test_joiner_and_restored_learner_take_the_trained_statistics():
     first, second = normed_model(0), normed_model(1)
     with synchronizer() as fleet:
         with Learner(first, address=fleet.address, learner_id="a") as learner:
@@ -91,7 +91,43 @@ def test_joiner_takes_trained_statistics_and_a_restored_learner_keeps_its_own():
         restored = Learner(first, address=fleet.address, learner_id="a")
         restored.load_state_dict(saved)
         with restored:
-            assert first[1].running_mean.tolist() == [7.0] * 6
+            assert buffers(first)["1.running_mean"] == held(fleet)["1.running_mean"]
+
+
+def with_table(base: float, seed: int) -> nn.Module:
+    model = normed_model(seed)
+    model.register_buffer("frequencies", base ** -(torch.arange(8) / 8))
+    model.register_buffer("scale", torch.tensor(base))
+    return model
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_restart_keeps_a_changed_table_but_not_a_redrawn_or_trained_buffer(tmp_path, is_restored):
+    first, second = with_table(1e4, 0), with_table(5e5, 1)
+    with synchronizer(num_learners=1) as fleet:
+        for model, num_steps in ((first, 4), (second, 8)):
+            optimizer = torch.optim.SGD(model.parameters())
+            options = {"tokens_per_step": 8, "checkpoints": tmp_path if is_restored else None}
+            with Learner(
+                model, optimizer, address=fleet.address, learner_id="a", **options
+            ) as learner:
+                assert torch.equal(model.projection, first.projection)
+                assert model is first or model[1].num_batches_tracked > 0
+                train_until(
+                    learner, model, lambda n=num_steps: learner.global_step >= n, optimizer.step
+                )
+        for name in ("frequencies", "scale"):
+            assert buffers(second)[name] == held(fleet)[name] == buffers(with_table(5e5, 1))[name]
+
+
+def test_constant_that_a_site_computes_for_itself_stays_the_runs_after_a_restart():
+    with synchronizer() as fleet:
+        for name, base in (("a", 1e4), ("b", 2e4), ("a", 1e4), ("b", 2e4)):
+            model = with_table(base, 0)
+            with Learner(model, address=fleet.address, learner_id=name) as learner:
+                assert model.scale == 1e4
+                last = learner.global_step + 2
+                train_until(learner, model, lambda last=last: learner.global_step >= last)
 
 
 @pytest.mark.integration

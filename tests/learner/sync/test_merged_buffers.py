@@ -1,4 +1,4 @@
-"""State that is learned without gradients is merged on request, and else warned of."""
+"""State that is learned without gradients is merged by type or on request, and else warned of."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import nn
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client import Learner, load_published
+from learner_client import Learner, ModuleParameters, load_published
 from learner_client.model import module_buffers
 from tests.support.learner.published_kit import bits, synchronizer
 
@@ -86,6 +86,19 @@ def test_final_model_has_the_mean_on_every_learner_and_in_the_run():
     load = models[0][0].load
     assert load[:2].min() > 0
     assert load.sum() == pytest.approx(1)
+
+
+@pytest.mark.parametrize("patterns", [[], ["*.load"]])
+def test_running_statistics_are_merged_by_their_layers_type(patterns):
+    class Subclass(nn.BatchNorm2d):
+        pass
+
+    tracked = nn.InstanceNorm1d(2, track_running_stats=True)
+    model = nn.Sequential(Subclass(2), tracked, nn.InstanceNorm1d(2), routed_model()[0])
+    model.register_buffer("running_mean", torch.zeros(2))
+    merged = module_buffers.buffers_of(ModuleParameters(model), patterns).merged
+    statistics = [f"{layer}.running_{kind}" for layer in "01" for kind in ("mean", "var")]
+    assert list(merged) == statistics + ["3.load"] * len(patterns)
 
 
 def test_restarted_learner_takes_the_merged_buffers_and_keeps_its_others():
