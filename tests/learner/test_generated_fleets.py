@@ -9,14 +9,14 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.learner.generated.fleets.recipes import (
+from tests.support.learner.generated.pretraining.recipes import (
     LAST_RATE,
     SOURCE_STRIDE,
     Event,
     Recipe,
     drawn,
 )
-from tests.support.learner.generated.fleets.verdicts import judge
+from tests.support.learner.generated.pretraining.verdicts import judge
 from tests.support.learner.generated.verdicts import RIGHT, tracing
 
 RECIPE = Recipe(batch_size=10, epochs=(1.6,) * 4, events=(Event("restore and skip", 0.3),))
@@ -28,7 +28,7 @@ SEEDS = [*[x for x in range(40) if not drawn(x).needs_extras][:16], 119]
 
 @pytest.fixture(scope="module")
 def trace_of():
-    with tracing(has_fleets=True) as trace_of:
+    with tracing("pretraining") as trace_of:
         yield trace_of
 
 
@@ -36,7 +36,7 @@ def trace_of():
 @pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
 def test_the_model_holds_the_planned_samples_after_a_fleets_events(trace_of, seed):
-    verdict = judge(drawn(seed), trace_of(seed, "declared"))
+    verdict = judge(drawn(seed), trace_of(seed))
     assert verdict.kind == RIGHT, f"{drawn(seed)}: {verdict}"
 
 

@@ -1,4 +1,4 @@
-"""A process that serves one run after another, with the synchronizer of the imported release."""
+"""A process that serves one run after another."""
 
 from __future__ import annotations
 
@@ -14,15 +14,19 @@ from diloco_fleet.local.plan import free_ports
 from synchronizer_server.core.events import SnapshotWanted, Tick
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.recovery import Phase
+from synchronizer_server.core.rounds import RoundState
 from synchronizer_server.node.restore import restore_store
 from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
-from tests.support.learner.generated.recipes import ROUND_STEPS, SYNC_STEPS
+from tests.support.learner.generated.rounds import ROUND_STEPS, SYNC_STEPS
 from tests.support.run_settings import run_settings
 
 FORK = multiprocessing.get_context("fork")
 _ROUND_PATIENCE_S = 5.0
 _PATIENCE_S = 60.0
+_NEVER_S = 3600.0
+_GRACE_S = Pace.grace_s
+_LATE_REPORT_S = 0.02
 _RUN = {
     "num_learners": 1,
     "num_fragments": SYNC_STEPS // ROUND_STEPS,
@@ -47,11 +51,11 @@ class Hub:
     def _serve(self, pipe):
         self._pipe.close()
         # Rounds follow the clock, which would make a seed unrepeatable. `settle` opens them.
-        Pace.next_opening = lambda _self, _previous, now: now + 3600
+        Pace.next_opening = lambda _self, _previous, now: now + _NEVER_S
         asyncio.run(_Runs().answer(pipe))
 
     def close(self):
-        self._process.kill()  # A release's synchronizer may have left its handler of SIGTERM.
+        self._process.kill()  # The synchronizer may have left its handler of SIGTERM.
         self._process.join()
 
     def _call(self, *request):
@@ -59,9 +63,12 @@ class Hub:
         return self._pipe.recv()
 
     @contextlib.contextmanager
-    def serving(self, folder, settings):
-        """Serves the run that is stored in a folder, and yields its address."""
-        address = self._call("start", folder, settings)
+    def serving(self, folder, settings, *, holds_grace=False):
+        """Serves the run that is stored in a folder, and yields its address.
+
+        With ``holds_grace``, a round waits for absent learners until `merge_after` is called.
+        """
+        address = self._call("start", folder, settings, holds_grace)
         try:
             yield address
         finally:
@@ -74,6 +81,14 @@ class Hub:
     def settle(self, local_step, global_step):
         """Waits for the report of a step and for a round. Returns the last committed round."""
         return self._call("settle", local_step, global_step)
+
+    def merge_after(self, global_step):
+        """Merges the next round, unless no learner can serve it yet. Returns `get_version`."""
+        return self._call("merge_after", global_step)
+
+    def time_out(self, learner_id):
+        """Lets the heartbeat timeout of a dead learner pass."""
+        self._call("time_out", learner_id)
 
     def await_reports(self, local_steps):
         """Waits until the learners have reported these steps, by their ids."""
@@ -121,7 +136,8 @@ class _Runs:
                     name, *arguments = pipe.recv()
                     pipe.send(await getattr(self, name)(*arguments))
 
-    async def start(self, folder, settings):
+    async def start(self, folder, settings, holds_grace):
+        Pace.grace_s = (lambda _self: _NEVER_S) if holds_grace else _GRACE_S
         self._run = run_settings(**_RUN | settings)
         self._settings = ServerSettings(
             address=f"127.0.0.1:{free_ports(0)[0]}",
@@ -210,6 +226,29 @@ class _Runs:
             f"round {global_step} after step {local_step}",
         )
         return state.committed
+
+    async def merge_after(self, global_step):
+        state = self._engine.core.state
+        if state.last_opened <= global_step:
+            state.opens_at = 0.0
+            self._engine.handle(Tick())
+
+        def list_rounds(*states):
+            return [round_ for round_ in state.rounds if round_.state in states]
+
+        while list_rounds(*set(RoundState) - {RoundState.COLLECTING, RoundState.SUSPENDED}):
+            with contextlib.suppress(TimeoutError):
+                self._has_changed.clear()
+                await asyncio.wait_for(self._has_changed.wait(), _LATE_REPORT_S)
+                continue
+            for round_ in list_rounds(RoundState.GRACE):
+                round_.grace_s = 0.0
+            self._engine.handle(Tick())
+        return await self.get_version()
+
+    async def time_out(self, learner_id):
+        self._engine.core.state.roster.find(learner_id).last_seen_at -= _NEVER_S
+        self._engine.handle(Tick())
 
     def _has_reported(self, learner_id, local_step):
         learner = self._engine.core.state.roster.find(learner_id)

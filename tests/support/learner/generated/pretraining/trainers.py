@@ -11,7 +11,7 @@ import transformers
 
 from learner_client.integrations import huggingface
 from learner_client.integrations import lightning as lightning_integration
-from tests.support.learner.generated.fleets.script import Model, Script, make_optimizer
+from tests.support.learner.generated.pretraining.script import Model, Script, make_optimizer
 
 NO_LIMIT = 10**9
 
@@ -55,8 +55,7 @@ class TrainerScript(Script):
         is_lightning = self.recipe.trainer == "lightning"
         self._diloco = (lightning_integration if is_lightning else huggingface).DilocoCallback(
             count_tokens=lambda batch: len(self.read(batch["input_ids"])),
-            automatic="declared",
-            exit_on_sigterm=False,
+            **{"automatic": "declared", "exit_on_sigterm": False} if self.recipe.declares else {},
         )
         module = Module(self)
         self.optimizer, self.scheduler = make_optimizer(self.recipe, module)

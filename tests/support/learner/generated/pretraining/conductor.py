@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import shutil
 from collections import deque
 
 from benchmarks.harness.polling import WaitError, wait_for
-from tests.support.learner.generated.fleets.jobs import PATIENCE_S, Job, JobError
-from tests.support.learner.generated.fleets.recipes import Site
-from tests.support.learner.generated.fleets.script import NUM_MARKS
 from tests.support.learner.generated.hub import warnings_in
+from tests.support.learner.generated.pretraining.recipes import Site
+from tests.support.learner.generated.pretraining.script import NUM_MARKS, OwnLoop
+from tests.support.learner.generated.sites import PATIENCE_S, Job, JobError
 
 _ROUNDS_AWAY = 2
 _DISCARDED_ROUNDS = 6
@@ -20,11 +21,9 @@ _LATEST_RESTORE = 0.85
 
 def trace_in(folder, recipe, hub):
     """Returns a fleet's steps, each rank's final model, the run's warnings, and any error."""
-    settings = {
-        "num_learners": len(recipe.sites),
-        "data_mode": recipe.data_mode,
-        "total_tokens": recipe.total_tokens,
-    }
+    settings = {"num_learners": len(recipe.sites), "total_tokens": recipe.total_tokens}
+    if recipe.data_mode == "shards":
+        settings["data_mode"] = "shards"
     error = ""
     with (
         hub.serving(folder, settings) as address,
@@ -36,6 +35,14 @@ def trace_in(folder, recipe, hub):
             error = str(failure)
     found = {"steps": conductor.steps, "models": conductor.models, "error": error}
     return found | {"warnings": warnings_in(folder)}
+
+
+def _find_script(recipe):
+    if not recipe.needs_extras:
+        return OwnLoop
+    from tests.support.learner.generated.pretraining.trainers import TrainerScript
+
+    return TrainerScript
 
 
 class Conductor:
@@ -113,7 +120,7 @@ class Conductor:
         self._num_tokens += sum(len(x["samples"]) for x in job.requests)
         job.step(first_mark, self._version, is_terminated=is_terminated)
         if not job.requests:
-            self.models += job.weights
+            self.models += job.results
             self._jobs.pop(job.site.name).kill()
 
     def _start(self, *sites):
@@ -127,7 +134,8 @@ class Conductor:
                 "DILOCO_CHECKPOINTS": str(checkpoints),
                 "DILOCO_SNAPSHOTS": str(self._folder / "store/snapshots"),
             }
-            self._jobs[site.name] = Job(self._recipe, site, self._folder, variables)
+            script = functools.partial(_find_script(self._recipe), self._recipe, site)
+            self._jobs[site.name] = Job(script, site, self._folder, variables)
         for site in sites:
             self._await_join(self._jobs[site.name])
 

@@ -9,10 +9,9 @@ import dataclasses
 import random
 from typing import NamedTuple
 
+from tests.support.learner.generated.rounds import ROUND_STEPS
+
 NUM_STEPS = 36
-SYNC_STEPS = 4
-"""The inner steps of a full sync."""
-ROUND_STEPS = 2
 LAG_STEPS = 2
 """The steps by which a learner hears of the run's progress and end, even if undisturbed."""
 BATCH_SIZE = 4
@@ -82,7 +81,11 @@ class Recipe:
     interruptions: tuple[Interruption, ...] = ()
     restarts_hub: bool = False
     run_recipe: str = "fast"
-    """The run's setting ``recipe``. Releases before 0.6.0 run "classic" in any case."""
+    """The run's setting ``recipe``, which it names only if that is not the default."""
+    declares: bool = False
+    """Whether it passes ``automatic="declared"``, and the arguments that 0.8.0 needed with that."""
+    has_shards: bool = False
+    """Whether the run overrides its ``data_mode``."""
 
     @property
     def plan(self):
@@ -108,11 +111,25 @@ class Recipe:
         return self.length in ("rounds", "tokens")
 
     @property
-    def run_length(self):
-        """The run's settings that end it."""
+    def run_settings(self):
+        """Without a length, the run is open-ended, as at a hub that is started by hand."""
+        settings = {"recipe": "classic"} if self.run_recipe == "classic" else {}
+        if self.has_shards:
+            settings["data_mode"] = "shards"
         if self.length == "tokens":
-            return {"total_tokens": NUM_STEPS * self.step_samples}
-        return {"total_global_steps": NUM_STEPS // ROUND_STEPS if self.length == "rounds" else 0}
+            settings["total_tokens"] = NUM_STEPS * self.step_samples
+        if self.length == "rounds":
+            settings["total_global_steps"] = NUM_STEPS // ROUND_STEPS
+        return settings
+
+    @property
+    def traits(self):
+        has_overrides = self.declares or self.has_shards or self.run_recipe == "classic"
+        return [
+            f"overrides: {'some' if has_overrides else 'none'}",
+            *(f"{name}: {getattr(self, name)}" for name in ("trainer", "positioning", "schedule")),
+            *{f"event: {interruption.signal}" for interruption in self.interruptions},
+        ]
 
     @property
     def rereads_data(self):
@@ -155,7 +172,14 @@ def drawn(seed):
         restarts_hub=draw.random() < 0.15 and bool(signals),
     )
     recipe = _own_loop(recipe, draw) if trainer == "own loop" else _in_trainer(recipe, draw)
-    return dataclasses.replace(recipe, run_recipe=draw.choice([*["fast"] * 3, "classic"]))
+    if draw.random() > 0.25:
+        return recipe
+    return dataclasses.replace(
+        recipe,
+        run_recipe=draw.choice(["fast", "classic"]),
+        declares=draw.random() < 0.7,
+        has_shards=draw.random() < 0.7,
+    )
 
 
 def _own_loop(recipe, draw):
@@ -183,8 +207,8 @@ def _own_loop(recipe, draw):
     schedules = ["constant", "by step"]
     if length != "steps":
         schedules += ["scheduler", "scheduler", "by progress"]
-    if not is_killed and recipe.learner_checkpoints == "kept" and own_checkpoints == "none":
-        schedules += ["stateful"] * 2
+    if own_checkpoints == "none":
+        schedules += ["own"] * 2
     # A script that restores the learner must position its data too.
     saves_learner = own_checkpoints != "none" and positioning != "none" and draw.random() < 0.5
     recipe = dataclasses.replace(

@@ -9,7 +9,7 @@ import dataclasses
 import random
 from typing import NamedTuple
 
-from tests.support.learner.generated.recipes import ROUND_STEPS
+from tests.support.learner.generated.rounds import ROUND_STEPS
 
 NUM_ROUNDS = 36
 """The rounds of an undisturbed run without a ramp."""
@@ -77,6 +77,8 @@ class Recipe:
     packs: bool = False
     """Whether several samples share each row of a batch."""
     block_size: int = 0
+    declares: bool = False
+    """Whether it passes the options that 0.8.0 needed, such as ``automatic="declared"``."""
     has_grown: bool = False
     """Whether a job starts after the event "data grows". The conductor sets it."""
 
@@ -123,6 +125,22 @@ class Recipe:
                 lengths[name] = length // 8 * 8 + 2 * index + 1
         return lengths
 
+    @property
+    def traits(self):
+        traits = {
+            f"data mode: {self.data_mode}": True,
+            f"data: {self.data}": True,
+            "fleet: two sites": len(self.sites) > 1,
+            f"fleet: island under {self.parallelism}": self.sites[-1].num_ranks > 1,
+            "overrides: none": not self.declares and self.data_mode == "leases",
+            f"trainer: {self.trainer}": True,
+            "samples: packed": self.packs,
+            "samples: shuffled by blocks": self.block_size > 0,
+            f"ramp: {self.ramp}": self.ramp != "none",
+            **{f"event: {event.kind}": True for event in self.events},
+        }
+        return [name for name, applies in traits.items() if applies]
+
     def __str__(self):
         usual = vars(Recipe())
         shown = vars(self) | {"events": [f"{kind} at {at}" for kind, at in self.events]}
@@ -141,6 +159,7 @@ def drawn(seed):
         recipe,
         packs=recipe.loader != "sampler" and draw.random() < 0.5,
         block_size=0 if "unnamed" in recipe.data else draw.choice([0, 0, 5, 32]),
+        declares=draw.random() < 0.2,
     )
 
 

@@ -9,8 +9,8 @@ import math
 import torch
 from torch import nn
 
-from tests.support.learner.generated.loaders import make_loader
-from tests.support.learner.generated.recipes import ENDLESS, NUM_STEPS, ROUND_STEPS
+from tests.support.learner.generated.chains.loaders import make_loader
+from tests.support.learner.generated.chains.recipes import ENDLESS, NUM_STEPS, ROUND_STEPS
 from tests.support.learner.ordinary_scripts import batch_size_at
 
 PEAK_RATE = 0.01
@@ -37,7 +37,7 @@ class Script:
         self.step, self.own_scheduler = 0, None
         options = self._schedule()
         self.scheduler = options.get("scheduler")
-        if "checkpoint" in self.recipe.ending and job.has_todays_options:
+        if "checkpoint" in self.recipe.ending:
             options["exit_on_sigterm"] = False
         self.learner = job.library.Learner(
             self.model, self.optimizer, tokens_per_step=self.recipe.step_samples, **options
@@ -48,9 +48,9 @@ class Script:
 
     def _schedule(self):
         cosine = torch.optim.lr_scheduler.CosineAnnealingLR
-        if self.recipe.schedule == "stateful":
+        if self.recipe.schedule == "own":
             self.own_scheduler = cosine(self.optimizer, NUM_STEPS)
-            return {"stateful": {"scheduler": self.own_scheduler}}
+            return {"stateful": {"scheduler": self.own_scheduler}} if self.job.declares else {}
         if self.recipe.schedule != "scheduler":
             return {}
         if self.recipe.length == "rounds":
@@ -79,6 +79,11 @@ class Script:
     def save_checkpoint(self):
         more = {"learner": self.learner.state_dict()} if self.recipe.saves_learner else {}
         self.save("checkpoint", **more)
+
+    def adopt(self):
+        """A run with a length ends with its model in the script. An open-ended one does not."""
+        if self.job.declares or not self.recipe.has_run_length:
+            self.learner.adopt_published()
 
     def is_complete(self):
         return self.learner.finished if self.recipe.has_run_length else self.step >= NUM_STEPS
@@ -147,31 +152,31 @@ class Script:
 
 
 def final_inside(script):
-    with script.learner as learner:
+    with script.learner:
         script.train()
         if script.is_complete():
-            learner.adopt_published()
+            script.adopt()
             script.save("final")
 
 
 def final(script):
-    with script.learner as learner:
+    with script.learner:
         script.train()
-        learner.adopt_published()
+        script.adopt()
     script.save("final")
 
 
 def final_with_state(script):
     with script.learner as learner:
         script.train()
-        learner.adopt_published()
+        script.adopt()
     script.save("final", learner=learner.state_dict())
 
 
 def final_after_a_log_line(script):
     with script.learner as learner:
         script.train()
-        learner.adopt_published()
+        script.adopt()
     if learner.finished:
         logging.info("the run is complete")
     script.save("final")
@@ -180,7 +185,7 @@ def final_after_a_log_line(script):
 def final_if_finished(script):
     with script.learner as learner:
         script.train()
-        learner.adopt_published()
+        script.adopt()
     if learner.finished:
         script.save("final")
 
@@ -200,7 +205,7 @@ def checkpoint_with_state(script):
 def checkpoint_and_final_if_finished(script):
     with script.learner as learner:
         script.train()
-        learner.adopt_published()
+        script.adopt()
     script.save_checkpoint()
     if learner.finished:
         script.save("final")

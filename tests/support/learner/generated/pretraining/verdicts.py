@@ -8,9 +8,9 @@ from collections import Counter
 from typing import NamedTuple
 
 from decoupled_diloco.settings import RunSettings
-from tests.support.learner.generated.fleets.recipes import LAST_RATE, SOURCE_STRIDE, SOURCES
-from tests.support.learner.generated.recipes import ROUND_STEPS, SYNC_STEPS
-from tests.support.learner.generated.verdicts import FAILED, RIGHT, SILENT, Verdict
+from tests.support.learner.generated.pretraining.recipes import LAST_RATE, SOURCE_STRIDE, SOURCES
+from tests.support.learner.generated.rounds import ROUND_STEPS, SYNC_STEPS
+from tests.support.learner.generated.verdicts import FAILED, RIGHT, WRONG, Verdict
 
 _SYNC_ROUNDS = SYNC_STEPS // ROUND_STEPS
 _FALSE_ALARMS = {
@@ -49,7 +49,7 @@ class Step(NamedTuple):
 
 
 def judge(recipe, trace):
-    """No warning excuses a difference, because every script declares what it does."""
+    """No warning excuses a difference."""
     warnings = sorted({x["reason"] for x in trace["warnings"]})
     if trace["error"] or not trace["models"]:
         return Verdict(FAILED, [trace["error"][:300] or "no site has a final model"], warnings)
@@ -64,7 +64,7 @@ def judge(recipe, trace):
     ]
     if len({x.seed for x in recipe.sites}) > 1 and "SEED_DIFFERS" not in warnings:
         differences.append("no site is told that its seed does not count")
-    return Verdict(SILENT if differences else RIGHT, differences, warnings)
+    return Verdict(WRONG if differences else RIGHT, differences, warnings)
 
 
 def _is_false_alarm(recipe, reason):

@@ -10,9 +10,9 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from learner_client.integrations import huggingface
 from learner_client.integrations import lightning as lightning_integration
-from tests.support.learner.generated import loaders
-from tests.support.learner.generated.own_loop import PEAK_RATE, Model
-from tests.support.learner.generated.recipes import LAG_STEPS, NUM_STEPS
+from tests.support.learner.generated.chains import loaders
+from tests.support.learner.generated.chains.own_loop import PEAK_RATE, Model
+from tests.support.learner.generated.chains.recipes import LAG_STEPS, NUM_STEPS
 from tests.support.learner.ordinary_scripts import Stream
 
 SAVE_STEPS = 5
@@ -64,7 +64,9 @@ def limits_of(job, stage):
 
 
 def callback_for(job, index, real, plain, **options):
-    if job.declares or (job.has_todays_options and job.recipe.progress == "one job each"):
+    # Nothing else tells which trainer a script has skipped to, if they all have the same data.
+    skips_alike = job.recipe.progress == "noted" and "batch" in job.recipe.stages
+    if job.declares or skips_alike or job.recipe.progress == "one job each":
         options["stage"] = index if len(job.recipe.plan) > 1 else None
     diloco = plain(job.library.Learner()) if job.is_plain else real(**options)
     job.watch(lambda: diloco.learner)
@@ -102,10 +104,8 @@ def train_huggingface(job, model, index, folder):
         report_to="none",
         disable_tqdm=True,
     )
-    splits = recipe.loader != "stream"
-    with callback_for(
-        job, index, huggingface.DilocoCallback, PlainHuggingFace, split_data=splits
-    ) as diloco:
+    stated = {"split_data": recipe.loader != "stream"} if job.declares else {}
+    with callback_for(job, index, huggingface.DilocoCallback, PlainHuggingFace, **stated) as diloco:
         samples, collate = huggingface_data(job, stage, diloco)
         trainer = transformers.Trainer(
             model, arguments, collate, train_dataset=samples, callbacks=[diloco]
@@ -117,7 +117,8 @@ def train_huggingface(job, model, index, folder):
 def train_lightning(job, module, index, folder):
     recipe, stage = job.recipe, job.recipe.plan[index]
     num_steps, num_epochs = limits_of(job, stage)
-    stated = {"count_tokens": len} if job.declares else {}
+    # Its batches are no tokens, so only the script can say what a budget counts.
+    stated = {"count_tokens": len} if job.declares or recipe.length == "tokens" else {}
     diloco = callback_for(
         job, index, lightning_integration.DilocoCallback, PlainLightning, **stated
     )

@@ -7,7 +7,7 @@ import itertools
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils import data
 
-from tests.support.learner.generated.recipes import FILE_STRIDE, LAG_STEPS, NUM_STEPS
+from tests.support.learner.generated.chains.recipes import FILE_STRIDE, LAG_STEPS, NUM_STEPS
 
 
 class Library:

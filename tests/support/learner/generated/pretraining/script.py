@@ -14,7 +14,7 @@ from torch.utils.data import ConcatDataset, DataLoader
 
 from learner_client import Island, Learner
 from learner_client.integrations.loading import FleetBatchSampler, Source
-from tests.support.learner.generated.fleets.recipes import (
+from tests.support.learner.generated.pretraining.recipes import (
     BEFORE_GROWTH,
     GROWING,
     LAST_RATE,
@@ -22,7 +22,7 @@ from tests.support.learner.generated.fleets.recipes import (
     SOURCE_STRIDE,
     SOURCES,
 )
-from tests.support.learner.generated.recipes import ROUND_STEPS, SYNC_STEPS
+from tests.support.learner.generated.rounds import ROUND_STEPS, SYNC_STEPS
 
 NUM_MARKS = 1024
 _SCHEDULE_STEPS = 100
@@ -50,6 +50,14 @@ def make_optimizer(recipe, model):
     if recipe.schedule != "scheduler":
         return optimizer, None
     return optimizer, torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, LAST_RATE, _SCHEDULE_STEPS)
+
+
+def parallelize(model, parallelism):
+    if not dist.is_initialized():
+        return model
+    if parallelism == "ddp":
+        return nn.parallel.DistributedDataParallel(model)
+    return fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
 
 
 def pack(samples):
@@ -116,7 +124,9 @@ class Script(abc.ABC):
         (group,) = optimizer.param_groups
         if self.recipe.schedule == "by progress":
             group["lr"] = 1 - (1 - LAST_RATE) * self.learner.progress
-        return self.get_mark(self.learner, self.samples, group["lr"])
+        return self.get_mark(
+            self.learner, self.samples, group["lr"], progress=self.learner.progress
+        )
 
     def _ramp(self, kind, full):
         is_early = self.recipe.ramp == kind and self.learner.progress < RAMP_END
@@ -139,11 +149,13 @@ class OwnLoop(Script):
     """A plain loop, which makes a new loader for each phase."""
 
     def run(self):
-        self._model = self._parallelize(Model())
+        self._model = parallelize(Model(), self.recipe.parallelism)
         self._optimizer, scheduler = make_optimizer(self.recipe, self._model)
-        options = {"tokens_per_step": lambda: len(self.samples), "automatic": "declared"}
+        options = {"tokens_per_step": lambda: len(self.samples)}
         if scheduler is not None:
-            options |= {"scheduler": scheduler, "scheduler_steps": _SCHEDULE_STEPS}
+            options["scheduler"] = scheduler
+        if self.recipe.declares:
+            options |= {"automatic": "declared", "scheduler_steps": scheduler and _SCHEDULE_STEPS}
         kind = Island if dist.is_initialized() else Learner
         self.learner = kind(self._model, self._optimizer, **options)
         with self.learner as learner:
@@ -151,16 +163,10 @@ class OwnLoop(Script):
                 self._train_phase()
             if not learner.finished:
                 return None
-            learner.adopt_published()
-            rows = self._model.parameters()
-            return [(x.full_tensor() if isinstance(x, DTensor) else x).tolist() for x in rows]
-
-    def _parallelize(self, model):
-        if not dist.is_initialized():
-            return model
-        if self.recipe.parallelism == "ddp":
-            return nn.parallel.DistributedDataParallel(model)
-        return fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+            if self.recipe.declares:
+                learner.adopt_published()
+        rows = self._model.parameters()
+        return [(x.full_tensor() if isinstance(x, DTensor) else x).tolist() for x in rows]
 
     def _train_phase(self):
         learner = self.learner

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch.utils import data
 
-from tests.support.learner.generated.recipes import FILE_STRIDE
+from tests.support.learner.generated.chains.recipes import FILE_STRIDE
 from tests.support.learner.ordinary_scripts import Stream, batch_size_at
 
 

@@ -16,8 +16,8 @@ from torch.optim.optimizer import (
 from benchmarks.harness.polling import wait_for
 from learner_client import Learner
 from learner_client.integrations.loading import FleetBatchSampler, ShardedStream
-from tests.support.learner.generated import own_loop, plain
-from tests.support.learner.generated.recipes import NUM_STEPS, ROUND_STEPS
+from tests.support.learner.generated.chains import own_loop, plain
+from tests.support.learner.generated.chains.recipes import NUM_STEPS, ROUND_STEPS
 from tests.support.learner.ordinary_scripts import seed_all
 
 _REAL = types.SimpleNamespace(
@@ -38,16 +38,15 @@ class Job:
         recipe: the script.
         folder: holds the log and the script's files.
         hub: the `Hub` that serves the run, or None for the oracle, which has no learner.
-        declares: whether the script passes the arguments that say what it does.
         interruption: the one that this job meets if it gets so far, or None.
     """
 
-    def __init__(self, recipe, folder, hub, *, declares, interruption):
-        self.recipe, self.folder, self.declares = recipe, folder, declares
+    def __init__(self, recipe, folder, hub, *, interruption):
+        self.recipe = recipe
+        self.folder = folder
         self.is_plain = hub is None
+        self.declares = recipe.declares and not self.is_plain
         self.library = plain.Library(self) if self.is_plain else _REAL
-        # Only today's code gets this variable. The oldest releases lack some arguments.
-        self.has_todays_options = "DILOCO_AUTOMATIC" in os.environ
         self._hub, self._interruption = hub, interruption
         steps = [event["samples"] for event in read_log(folder) if "samples" in event]
         self.num_steps = len(steps)
@@ -57,14 +56,14 @@ class Job:
     def run(self):
         seed_all(1)
         hooks = [
-            register_optimizer_step_pre_hook(self._read_rate),
+            register_optimizer_step_pre_hook(self._hook_last),
             register_optimizer_step_post_hook(self._on_step),
         ]
         try:
             if self.recipe.trainer == "own loop":
                 own_loop.main(self)
             else:
-                from tests.support.learner.generated import trainers
+                from tests.support.learner.generated.chains import trainers
 
                 trainers.main(self)
         except Exception as error:
@@ -108,10 +107,15 @@ class Job:
         if self.recipe.trainer != "lightning":  # Its own handler has run by now.
             wait_for(lambda: learner.status.detail == "SIGTERM", "the drain", poll_s=0.001)
 
+    def _hook_last(self, optimizer, *_):
+        """A step has the rate that all other hooks before it have left."""
+        self._rate_hook = optimizer.register_step_pre_hook(self._read_rate)
+
     def _read_rate(self, optimizer, *_):
         self._rate = float(optimizer.param_groups[0]["lr"])
 
     def _on_step(self, *_):
+        self._rate_hook.remove()
         self._log(samples=self._pending, rate=self._rate)
         self.samples += self._pending
         self.num_steps, self._pending = self.num_steps + 1, []
