@@ -56,11 +56,11 @@ class Learner(Participant):
         with Learner(model, optimizer, tokens_per_step=4096) as learner:
             for batch in learner.batches(loader):
                 ...  # your own step: forward, backward, optimizer.step()
-            learner.adopt_published()
 
     Entering joins the run, waits for the published parameters and writes them into the model.
-    Exiting leaves the run. SIGTERM ends the loop, unless the script handles that signal. Use
-    ``async with`` to run many learners in one event loop; it installs no signal handler.
+    After a complete run, the model is the run's final one, unless the script has changed it since
+    its last step. Exiting leaves the run. SIGTERM ends the loop, unless the script handles that
+    signal. Use ``async with`` to run many learners in one event loop; it installs no handler.
 
     ``address``, ``learner_id``, ``run_id``, ``recover``, ``frozen_weights``, ``security``,
     ``connections``, ``metrics_address``, ``journal``, ``checkpoints``, ``checkpoint_every_s``,
@@ -271,6 +271,8 @@ class Learner(Participant):
         trace: TracebackType | None,
     ) -> None:
         """Leaves the run. Exceptions propagate."""
+        if kind is None:
+            self._adopt_if_complete()
         await self.aclose(self._reason_after(kind, error))
 
     async def aclose(self, reason: str = "done") -> None:
@@ -292,7 +294,7 @@ class Learner(Participant):
     def _step_and_progress(self) -> tuple[int, RunProgress]:
         exchange = self._root.exchange
         grant_of(exchange)  # Raises before the join.
-        return exchange.core.local_step, exchange.run_progress
+        return exchange.core.local_step, self._root.progress
 
     def _call(self, name: str, work: Callable[[Session], T]) -> T:
         return work(self._root)

@@ -9,6 +9,7 @@ import logging
 import math
 import multiprocessing
 import os
+import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -72,11 +73,17 @@ class Participant(ABC):
     """
 
     _session: Session | None = None
+    _weights: ReplacedWeights | None = None
     _loss: float | torch.Tensor | None = None
     _num_samples: int | None = None
     _has_checked_leases = False
     _stepped_at = 0.0
     _has_checkpoints = _restores_itself = _has_adopted = False
+    _has_batches = False
+    _have_all_ranks_batches = True
+    """False in an island where some ranks do not call ``batches``, and so never see it end."""
+    _stepping_thread: int | None = None
+    """The thread of the last step; None before it, and once the model is the final one."""
 
     def __init__(
         self,
@@ -138,12 +145,15 @@ class Participant(ABC):
 
     def _check_updates(self, parameters: ModuleParameters) -> None:
         """Adds the checks of how the weights move. In an island, rank 0 checks its own part."""
-        # An L-BFGS step is a whole minimization, which may well return to the previous point.
-        if self._rank or any(isinstance(each, LBFGS) for each in parameters.optimizers):
+        if self._rank or self._options.is_local:
             return
-        behaviors = self._options.behaviors
-        if "stale_weights" in behaviors and not self._options.is_local:
-            parameters.observers.append(ReplacedWeights(parameters, self._script.warn))
+        # An L-BFGS step is a whole minimization, which may well return to the previous point.
+        has_lbfgs = any(isinstance(each, LBFGS) for each in parameters.optimizers)
+        behaviors = () if has_lbfgs else self._options.behaviors
+        self._weights = ReplacedWeights(
+            parameters, self._script.warn, protects="stale_weights" in behaviors
+        )
+        parameters.observers.append(self._weights)
         if "undone_updates" in behaviors:
             parameters.observers.append(UndoneUpdates(parameters))
 
@@ -323,6 +333,7 @@ class Participant(ABC):
         self._num_samples = None
         self._watchdog.on_step()
         self._ending.on_changed()
+        self._stepping_thread = threading.get_ident()
         self._frozen_changes.before_step()
         self._same_batches.before_step()
         self._own_schedule.on_step()
@@ -330,6 +341,8 @@ class Participant(ABC):
         self._position.on_step(local_step + 1)
         is_terminated = self._send_step(step, self._position.encoded, self._script.take_unsent())
         self._follow_run()
+        if self._weights is not None and self.finished:
+            self._weights.follow_all()
         self._transfers.end_boundary()
         now = time.perf_counter()
         self._meter.add(inside_s=now - began, loop_s=now - self._stepped_at)
@@ -394,6 +407,7 @@ class Participant(ABC):
             SystemExit: a further loop begins after SIGTERM, and the script ignores ``draining``.
         """
         cursor = self._position.open(loader, start, shuffle_seed)
+        self._has_batches = True
         return LoopBatches(cursor, self._may_go_on, self._on_batch)
 
     def _on_batch(self, batch: object) -> None:
@@ -439,7 +453,12 @@ class Participant(ABC):
         """Whether ``batches`` yields another batch. The first call also positions the cursor."""
         if not cursor.has_begun:
             self._check_cursor(cursor)
+        if self._session is not None and self._session.progress.total_tokens:
+            with self.paused():  # An island's other ranks wait in their next collective.
+                self._session.wait_at_budget()
         view = self._view
+        if view.finished and self._have_all_ranks_batches:
+            self._adopt_final()
         if view.finished and not cursor.has_begun and self._meter.num_steps:
             _LOG.warning("batches() gives nothing in a complete run; evaluate on the loader itself")
         if view.draining and not view.finished:
@@ -505,9 +524,10 @@ class Participant(ABC):
     def adopt_published(self, timeout_s: float | None = None) -> int:
         """Overwrites the model with the published parameters, which all learners share.
 
-        Call it after the loop, before saving the model, or between steps. It discards local
-        progress since the last updates. It also writes the merged buffers, and sets the optimizer's
-        evaluation weights. If the run is complete, it waits for the final updates and buffers.
+        Call it between steps, for example to evaluate the shared model. It discards local progress
+        since the last updates. It also writes the merged buffers, and sets the optimizer's
+        evaluation weights. If the run is complete, it waits for the final updates and buffers. The
+        end of ``batches`` or of the block then calls it, unless the script has changed the weights.
 
         Args:
             timeout_s: seconds to wait for updates in flight. By default it waits as long as they
@@ -522,9 +542,30 @@ class Participant(ABC):
         self._follow_run()
         self._align_copies()
         self._has_adopted = True
+        if self.finished:
+            self._stepping_thread = None
         if self._session is not None:
             self._ending.on_adopted(self._session)
         return self.global_step
+
+    def _adopt_final(self) -> None:
+        """Adopts the run's model at the end of the training. All ranks call it.
+
+        Weights that the script has changed since its last step stay, such as its best or averaged
+        ones. So do all weights of a learner that trains alone.
+        """
+        # A thread that prefetches from ``batches`` must leave the model to the end of the block.
+        if self._stepping_thread != threading.get_ident() or self._options.is_local:
+            return
+        weights = self._weights
+        if not self._call("adopt_final", lambda _: weights is not None and weights.have_changed()):
+            self.adopt_published()
+        self._stepping_thread = None
+
+    def _adopt_if_complete(self) -> None:
+        """Calls `_adopt_final` at the end of the block, if the learner could notice a change."""
+        if self._weights is not None and self.finished:
+            self._adopt_final()
 
     # -- state -------------------------------------------------------------------------------
 
@@ -584,7 +625,8 @@ class Participant(ABC):
         """The fleet's progress from 0 to 1, for a manual learning-rate schedule.
 
         It is the share of ``total_tokens`` or ``total_global_steps`` at the newest applied update.
-        In a branch with a schedule of its own, it counts from `branch_step`.
+        In a branch with a schedule of its own, it counts from `branch_step`. A learner that is cut
+        off estimates the fleet's tokens from its own, and ``batches`` waits once they are spent.
 
         Raises:
             UsageError: ``CONFIG_CONFLICT`` if the run has neither.
@@ -745,7 +787,10 @@ class Participant(ABC):
             and bool(self.settings.has_end or self._has_adopted or kind)
         )
         if kind is None or is_stop:
-            self.close(SCRIPT_ENDED)
+            try:
+                self._adopt_if_complete()
+            finally:
+                self.close(SCRIPT_ENDED)
         else:
             self._leave(self._reason_after(kind, error))
         if looks_complete:
@@ -774,6 +819,7 @@ class Participant(ABC):
 
     def _leave(self, reason: str, timeout_s: float = CLOSE_S) -> None:
         """Leaves the run without waiting for the other ranks."""
+        self._stepping_thread = None
         with self._supervision, self.paused():
             self._same_batches.on_leave()
             self._own_schedule.on_leave()

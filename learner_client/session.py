@@ -18,13 +18,14 @@ import torch
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.recipes import AUTO_RECIPE
 from decoupled_diloco.rpc.frozen import FrozenTensor
-from decoupled_diloco.values.endings import SCRIPT_ENDED
+from decoupled_diloco.values.endings import SCRIPT_ENDED, RunProgress
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.saved_state import saved_state_from
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.core.connection import Event, State
 from learner_client.core.progress import Reminder
 from learner_client.core.reports import Signals
+from learner_client.core.token_estimate import TokenEstimate
 from learner_client.data.leases.values import LeaseProgress
 from learner_client.model import pretrained
 from learner_client.model.parameters import Parameters
@@ -46,6 +47,7 @@ _LOG = logging.getLogger("learner_client.learner")
 CLOSE_S: Final = 5.0
 _PATIENCE_S: Final = 10.0
 """A wait without a timeout ends after a period of this many seconds in which nothing arrived."""
+_POLL_S: Final = 0.05
 
 
 class Session:
@@ -104,6 +106,7 @@ class Session:
         self._buffers = components.buffers
         self._monitor = components.monitor
         self._join_timeout_s = options.join_timeout_s
+        self._tokens = TokenEstimate()
         self._meter = meter
         self._process = process
 
@@ -219,6 +222,8 @@ class Session:
             self._buffers.repair()
         self._buffers.after_step(num_tokens, is_finished=is_finished(self.exchange))
         self.states.after_step()
+        interval = self.grant.settings.sync_interval
+        self._tokens.on_step(self.exchange.run_progress, num_tokens, interval)
         self._report(num_tokens, loss, progress, began)
 
     def _check_model(self) -> None:
@@ -274,6 +279,23 @@ class Session:
         self._boundary.write_published()
         limit_s = _PATIENCE_S if timeout_s is None else timeout_s
         self._buffers.adopt(limit_s if self._task is None else 0.0, is_finished=self.view.finished)
+
+    def wait_at_budget(self) -> None:
+        """Waits while the learner is cut off and the fleet has probably spent its token budget.
+
+        Online it must step on, because the run's last rounds need its steps.
+        """
+        progress = self.progress
+        connection = self.exchange.connection
+        is_spent = 0 < progress.total_tokens <= progress.num_tokens
+        if not is_spent or connection.online or connection.is_final or self._task is not None:
+            return
+        _LOG.warning(
+            "%s: the run's token budget is probably spent; waiting for the synchronizer",
+            self._components.name,
+        )
+        while not (connection.online or connection.is_final or connection.failure):
+            time.sleep(_POLL_S)
 
     def _catch_up(self, until: Callable[[bool], bool], timeout_s: float | None) -> bool:
         worker = self._running()
@@ -373,7 +395,12 @@ class Session:
     @property
     def view(self) -> View:
         """The state that a script can ask for."""
-        return view_of(self.exchange)
+        return view_of(self.exchange)._replace(progress=self.progress)
+
+    @property
+    def progress(self) -> RunProgress:
+        """The run's progress, with an estimate of the tokens since a long missing update."""
+        return self._tokens.added_to(self.exchange.run_progress)
 
     @property
     def status(self) -> LearnerStatus:

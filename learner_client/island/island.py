@@ -19,6 +19,7 @@ from dataclasses import fields
 from typing import Any, Literal, NamedTuple, TypeVar
 
 from torch import Tensor, nn
+from torch import distributed as dist
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -83,6 +84,7 @@ class _RankStep(NamedTuple):
         loader_places: how far they have been read.
         warnings: about the script, for rank 0 to report.
         replicas: the result of `ReplicaCheck.after_step`.
+        has_batches: whether it has called ``batches``.
     """
 
     step: Step
@@ -91,6 +93,7 @@ class _RankStep(NamedTuple):
     loader_places: str
     warnings: Sequence[ScriptWarning]
     replicas: object
+    has_batches: bool
 
 
 class Island(Participant):
@@ -345,6 +348,11 @@ class Island(Participant):
     def _own_module(self) -> object:
         return self._parameters.own.module
 
+    def _adopt_if_complete(self) -> None:
+        # The script may have destroyed its process groups inside the block.
+        if self.finished and dist.is_initialized():
+            self._adopt_final()
+
     def _align_copies(self) -> None:
         self._parameters.own.align_copies(is_final=self.finished)
 
@@ -379,6 +387,7 @@ class Island(Participant):
             loader_places=encoded.places,
             warnings=warnings,
             replicas=None if self._replicas is None else self._replicas.after_step(),
+            has_batches=self._has_batches,
         )
         # ``reduce`` gathers the steps on rank 0, and broadcasts the result of `_step_on_root`.
         is_terminated = self._adopt_state(self._ranks.reduce("step", own_step, self._step_on_root))
@@ -403,6 +412,7 @@ class Island(Participant):
                 self._script.warn(Reason.STATE_NOT_MERGED, message)
             if self._replicas.is_undecided:  # The next step may refuse the model.
                 self._root.withhold_step()
+        self._have_all_ranks_batches = all(row.has_batches for row in rows)
         for rank, row in enumerate(rows):
             starts = row.loader_starts or self._positions_by_rank[rank].starts
             self._positions_by_rank[rank] = EncodedPosition(starts, row.loader_places)
@@ -443,6 +453,7 @@ class Island(Participant):
         return {
             "view": view._asdict() | {"settings": settings},
             "status": values,
+            "have_all_ranks_batches": self._have_all_ranks_batches,
             "is_terminated": (view.draining or view.finished) and termination.is_requested(),
         }
 
@@ -452,6 +463,7 @@ class Island(Participant):
             return False
         view = state["view"]
         self._status = state["status"]
+        self._have_all_ranks_batches = state["have_all_ranks_batches"]
         if view["settings"] is None:  # Unchanged since the last broadcast.
             settings = self._view.settings
         else:

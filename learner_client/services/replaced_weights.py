@@ -5,8 +5,9 @@ first weights inside the ``with`` block loads them again after a restart, and th
 undo the training of the whole fleet. So would a last checkpoint with averaged weights swapped in.
 
 From `ReplacedWeights.on_join`, a sample holds the *expected* weights: those after the join or the
-last step, plus the updates that the learner has written since. It is compared only twice, at the
-first step and before the last checkpoint. Every change in between is the script's own business.
+last step, plus the updates that the learner has written since. It is compared only at the first
+step and after the last, where it also tells whether the script has chosen a final model of its own.
+Every change in between is the script's own business.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ _NUM_AT_JOIN: Final = 4096
 """Elements of a tensor that are compared at the first step. Few change sign in fine-tuning."""
 _REVERSED_BY_STEP: Final = 0.005
 """A step reverses this share of a tensor's squared norm only if it is a third of the tensor."""
+_ROUNDING: Final = 2**-6
+"""Two roundings of one number to bf16 differ by less than this share."""
 
 _UNDONE_WARNING: Final = (
     "the script loaded other weights after joining a trained run, which would set the fleet back, "
@@ -48,14 +51,19 @@ _NOT_SAVED_WARNING: Final = (
 
 
 class ReplacedWeights(WeightObserver):
-    """Follows a few trained tensors. In an island, it reads rank 0's part of them."""
+    """Follows a few trained tensors. In an island, it reads rank 0's part of them.
 
-    def __init__(self, parameters: ModuleParameters, warn: Warn) -> None:
+    Unless it ``protects`` the fleet, it only answers `have_changed`.
+    """
+
+    def __init__(self, parameters: ModuleParameters, warn: Warn, *, protects: bool) -> None:
+        self._protects = protects
         self._parameters = parameters
         self._warn = warn
         named = parameters.named
         names = [name for name, each in named.items() if each.requires_grad and is_source(each)]
         names = [name for name in names if local_tensor(named[name]).numel()]
+        self._all_names = names
         # Biases and norms say little: they are close to 0 or to 1 in every model.
         names = [name for name in names if named[name].ndim > 1] or names
         self._names = names[: -1 : math.ceil(len(names) / _NUM_TENSORS) or 1] + names[-1:]
@@ -67,7 +75,7 @@ class ReplacedWeights(WeightObserver):
 
     def on_join(self, *, is_trained: bool) -> None:
         """Takes the present weights as the fleet's, and waits for the optimizers' first step."""
-        self._is_load_possible = is_trained and bool(self._names)
+        self._is_load_possible = self._protects and is_trained and bool(self._names)
         self._expected = self._sample()
         if self._is_load_possible:
             self._frozen_at_join = self._sample_frozen()
@@ -120,10 +128,25 @@ class ReplacedWeights(WeightObserver):
         is_any_reversed = any(bool((old * new < 0).any()) for old, new in pairs)
         return 4 * num_changed > 3 * len(pairs) and is_any_reversed
 
+    def follow_all(self) -> None:
+        """Follows every trained tensor from now on. Call it right after a step."""
+        self._names = self._all_names
+        self._expected = self._sample()
+
+    def have_changed(self) -> bool:
+        """Whether the script has changed the model since its last step. It may wait."""
+        # A load into the model leaves its master weights alone. Otherwise they differ by rounding.
+        named = self._parameters.named
+        pairs = _on_host(self._expected, [spread_elements(named[name]) for name in self._names])
+        is_near = all(torch.allclose(old, new, _ROUNDING, _ROUNDING**4) for old, new in pairs)
+        return not (is_near and self._are_as_expected())
+
+    def _are_as_expected(self) -> bool:
+        return all(torch.equal(old, new) for old, new in _on_host(self._expected, self._sample()))
+
     def distrusts_weights(self, *, is_finished: bool) -> bool:
         """Whether the weights have changed since the last step, which a restart must not push."""
-        pairs = _on_host(self._expected, self._sample())
-        have_changed = not all(torch.equal(old, new) for old, new in pairs)
+        have_changed = self._protects and not self._are_as_expected()
         if have_changed and not is_finished:
             self._warn(Reason.WEIGHTS_REPLACED, _NOT_SAVED_WARNING)
         return have_changed

@@ -73,8 +73,9 @@ class JaxLearner(Learner):
             for batch in learner.batches(loader):
                 params, opt_state, loss = train_step(params, opt_state, batch)
                 params, opt_state = learner.step(params, opt_state, num_tokens=4096, loss=loss)
-            learner.adopt_published()
-            params = learner.params
+
+    After a complete run, `params` and `buffers` are the run's final ones. If they are dicts or
+    ``nnx.State``, so are those that the last `step` has returned.
 
     If ``buffers`` or ``private`` are given, they follow ``opt_state`` in `state` and in `step`.
 
@@ -257,6 +258,17 @@ class JaxLearner(Learner):
             self.close("gave up joining")
             raise
         super()._begin(entered_at)
+
+    def _adopt_final(self) -> None:
+        # A loop may have ended between a donation and `step`.
+        if not any(tree.is_deleted for tree in self._trees):
+            super()._adopt_final()
+            self._params.refill()
+            self._buffers.refill()
+
+    def _adopt_if_complete(self) -> None:
+        if self.finished:  # The script cannot change the learner's arrays.
+            self._adopt_final()
 
     def _create_registry(self, *_: object) -> Registry:
         stateful = self._options.stateful

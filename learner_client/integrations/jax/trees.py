@@ -7,7 +7,7 @@ script must `Tree.take` the tree before its next step, or that step would undo t
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableMapping
 from typing import Any, TypeAlias
 
 import jax
@@ -50,6 +50,8 @@ class Tree:
         self.label = label
         self._structure = jax.tree.structure(value)
         self._is_taken = True
+        self._last_taken: PyTree = None
+        self._taken_ids: list[int] = []
         self.leaves = _name_leaves(label, value)
 
     @property
@@ -60,7 +62,20 @@ class Tree:
     def take(self) -> PyTree:
         """Returns the pytree to the script."""
         self._is_taken = True
-        return self._structure.unflatten(self.leaves.values())
+        self._last_taken = self._structure.unflatten(self.leaves.values())
+        self._taken_ids = list(map(id, self.leaves.values()))
+        return self._last_taken
+
+    def refill(self) -> None:
+        """Puts the newest leaves into the pytree that the script took last, if that is a dict.
+
+        A dict in which the script has replaced a leaf stays as it is.
+        """
+        taken = self._last_taken
+        if self._is_taken or not isinstance(taken, MutableMapping):
+            return
+        if list(map(id, jax.tree.leaves(taken))) == self._taken_ids:
+            taken.update(self.take())
 
     def replace(self, name: str, leaf: Leaf) -> None:
         """Sets a leaf, which the script must then take."""
@@ -94,6 +109,7 @@ class Tree:
                 "params, opt_state and any buffers and private in this order, with the same "
                 "containers and leaves",
             )
+        self._last_taken = None  # It would keep the previous step's arrays alive.
         self.leaves = dict(zip(self.leaves, leaves, strict=True))
         self.check_alive()
 

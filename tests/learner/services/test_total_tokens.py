@@ -1,13 +1,18 @@
 """Progress, schedules and the end of the loop in a run whose length is given in tokens."""
 
 import math
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
 
 import pytest
 import torch
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LinearLR, SequentialLR
 
-from benchmarks.harness.polling import until
+from benchmarks.harness.polling import until, wait_for
 from decoupled_diloco.errors import DilocoError, UsageError
+from decoupled_diloco.values.endings import RunProgress
+from learner_client import Learner
+from learner_client.core.token_estimate import TokenEstimate
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.schedule import span_of
 from learner_client.launcher.attempt import Attempt
@@ -16,6 +21,7 @@ from synchronizer_server.node.branch import branch_stores
 from synchronizer_server.node.restore import restore_store
 from tests.support.learner.launched_script import Script
 from tests.support.learner.learner_kit import alone, descend, make_model, make_settings
+from tests.support.learner.served_synchronizer import served
 from tests.support.synchronizer.branch_kit import settings, snapshot_of
 from tests.support.synchronizer.shard_kit import running
 
@@ -130,3 +136,42 @@ async def test_the_count_through_a_restart_a_branch_and_a_restore(tmp_path):
         async with running(path, 1, run) as replica:
             counts.append(status_message(replica.engine, {}).num_tokens)
     assert before <= counts[0] == counts[1] < after
+
+
+def test_the_fleets_tokens_are_estimated_only_after_a_sync_without_updates():
+    estimate, known = TokenEstimate(), RunProgress(total_tokens=1000)
+    estimate.on_step(known, 10, sync_interval=2)
+    known = known._replace(global_step=1, num_tokens=60)
+    counts = []
+    for _ in range(4):
+        estimate.on_step(known, 10, sync_interval=2)
+        counts.append(estimate.added_to(known).num_tokens)
+    assert counts == [60, 60, 90, 120]
+    newer = known._replace(global_step=2, num_tokens=100)
+    assert estimate.added_to(newer) == newer
+
+
+def test_a_learner_that_is_cut_off_decays_its_rate_and_waits_at_the_budget(caplog):
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    options = {"scheduler": CosineAnnealingLR(optimizer, 100), "tokens_per_step": 100}
+
+    def come_back():
+        wait_for(lambda: "budget is probably spent" in caplog.text)
+        outage.append(learner.local_step)
+        run.back()
+
+    outage = []
+    with (
+        served(total_tokens=1000, sync_interval=3) as run,
+        Learner(model, optimizer, address=run.address, learner_id="a", **options) as learner,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        run.away()
+        wait_for(lambda: not learner.status.online)
+        returned = pool.submit(come_back)
+        for _ in islice(learner.batches([0]), 14):
+            descend(model, optimizer)
+        returned.result()
+        assert (outage, learner.finished) == ([13], False)
+    assert optimizer.param_groups[0]["lr"] < 1e-3

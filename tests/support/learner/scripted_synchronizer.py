@@ -320,8 +320,11 @@ class ScriptedSynchronizer(
         await abort(context, DilocoError(Reason.NO_DONOR, "no peer has a state"))
         yield
 
-    GetStatus = SetQuorum = DrainLearner = TakeSnapshot = RollBackFragment = Promote = Recover
-    RecordEvaluation = Recover
+    async def GetStatus(self, request, context):
+        raise NotImplementedError
+
+    SetQuorum = DrainLearner = TakeSnapshot = RollBackFragment = Promote = GetStatus
+    RecordEvaluation = GetStatus
 
     # -- inside --------------------------------------------------------------------------
 
