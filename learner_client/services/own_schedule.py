@@ -8,6 +8,9 @@ the data position's record, which reaches both the checkpoints and the leader.
    moment would do: a script may create or restore a scheduler anywhere before that step.
 3. `OwnSchedule.on_step` renews the record. A loop with a constant rate has none.
 
+If the sites share the passes that the script has asked for, each takes only a part of the steps
+that it has planned. A scheduler that moves at every step is then kept at the fleet's steps.
+
 A rate that the script computes from a counter of its own cannot be continued, and stops the loop.
 """
 
@@ -15,10 +18,9 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import itertools
 import math
 import weakref
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -62,7 +64,9 @@ class _Record:
         rate: the highest rate at this step.
         progress: the run's global step and share at this step.
         branch_step: of the run in which it was recorded.
-        counts: by the name of each scheduler, its counts before the last three optimizer steps.
+        origin: the fleet's steps at which the schedulers began.
+        counts: by the name of each scheduler, its count before the last optimizer step, followed by
+            how far the loop had moved it before each of the last two.
         plateaus: by name, the state of each scheduler that follows a metric.
     """
 
@@ -70,14 +74,19 @@ class _Record:
     rate: float | None = None
     progress: Sequence[float] = (0, 0)
     branch_step: int = 0
+    origin: float = 0
     counts: dict[str, list[int]] = field(default_factory=dict)
     plateaus: dict[str, dict[str, Any]] = field(default_factory=dict)
 
+    def stride(self, name: str) -> int:
+        """Returns how far the loop moves a scheduler at every step; 0 for one of epochs."""
+        _, *strides = self.counts[name]
+        return max(min(strides), 0) if len(strides) == 2 else 0
+
     def next_count(self, name: str) -> int:
-        """Returns the count for the next step. A scheduler of epochs keeps its count."""
-        counts = self.counts[name]
-        strides = (after - before for before, after in itertools.pairwise(counts))
-        return counts[-1] + max(min(strides, default=1), 0)
+        """Returns a scheduler's count for the next step."""
+        count, *strides = self.counts[name]
+        return count + max(min(strides, default=1), 0)
 
 
 class OwnSchedule:
@@ -87,13 +96,18 @@ class OwnSchedule:
         script: the process's declarations and services.
         optimizers: those that the script has passed.
         progress: returns the run's progress.
+
+    Attributes:
+        fleet_steps: returns the steps that one process would have needed for the fleet's samples,
+            or None unless the sites share the script's passes.
     """
 
     def __init__(
         self, script: Script, optimizers: Sequence[Optimizer], progress: Callable[[], RunProgress]
     ) -> None:
+        self.fleet_steps: Callable[[], float | None] = lambda: None
         self._script = script
-        self._optimizers = optimizers
+        self._optimizers = [each for each in optimizers if hasattr(each, "param_groups")]
         self._progress = progress
         self._record: _Record | None = None  # None while it is off.
         self._previous: _Record | None = None
@@ -102,7 +116,7 @@ class OwnSchedule:
         self._final_states: dict[LRScheduler, dict[str, Any]] = {}
         self._hooks = contextlib.ExitStack()
         self._is_optimizer_loaded = self._has_stepped = self._is_prepared = False
-        self._begins_with_branch = False
+        self._begins_with_branch = self._is_stage = False
 
     def before_join(self, *, restores_itself: bool) -> None:
         """Notes whether the script has loaded a checkpoint of its own."""
@@ -118,7 +132,8 @@ class OwnSchedule:
         stored = self._script.position.trainer
         # A restore that skips data keeps the newest record, and adds the snapshot's.
         previous = (stored.get("restored") or stored).get(_KEY)
-        if previous and self._script.model not in _trained_models:
+        self._is_stage = self._script.model in _trained_models
+        if previous and not self._is_stage:
             self._previous = _Record(**previous)
         stored.pop(_KEY, None)
         uncompiled: Callable[..., Callable[..., None]] = torch.compiler.disable
@@ -131,27 +146,51 @@ class OwnSchedule:
 
     def _prepare(self, *_: object) -> None:
         """Sets the rates for an inner step, before the first of its optimizers steps."""
-        if self._record is None or self._is_prepared or is_capturing():
+        if (record := self._record) is None or self._is_prepared or is_capturing():
             return
         self._is_prepared = True
         if not self._has_stepped:
-            groups = (group for each in self._optimizers for group in each.param_groups)
-            if self._previous or any("initial_lr" in group for group in groups):
-                self._schedulers = self._find_schedulers()
-            if self._previous is not None and self._schedulers:
-                self._continue(self._previous, self._schedulers)
-                self._record.counts = dict(self._previous.counts)
+            self._begin(record)
+        counting = {}
+        for name, scheduler in (self._schedulers or {}).items():
+            if is_plateau(scheduler):
+                record.plateaus[name] = plateau_state(scheduler)
+                continue
+            counting[name] = scheduler
+            count = count_of(scheduler)
+            before, *strides = record.counts.get(name) or [count]
+            if name in record.counts:
+                strides = [*strides[-1:], count - before]
+            record.counts[name] = [count, *strides]
+        if counting and (fleet_steps := self.fleet_steps()) is not None:
+            steps = fleet_steps - record.origin
+            targets = {each: int(steps * record.stride(name)) for name, each in counting.items()}
+            behind = {each: count for each, count in targets.items() if count > count_of(each)}
+            self._move(behind, is_bounded=True)
+        self._hold_at_end()
+        for name, scheduler in counting.items():
+            record.counts[name][0] = count_of(scheduler)
+
+    def _begin(self, record: _Record) -> None:
+        """Looks for schedulers before the first step, and continues the recorded ones."""
+        groups = (group for each in self._optimizers for group in each.param_groups)
+        if self._previous or any("initial_lr" in group for group in groups):
+            self._schedulers = self._find_schedulers()
+        if self._is_stage:
+            record.origin = self.fleet_steps() or 0
+        if self._previous is not None and self._schedulers:
+            self._continue(self._previous, self._schedulers)
+            if self._previous.branch_step == record.branch_step:
+                record.counts = dict(self._previous.counts)
+                record.origin = self._previous.origin
+
+    def _hold_at_end(self) -> None:
+        """Takes back the loop's steps past a bound. A cosine would rise, and one cycle fail."""
         for scheduler, length in self._bounded.items():
             if count_of(scheduler) >= length:
                 state = self._final_states.setdefault(scheduler, scheduler.state_dict())
                 scheduler.load_state_dict(dict(state))
                 apply_rates(scheduler)
-        for name, scheduler in (self._schedulers or {}).items():
-            if is_plateau(scheduler):
-                self._record.plateaus[name] = plateau_state(scheduler)
-            else:
-                earlier = self._record.counts.get(name, [])[-2:]
-                self._record.counts[name] = [*earlier, count_of(scheduler)]
 
     def on_step(self) -> None:
         """Renews the record at the end of an inner step.
@@ -173,6 +212,7 @@ class OwnSchedule:
             _trained_models.add(self._script.model)
         if self._schedulers is None and record.rate != record.first_rate:
             self._schedulers = self._find_schedulers()  # Not every kind sets ``initial_lr``.
+            record.origin = self.fleet_steps() or 0
         if self._schedulers is not None:
             progress = self._progress()
             record.progress = progress.global_step, progress.share
@@ -212,7 +252,7 @@ class OwnSchedule:
         is_parents = previous.branch_step != progress.branch_step
         # Only the same schedule continues in a branch. Another one is written for the branch.
         is_same = previous.first_rate == self._script.probe.read_rate()
-        if is_parents and (self._begins_with_branch or not is_same):
+        if is_parents and (self._begins_with_branch or progress.has_own_schedule or not is_same):
             return
         behind: dict[LRScheduler, int] = {}
         for name in previous.counts.keys() & schedulers.keys():
@@ -224,17 +264,21 @@ class OwnSchedule:
                 behind[scheduler] = count
         if self._is_optimizer_loaded:  # Its rates are from later, and must not decay twice.
             rewind([scheduler for scheduler in behind if not count_of(scheduler)])
-        driver = ScheduleDriver(may_jump=False)
-        for scheduler, count in behind.items():
-            driver.add(scheduler)
-            driver.aim(scheduler, count)
-            # A script that counts its own steps takes all of them again, and would overrun the end.
-            if not progress.has_end and (span := find_span(scheduler)) and count <= span.length:
-                self._bounded[scheduler] = span.length
-        driver.move()
+        # A script that counts its own steps takes all of them again, and would overrun the end.
+        self._move(behind, is_bounded=not progress.last_step and not progress.total_tokens)
         for name in previous.plateaus.keys() & schedulers.keys():
             if not self._is_restored(schedulers[name]):
                 load_plateau_state(schedulers[name], previous.plateaus[name])
+
+    def _move(self, counts: Mapping[LRScheduler, int], *, is_bounded: bool) -> None:
+        """Steps schedulers forward. With ``is_bounded``, they stop at their lengths from now on."""
+        driver = ScheduleDriver(may_jump=False)
+        for scheduler, count in counts.items():
+            if is_bounded and (span := find_span(scheduler)):
+                self._bounded[scheduler] = span.length
+            driver.add(scheduler)
+            driver.aim(scheduler, min(count, self._bounded.get(scheduler, count)))
+        driver.move()
 
     def _is_restored(self, scheduler: LRScheduler) -> bool:
         """Whether the script has moved a scheduler. One in ``stateful`` is as old as its file."""

@@ -12,8 +12,6 @@ from torch import nn
 from decoupled_diloco.settings import RunSettings
 from learner_client import Learner
 from synchronizer_server.store.stored_settings import stored_settings
-from tests.support.learner.learner_kit import make_learner
-from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 from tests.support.run_settings import paper_settings
 from tests.support.synchronizer.shard_kit import running
 from tests.support.tiers import for_release
@@ -57,26 +55,3 @@ async def test_a_model_of_one_layer_trains_and_its_run_restarts(name, tmp_path):
             await asyncio.to_thread(learner.adopt_published)
             assert loss_of(model) < before
         run = paper_settings(**stored_settings(tmp_path))
-
-
-@pytest.mark.parametrize(
-    ("num_tensors", "changes", "has_scheduler", "is_warned"),
-    [
-        (8, {}, True, True),
-        (23, {}, True, True),
-        (24, {}, True, False),
-        (8, {}, False, False),
-        (8, {"total_tokens": 1000}, True, False),
-        (8, {"sync_interval": 24}, True, False),
-        (8, {"recipe": "classic"}, True, False),
-    ],
-)
-async def test_a_schedule_in_shorter_global_steps_gets_a_warning(
-    num_tensors, changes, has_scheduler, is_warned, caplog
-):
-    model = nn.ParameterList(torch.ones(2) for _ in range(num_tensors))
-    optimizer = torch.optim.SGD(model.parameters())
-    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 40) if has_scheduler else None
-    service = ScriptedSynchronizer(RunSettings.from_recipe(**changes))
-    async with make_learner(service, model, scheduler=scheduler):
-        assert ("its scheduler counts global steps" in caplog.text) == is_warned

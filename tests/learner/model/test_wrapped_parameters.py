@@ -70,7 +70,8 @@ async def test_updates_reach_a_hidden_copy(wrapper):
 def observers_of(wrapper, inner=None, **options) -> set[str]:
     parameters = wrapper(ModuleParameters(make_model(), check_updates=inner))
     learner = make_learner(None, parameters, **options)
-    return {type(x).__name__ for x in learner._session._components.observers}
+    observers = learner._session._components.observers
+    return {type(each).__name__ for each in observers if getattr(each, "_protects", True)}
 
 
 @pytest.mark.parametrize("wrapper", [Delegating, Explicit])
