@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Self
 
+import msgspec
+
 from learner_client.model.recipes import Recipe, sources_of
 
 
@@ -68,30 +70,13 @@ class ExportNames:
             ValueError: the text is not such a description.
         """
         try:
-            values = json.loads(text or "{}")
-            return cls(
-                removed=[str(name) for name in values.get("removed", ())],
-                added=_recipes(values.get("added", {})),
-                computed=[str(name) for name in values.get("computed", ())],
-                pretrained=cls.from_json(json.dumps(values["pretrained"]))
-                if values.get("pretrained")
-                else None,
-                adapters={
-                    name: Adapter(
-                        config=dict(x["config"]),
-                        tensors=_recipes(x["tensors"]),
-                        buffers={k: str(v) for k, v in x.get("buffers", {}).items()},
-                    )
-                    for name, x in values.get("adapters", {}).items()
-                },
-                state_dict_problem=str(values.get("state_dict_problem", "")),
-                adapter_problem=str(values.get("adapter_problem", "")),
-                files={name: str(x) for name, x in values.get("files", {}).items()},
-                config_problem=str(values.get("config_problem", "")),
-                tokenizer_problem=str(values.get("tokenizer_problem", "")),
-            )
-        except (AttributeError, KeyError, TypeError, RecursionError) as error:
+            names = msgspec.convert(json.loads(text or "{}"), cls)
+            tables = (names.added, *(adapter.tensors for adapter in names.adapters.values()))
+            for recipe in (recipe for table in tables for recipe in table.values()):
+                sources_of(recipe)
+        except (msgspec.ValidationError, RecursionError) as error:
             raise ValueError(repr(error)) from error
+        return names
 
     @classmethod
     def combined(cls, parts: Sequence[ExportNames]) -> Self:
@@ -118,9 +103,3 @@ class ExportNames:
             files=parts[0].files,
             config_problem=parts[0].config_problem,
         )
-
-
-def _recipes(values: dict[str, Recipe]) -> dict[str, Recipe]:
-    for recipe in values.values():
-        sources_of(recipe)
-    return values

@@ -35,29 +35,20 @@ def check_frozen_mode(mode: str | None) -> None:
         )
 
 
-def shares_frozen(
-    mode: str | None,
-    model: nn.Module,
-    names: Mapping[nn.Parameter, Sequence[str]],
-    *,
-    has_optimizer: bool,
-) -> bool:
+def shares_frozen(mode: str, model: nn.Module, names: Mapping[nn.Parameter, Sequence[str]]) -> bool:
     """Whether a new run is to share the frozen parameters after comparing them.
 
-    Warns before the first step if they must stay frozen and the user has not chosen that. Mode
-    None acts as ``fixed``; it warns if they are many, or if an optimizer could take them up later.
-    A sharded tensor counts whole, so that the result does not depend on the number of ranks.
+    Warns before the first step if they must stay frozen and the user has not chosen that. A sharded
+    tensor counts whole, so that the result does not depend on the number of ranks.
     """
     tensors = {whole_name(found[0]): x for x, found in names.items()}.values()
     num_frozen = sum(prod(whole_shape(x)) for x in tensors if not x.requires_grad)
     num_trainable = sum(prod(whole_shape(x)) for x in tensors if x.requires_grad)
     # The base model of a PEFT adapter is never unfrozen.
-    if mode not in ("auto", None) or not num_frozen or hasattr(model, "peft_config"):
+    if mode != "auto" or not num_frozen or hasattr(model, "peft_config"):
         return False
-    if mode == "auto" and num_frozen <= max(num_trainable, ALWAYS_SHARED_ELEMENTS):
+    if num_frozen <= max(num_trainable, ALWAYS_SHARED_ELEMENTS):
         return True
-    if num_frozen <= num_trainable and not has_optimizer:
-        return False
     _LOG.warning(
         "%d of %d parameters are frozen. They are not sent, so they cannot be unfrozen during the "
         'run. Pass frozen_weights="shared" if they will be, or "fixed" to silence this warning',

@@ -176,6 +176,7 @@ class ModuleParameters:
         frozen_weights: str | None = None,
         check_updates: bool | Literal["strict"] | None = None,
     ) -> None:
+        frozen_weights = frozen_weights or "auto"
         check_frozen_mode(frozen_weights)
         if isinstance(check_updates, str) and check_updates != "strict":
             raise UsageError(
@@ -204,10 +205,8 @@ class ModuleParameters:
             for p, found in names.items()
             if p not in merged and frozen_weights != "local"
         }
-        self.shares_frozen = shares_frozen(
-            frozen_weights, model, names, has_optimizer=bool(optimizers)
-        )
-        resized = resized_embeddings(model) if frozen_weights in ("auto", None) else []
+        self.shares_frozen = shares_frozen(frozen_weights, model, names)
+        resized = resized_embeddings(model) if frozen_weights == "auto" else []
         self.resized = {names[parameter][0] for parameter in resized}
         self.copies = WeightCopies(optimizers, weight_copies)
         self.is_trained = {name: each.requires_grad for name, each in self.named.items()}

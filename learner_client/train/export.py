@@ -19,7 +19,6 @@ import msgspec
 import safetensors
 import safetensors.torch
 import torch
-from torch import Tensor
 
 from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import Reason, UsageError
@@ -190,20 +189,6 @@ def _for_transformers(config: ModelConfig) -> dict[str, Any]:
     return values
 
 
-def _first_difference(state: Mapping[str, Tensor], config: ModelConfig) -> str:
-    with torch.device("meta"):
-        expected = {
-            name: tuple(tensor.shape) for name, tensor in empty_model(config).state_dict().items()
-        }
-    for name, shape in expected.items():
-        if name not in state:
-            return f"tensor {name} is missing"
-        if tuple(state[name].shape) != shape:
-            return f"tensor {name} has shape {tuple(state[name].shape)} instead of {shape}"
-    extra = next((name for name in state if name not in expected), None)
-    return f"tensor {extra} does not belong to it" if extra else ""
-
-
 def load_model(directory: Path) -> LoadedModel:
     """Loads an exported model and verifies its checksum. Nothing in it is executed.
 
@@ -241,15 +226,18 @@ def _load_preset(directory: Path, shape: Mapping[str, Any]) -> Model:
         state = safetensors.torch.load_file(directory / MODEL_FILE)
     except (safetensors.SafetensorError, OSError) as error:
         raise _damaged(directory / MODEL_FILE) from error
-    problem = _first_difference(state, config)
-    if problem:
+    try:
+        with torch.device("meta"):  # A damaged shape must not be allocated.
+            empty_model(config).load_state_dict(state, assign=True)
+    except RuntimeError as error:
+        problem = " ".join(str(error).split())[:300]
         raise UsageError(
             Reason.LAYOUT_MISMATCH,
             f"{directory / MODEL_FILE} does not fit {CONFIG_FILE}: {problem}; export it again",
             path=directory,
-        )
+        ) from error
     model = empty_model(config)
-    model.load_state_dict(state, strict=True)
+    model.load_state_dict(state)
     return model
 
 

@@ -119,8 +119,6 @@ def test_an_unchanged_script_saves_the_fleets_model(fleet, tmp_path, library, la
     assert (fleet.global_step(), fleet.restarts(), fleet.warnings()) == (16, {}, set())
     fleet.call("diloco", "export", fleet.files.root, "--out", "export")
     exported, losses = load_file(tmp_path / "export" / file), set()
-    if library == "huggingface":  # The Trainer saves a tied tensor once, and an export twice.
-        assert torch.equal(exported.pop("lm_head.weight"), exported["model.embed_tokens.weight"])
     for index in (0, 1):
         folder = tmp_path / f"output/learner-{index}"
         torch.testing.assert_close(load_file(folder / file), exported, rtol=0, atol=0)
