@@ -1,6 +1,6 @@
 """An ordinary TRL script, which fine-tunes a language model with LoRA and knows of no fleet.
 
-docs/integrations.md runs it as two learners, with `diloco run --recipe finetune --integration trl`.
+docs/integrations.md runs it as two learners, with `diloco run --integration trl`.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 r"""Fine-tunes an unchanged distilgpt2 with the Hugging Face Trainer, as one learner of a fleet.
 
     diloco run --name gpt2 --learners 2 --global-steps 60 --num-fragments 6 --sync-interval 6 \
-        --recipe finetune -- python train.py
+        -- python train.py
     diloco export runs/gpt2 --out output/model
 
 Afterwards ``AutoModelForCausalLM.from_pretrained("output/model")`` loads the fleet's model. Each

@@ -59,9 +59,6 @@ from learner_client.integrations.feed import Feed
 from learner_client.integrations.schedule import (
     FleetSchedule,
     Span,
-    is_plateau,
-    load_plateau_state,
-    plateau_state,
     rewind,
     span_of,
 )
@@ -72,7 +69,12 @@ from learner_client.model.parts import Model, parts_of
 from learner_client.model.placement import PlacementProvider
 from learner_client.services.saved_model import MarkPlace
 from learner_client.services.schedule import FINE_TUNING_WARNING
-from learner_client.services.schedule_driver import ScheduleDriver
+from learner_client.services.schedule_driver import (
+    ScheduleDriver,
+    is_plateau,
+    load_plateau_state,
+    plateau_state,
+)
 from learner_client.services.trainer_record import STAGE_ADVICE
 from learner_client.sync.local import local_settings
 
@@ -668,6 +670,7 @@ class LearnerCallback:
             self._write_count()
         self._trainer_record.report_steps_left(self._trainer_steps_left())
         learner.step(num_tokens=num_tokens, loss=loss, num_samples=num_samples)
+        self._trainer_record.wait_at_budget()
         # This avoids `learner.draining`: once that is read, the learner assumes that the script
         # itself tells an early stop from the run's end.
         is_over = learner.finished or learner.status.state is State.DRAINING
@@ -711,10 +714,10 @@ class LearnerCallback:
         """Advances the schedules by one local step, but never past the next global step."""
         progress = self._progress
         global_step = progress.global_step
-        # A restore sets the tokens back at once, and the global step only with its first round.
-        is_set_back = progress.num_tokens < self._last_run_tokens
+        # The tokens also move without a round: at a restore, and while this learner is cut off.
+        have_tokens_moved = progress.num_tokens != self._last_run_tokens
         self._last_run_tokens = progress.num_tokens
-        if is_set_back or not self._schedule_clock.is_at(global_step):
+        if have_tokens_moved or not self._schedule_clock.is_at(global_step):
             self._update_run_steps()
         self.fleet_steps: float = self._schedule_clock.read(global_step)
         count = self._count

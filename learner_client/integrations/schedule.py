@@ -7,23 +7,16 @@ module counts the run's progress in steps of the scheduler.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from typing import Any, Final
 
 from torch.optim.lr_scheduler import LRScheduler
 
-from learner_client.checkpoint.schedulers import plain_scheduler, set_rates
+from learner_client.checkpoint.schedulers import plain_scheduler
 from learner_client.core.schedule import Span, stretched
 from learner_client.services.schedule_driver import ScheduleDriver, can_follow, rewind
 from learner_client.services.spans import find_span
 
 __all__ = ["FleetSchedule", "Span", "can_follow", "move", "rewind", "span_of", "stretched"]
-
-_PLATEAU_STATE: Final = (
-    *("best", "num_bad_epochs", "cooldown_counter", "last_epoch"),
-    *("num_good_epochs", "warmup_counter"),
-)
-"""The attributes that ``ReduceLROnPlateau`` changes, and those that transformers' GreedyLR adds."""
 
 _ROUNDING_STEPS: Final = 1e-6
 """The run's progress can fall by this much through rounding alone."""
@@ -104,37 +97,3 @@ def move(scheduler: LRScheduler, step: int) -> None:
     driver.add(scheduler)
     driver.aim(scheduler, step)
     driver.move()
-
-
-def is_plateau(scheduler: object) -> bool:
-    """Whether a scheduler changes the rate when a metric stops improving."""
-    return hasattr(scheduler, "num_bad_epochs") and not can_follow(scheduler)
-
-
-def plateau_state(scheduler: Any) -> dict[str, Any]:  # noqa: ANN401 - they share no base class
-    """Returns what the metric has changed in a scheduler and its rates, as JSON values."""
-    optimizer = scheduler.optimizer
-    return {name: vars(scheduler)[name] for name in _PLATEAU_STATE if name in vars(scheduler)} | {
-        "rates": [float(group["lr"]) for group in optimizer.param_groups],
-        "given_rate": _given_rate(scheduler),
-    }
-
-
-def load_plateau_state(scheduler: Any, state: Mapping[str, Any]) -> None:  # noqa: ANN401
-    """Loads a `plateau_state`. If the script's ``lr`` has changed, the rates scale with it."""
-    vars(scheduler).update({name: state[name] for name in _PLATEAU_STATE if name in state})
-    given_now = _given_rate(scheduler)
-    given_before = state["given_rate"]
-    factor = given_now / given_before if given_now and given_before else 1
-    set_rates(scheduler.optimizer, [rate * factor for rate in state["rates"]])
-    scheduler._last_lr = [group["lr"] for group in scheduler.optimizer.param_groups]
-
-
-def _given_rate(scheduler: LRScheduler) -> float:
-    """Returns the ``lr`` that the script gave the optimizer, or 0 if that is unknown.
-
-    It lies in the defaults, which no checkpoint changes. A tensor there is of no use, because the
-    scheduler changes it in place.
-    """
-    rate = getattr(scheduler.optimizer, "defaults", {}).get("lr")
-    return rate if isinstance(rate, float) else 0.0

@@ -87,6 +87,13 @@ class TrainerRecord:
         """Sets the steps until the trainer's limit, which the next inner step reports."""
         self._script.probe.steps_left = num_steps
 
+    def wait_at_budget(self) -> None:
+        """See `Session.wait_at_budget`. An island's other ranks wait in their next collective."""
+        session = self._script.session
+        if session is not None and session.progress.total_tokens:
+            with self._script.watchdog.paused():
+                session.wait_at_budget()
+
     def finish_rounds(self) -> None:
         """See `ending.finish_rounds`. All ranks call it, after the trainer's last step."""
         if not self.options.is_local:
