@@ -25,7 +25,7 @@ from learner_client.train.export import export_model, load_model
 from learner_client.train.optimizer import build_optimizer, inner_step
 from learner_client.train.setup import setup_of
 from tests.extras.running import python
-from tests.support.learner.published_kit import StoredRun
+from tests.support.learner.published_kit import StoredRun, exported
 
 TEXT = " Naïve foxes , they don't jump over <b> 12 dogs.\n"
 END = 256
@@ -104,6 +104,9 @@ def test_init_from_continues_the_weights_and_exports_the_same_architecture(tmp_p
     assert load_file(tmp_path / "out/model.safetensors").keys() == names
     assert_transformers_agrees(tmp_path / "out", model, setup.corpus.tokenizer())
     torch.testing.assert_close(load_model(tmp_path / "out").model(inputs), model(inputs))
+    StoredRun(tmp_path / "run/store", model).store.close()
+    assert exported(tmp_path / "run", tmp_path / "from the store").keys() == names
+    assert (tmp_path / "from the store/tokenizer.json").is_file()
 
 
 def test_sharded_bf16_weights_are_trained_in_fp32(tmp_path, prepare):
