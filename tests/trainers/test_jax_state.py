@@ -21,10 +21,12 @@ from learner_client import UsageError
 from learner_client.integrations.jax import JaxLearner, load_published
 from learner_client.integrations.jax.axes import describe_leaves
 from learner_client.integrations.jax.learner import NewArrays
+from learner_client.integrations.jax.misplaced import CopyCheck
 from learner_client.integrations.jax.parameters import TreeParameters
 from learner_client.integrations.jax.state import PrivateState, TreeState
 from learner_client.integrations.jax.trees import Tree, convert_like, to_torch
 from tests.support.learner import step_lengths
+from tests.support.learner.published_kit import synchronizer
 from tests.support.learner.step_lengths import WAYS, compare_steps, is_about_one, joined
 from tests.support.messages import mentions
 from tests.support.run_settings import run_settings
@@ -333,18 +335,73 @@ def test_several_steps_in_one_call_give_a_warning(caplog, num_steps):
     assert mentions(caplog.text, "8 steps", "sync_interval") == (num_steps == 8)
 
 
-@pytest.mark.parametrize(
-    ("arguments", "words"),
-    [
-        ({"params": {"mean": np.zeros(2), "var": np.ones(2)}}, "pass them as buffers"),
-        ({"opt_state": {"average": "the weights"}}, "pass averaged weights as private"),
-    ],
-)
-def test_a_misplaced_leaf_gives_a_warning(caplog, arguments, words):
-    options = dict(arguments)
-    params = jax.device_put(options.pop("params", create_params()))
-    create_local(params, jax.tree.map(lambda _: params, options.pop("opt_state", ())), **options)
-    assert words in caplog.text
+@pytest.mark.parametrize("tree", ["params", "opt_state", "private"])
+def test_batch_statistics_outside_buffers_are_refused(tree):
+    stats = {"norm": {"mean": jnp.zeros(2), "var": jnp.ones(2)}}
+    trees = {"params": create_params(), "opt_state": ()}
+    with pytest.raises(UsageError, match=rf"{tree} holds the batch statistics.*norm.var"):
+        create_local(**trees | {tree: stats})
+    create_local(**trees, buffers=stats, private={"average": stats})
+    create_local(stats, ADAM.init(stats), axes={"norm.var": "vector"})
+
+
+def train_with_copy(advance, dtype):
+    """Trains with a copy of the weights in ``opt_state``, and checks the final model."""
+    copy = create_params()
+    params = optax.tree.cast(copy, dtype)
+    with (
+        synchronizer(total_global_steps=24, quorum=1, sync_interval=12) as fleet,
+        JaxLearner(params, {"copy": copy}, address=fleet.address, learner_id="a") as learner,
+    ):
+        params, state = learner.state
+        for _ in learner.batches([0]):
+            params, copy = jax.jit(advance)(params, state["copy"])
+            params, state = learner.step(params, {"copy": copy}, num_tokens=1)
+        jax.tree.map(
+            np.testing.assert_array_equal, params, load_published(params, fleet.address)[0]
+        )
+
+
+def test_master_weights_outside_params_stop_the_first_step():
+    def advance(_, masters):
+        masters = optax.tree.scale(0.9, masters)
+        return optax.tree.cast(masters, jnp.bfloat16), masters
+
+    with pytest.raises(UsageError, match="opt_state holds master weights"):
+        train_with_copy(advance, jnp.bfloat16)
+
+
+def test_a_loop_with_averaged_weights_ends_with_the_runs_model_in_its_own_variable():
+    def advance(params, average):
+        params = jax.tree.map(lambda leaf: leaf * 0.9, params)
+        return params, optax.incremental_update(params, average, 0.1)
+
+    train_with_copy(advance, jnp.bfloat16)
+
+
+def test_a_step_that_returns_to_an_unknown_copy_is_stopped():
+    tree, state, _ = connect(create_params(), {"first": create_params()})
+    check = CopyCheck(tree, [(state.tree, mirror) for mirror in state.copies.values()])
+    parameters = TreeParameters(tree, describe_leaves(tree.leaves, None, None, None), check=check)
+
+    def train():
+        for step in range(24):
+            tree.take()
+            tree.accept(jax.tree.map(partial(jnp.add, 1e-3 * step), create_params()))
+            check.on_step(is_restarted=False)
+            if step % 4 == 0:
+                add_to_all(tree, parameters, torch.randn_like)
+
+    with pytest.raises(UsageError, match="computes 'u' from a copy"):
+        train()
+
+
+def test_the_final_model_reaches_the_state_of_nnx_that_the_script_holds():
+    tree = Tree("params", nnx.state(nnx.Linear(2, 3, rngs=nnx.Rngs(0))))
+    held = tree.take()
+    tree.replace("bias", jnp.ones(3))
+    tree.refill()
+    assert held["bias"][...].tolist() == [1, 1, 1]
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ from learner_client.checkpoint.registry import Registry
 from learner_client.errors import some_of
 from learner_client.integrations.jax.axes import LeafForm, describe_leaves
 from learner_client.integrations.jax.buffers import TreeBuffers, name_buffers
+from learner_client.integrations.jax.misplaced import CopyCheck, check_statistics
 from learner_client.integrations.jax.parameters import TreeParameters
 from learner_client.integrations.jax.shards import copy_first
 from learner_client.integrations.jax.state import PrivateState, TreeRegistry, TreeState
@@ -105,7 +106,8 @@ class JaxLearner(Learner):
         options: as for ``Learner``, except for those that describe a PyTorch model or optimizer.
 
     Raises:
-        UsageError: an argument is invalid, or the JAX job has several processes.
+        UsageError: an argument is invalid, batch statistics are not in ``buffers``, or the JAX job
+            has several processes.
     """
 
     def __init__(
@@ -141,7 +143,13 @@ class JaxLearner(Learner):
                 "merged_buffers selects among buffers, which is empty; pass the leaves to average "
                 "there, as in buffers=variables['batch_stats']",
             )
-        self._parameters = TreeParameters(self._params, forms, self._inner, averaged)
+        local = self._inner, self._private
+        check_statistics(self._params, [each.tree for each in local], self._buffers, axes or ())
+        copies = ((each.tree, mirror) for each in local for mirror in each.copies.values())
+        self._copy_check = CopyCheck(self._params, copies)
+        self._parameters = TreeParameters(
+            self._params, forms, self._inner, averaged, self._copy_check
+        )
         self._counts_by_step: list[dict[str, int]] = []
         self._late_tokens = _LateNumber("num_tokens")
         self._late_loss = _LateNumber("loss")
@@ -205,7 +213,7 @@ class JaxLearner(Learner):
 
         Raises:
             UsageError: the loop has not taken the newest `state`, the trees have changed their
-                form, or their arrays have been donated.
+                form, their arrays have been donated, or the step undoes the updates.
             DilocoError: as ``Learner.step``.
         """
         values = (params, opt_state, *others)
@@ -218,6 +226,8 @@ class JaxLearner(Learner):
         for tree, value in zip(self._trees, values, strict=True):
             tree.accept(value)
         self._parameters.check_leaves()
+        if not self._options.is_local:
+            self._copy_check.on_step(is_restarted=self._position.joined.local_step > 0)
         self._check_step_counts()
         # Otherwise the host would run ahead, and report steps that no device has taken.
         jax.block_until_ready(self._previous_step_marker)
@@ -287,14 +297,6 @@ def _warn_of_params(forms: Sequence[LeafForm]) -> None:
             "which may cost loss; pass axes={PATTERN: 'in out'}, with one word for each "
             "axis, or 'vector'",
             some_of(unknown),
-        )
-    names = {form.name for form in forms}
-    layers = (name.removesuffix("var") for name in names if name.rpartition(".")[2] == "var")
-    if variances := sorted(f"{layer}var" for layer in layers if f"{layer}mean" in names):
-        _LOG.warning(
-            "params holds the batch statistics %s, which the outer optimizer may drive below "
-            "zero, so that the model evaluates to NaN; pass them as buffers, in a new run",
-            some_of(variances),
         )
 
 

@@ -25,6 +25,7 @@ from decoupled_diloco.kernels import Floats
 from decoupled_diloco.layout import Fragment
 from learner_client.integrations.jax.axes import LeafForm
 from learner_client.integrations.jax.buffers import TreeBuffers
+from learner_client.integrations.jax.misplaced import CopyCheck
 from learner_client.integrations.jax.shards import place_like, read_sample, start_reading, write_box
 from learner_client.integrations.jax.state import TreeState
 from learner_client.integrations.jax.trees import Tree
@@ -43,6 +44,7 @@ class TreeParameters:
         forms: one for each leaf.
         state: the optimizer's, whose copies of the weights move with each write.
         buffers: the tree that the run averages.
+        check: sees each write.
 
     Attributes:
         tensors: the name, shape and dtype under which the run holds each leaf.
@@ -55,7 +57,9 @@ class TreeParameters:
         forms: Sequence[LeafForm],
         state: TreeState | None = None,
         buffers: TreeBuffers | None = None,
+        check: CopyCheck | None = None,
     ) -> None:
+        self._check = check or CopyCheck(tree, ())
         self._tree = tree
         self._state = TreeState(()) if state is None else state
         self.buffers = buffers
@@ -152,7 +156,9 @@ class TreeParameters:
     def _write(self, fragment: Fragment, *vectors: torch.Tensor) -> None:
         for form, box, views in self._split(fragment, *vectors):
             leaf, anchors = self._compute_write(form, box, *views)
-            self._tree.replace(form.name, leaf)
+            is_first = not any(start for start, _ in box)
+            with self._check.around_write(fragment.index, form.name if is_first else ""):
+                self._tree.replace(form.name, leaf)
             for name, anchor in anchors.items():
                 self._state.tree.replace(name, anchor)
 

@@ -63,6 +63,7 @@ class _LocalTree:
 
     Attributes:
         tree: holds the state.
+        copies: the mirrors that began as the weights, and whose purpose is unknown.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for a leaf that is no array and no number.
@@ -80,6 +81,11 @@ class _LocalTree:
         self._params = Tree("params", {}) if params is None else params
         self._mirrors = find_mirrors(leaves, self._params.leaves)
         self._parameter_of = {k: x for mirror in self._mirrors.values() for k, x in mirror.items()}
+        self.copies = {
+            path: mirror
+            for path, mirror in self._mirrors.items()
+            if holds_weights(mirror, leaves, self._params.leaves)
+        }
         self._first = {
             name: to_torch(leaf)
             for name, leaf in leaves.items()
@@ -148,16 +154,9 @@ class TreeState(_LocalTree):
         for path in anchors:
             for name, parameter in self._mirrors[path].items():
                 self._anchors.setdefault(parameter, []).append(name)
-        self._copies: set[str] = set()
         known = {*anchors, *find_fields(opt_state, ORIGINS)}
-        for path, mirror in self._mirrors.items():
-            if path not in known and holds_weights(mirror, self.tree.leaves, self._params.leaves):
-                self._copies.update(mirror)
-                _LOG.warning(
-                    "opt_state holds the weights at %r, where the fleet's updates do not reach "
-                    "them; pass averaged weights as private, and master weights as params",
-                    path,
-                )
+        self.copies = {path: each for path, each in self.copies.items() if path not in known}
+        self._copies = {name for mirror in self.copies.values() for name in mirror}
         self._given = {k: x for k, x in self._first.items() if _HYPERPARAMETER.search(k)}
 
     @property
