@@ -123,7 +123,6 @@ def train() -> None:
                 params, opt_state, num_tokens=BATCH * LENGTH, loss=loss
             )
         if learner.finished:
-            learner.adopt_published()
             print(f"held-out loss {compute_loss(learner.params, HELD_OUT):.6f}")
 
 

@@ -41,7 +41,7 @@ def main() -> None:
     torch.manual_seed(0)
     layers = nn.ModuleList(nn.Linear(_WIDTH, _WIDTH) for _ in range(_NUM_LAYERS))
     optimizer = torch.optim.AdamW(layers.parameters(), lr=1e-4, fused=True)
-    with Learner(layers, optimizer, tokens_per_step=_BATCH, automatic="declared") as learner:
+    with Learner(layers, optimizer, tokens_per_step=_BATCH) as learner:
         sampler = FleetBatchSampler(learner, _NUM_SAMPLES, _BATCH)
         for step, rows in enumerate(learner.batches(sampler)):
             x = torch.randn(_BATCH, _WIDTH, generator=torch.Generator().manual_seed(rows[0]))

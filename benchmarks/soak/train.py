@@ -85,7 +85,7 @@ def train(model: nn.Module, kind: type[Learner | Island], batch: int) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4, fused=True)
     with (
         Path(sys.argv[1], uuid.uuid4().hex).open("w") as log,
-        kind(model, optimizer, tokens_per_step=batch, automatic="declared") as learner,
+        kind(model, optimizer, tokens_per_step=batch) as learner,
     ):
         sampler = FleetBatchSampler(learner, sources, batch, weights=WEIGHTS)
         loader = DataLoader[Any](ConcatDataset(sources.values()), batch_sampler=sampler)

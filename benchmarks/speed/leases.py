@@ -39,7 +39,7 @@ def measure(data_mode: str, num_steps: int, step_s: float) -> dict[str, list[flo
         server = Synchronizer(stack, Path(folder), 1, "--recipe=fast", f"--data-mode={data_mode}")
         link = stack.enter_context(Proxies()).link("learner", target=server.address)
         link.delay(ROUND_TRIP_S / 2)
-        learner = Learner(model, address=link.address, learner_id="far", automatic="declared")
+        learner = Learner(model, address=link.address, learner_id="far")
         stack.enter_context(learner)
         for name, data in DATA.items():
             ends = []

@@ -41,7 +41,7 @@ def train(answers: str) -> None:
 
     # Hooks run in their order, so these two enclose the one in which the learner ends its step.
     optimizer.register_step_post_hook(read_clock)
-    with Learner(model, optimizer, tokens_per_step=BATCH, automatic="declared") as learner:
+    with Learner(model, optimizer, tokens_per_step=BATCH) as learner:
         optimizer.register_step_post_hook(read_clock)
         batches = learner.batches(FleetBatchSampler(learner, NUM_SAMPLES, BATCH))
         for line in sys.stdin:

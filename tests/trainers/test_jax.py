@@ -322,12 +322,15 @@ def test_a_repair_resets_the_moments_but_not_the_schedule():
 def test_a_loop_that_ignores_the_updates_is_stopped():
     params = create_params()
     state = params, OPTIMIZER.init(params)
-    with create_learner(params) as learner:
+    with served() as hub, create_learner(params, address=hub.address) as learner:
         with pytest.raises(UsageError, match="outdated params"):
             learner.step(*state, num_tokens=8)
         state = [*learner.state]
+        _, published = hub.service.published[0]
+        hub.do(lambda: hub.service.publish(0, 1, torch.ones_like(published)))
+        hub.wait(lambda: learner.status.num_updates == 3 + 1)
         with pytest.raises(UsageError, match="outdated params"):
-            _ = [learner.step(*state, num_tokens=8) for _ in range(4)]
+            _ = [learner.step(*state, num_tokens=8) for _ in range(2)]
 
 
 def test_a_wrong_step_is_explained():
